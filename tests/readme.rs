@@ -21,12 +21,12 @@ const READY_INTERVAL: Duration = Duration::from_millis(100);
 /// Ports of `quorate dev`: two for each of three nodes.
 const PORTS: u16 = 8;
 
-/// The `sh` blocks under "Five minutes".
+/// The `sh` blocks under "Five minutes", but for the one that starts another node: `tests/manual` runs that.
 fn tour() -> Vec<String> {
     let readme = include_str!("../README.md");
     let (_, section) = readme.split_once("## Five minutes").expect("README has the tour");
     let (section, _) = section.split_once("\n## ").expect("something follows the tour");
-    blocks(section)
+    blocks(section).into_iter().filter(|block| !block.contains("quorate serve")).collect()
 }
 
 /// The `sh` blocks of a text.
@@ -86,7 +86,7 @@ impl Cluster {
         }
     }
 
-    /// Runs a block, whose requests must be answered with these statuses.
+    /// Runs a block, which must end with success, and whose requests must be answered with these statuses.
     fn answers(&self, block: &str, expected: &[u16], folder: &Path) {
         let output = self.run(block, folder);
         let text = String::from_utf8_lossy(&output.stdout);
@@ -94,6 +94,7 @@ impl Cluster {
             text.lines().filter_map(|line| line.strip_prefix("status ")).filter_map(|code| code.parse().ok()).collect();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(statuses, expected, "{block}\nanswered\n{text}\n{errors}");
+        assert!(output.status.success(), "{block}\nended with {}:\n{text}\n{errors}", output.status);
     }
 
     /// Runs a block as it is printed, but for ports and the length of the benchmark.
@@ -137,7 +138,7 @@ fn the_tour_in_the_readme_works_as_printed() {
     for (block, expected) in requests.iter().zip(STATUSES) {
         cluster.answers(block, expected, folder.path());
     }
-    assert!(commands.iter().any(|block| block.contains("quorate restore ")), "the tour has lost its commands");
+    assert!(commands.iter().any(|block| block.contains("quorate bench ")), "the tour has lost its commands");
     for block in commands {
         let output = cluster.run(&block, folder.path());
         let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -149,13 +149,16 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     let begun =
         until(&archived.cluster.nodes[0], "something is applied", |status| status.applied_index.is_some()).await;
     archived.archived(begun.applied_index.unwrap()).await;
-    let middle = rfc3339(WallTime::new(clock::wall().get()));
     for name in ["users/1", "some/prefix/1"] {
         let put =
             http().put(archived.cluster.nodes[0].url(&format!("/v1/kv/{name}"))).body("kept").send().await.unwrap();
         assert!(put.status().is_success(), "{put:?}");
     }
-    load.acknowledged(200).await;
+    load.acknowledged(100).await;
+    let middle = rfc3339(WallTime::new(clock::wall().get()));
+    load.acknowledged(100).await;
+    let mistake = http().put(archived.cluster.nodes[0].url("/v1/kv/users/1")).body("spoilt").send().await.unwrap();
+    assert!(mistake.status().is_success(), "{mistake:?}");
     let kept = load.stop().await;
     let before = archived.cluster.converged().await;
     archived.archived(before.applied_index.unwrap()).await;
@@ -250,11 +253,10 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
         node.kill();
     }
 
-    // A part of the data, from the old archive into the new cluster; this and the old one are named now.
-    let gone = http().delete(first.url("/v1/kv/users/1")).send().await.unwrap();
-    assert!(gone.status().is_success(), "{gone:?}");
-    let whole = part.replace("--to-time 2026-11-20T09:30:00Z", &format!("--cluster {}", cluster_name(old)));
-    here.run(&whole.replace("--prefix", "--yes --prefix"));
+    // A part of the data as it was before the mistake, into the new cluster; the repository has two now, so the old one is named.
+    let spoilt = http().get(first.url("/v1/kv/users/1")).send().await.unwrap();
+    assert_eq!(spoilt.text().await.unwrap(), "spoilt");
+    here.run(&part.replace("--prefix", &format!("--cluster {} --yes --prefix", cluster_name(old))));
     let back = http().get(first.url("/v1/kv/users/1")).send().await.unwrap();
     assert_eq!(back.text().await.unwrap(), "kept");
     drop(servers);

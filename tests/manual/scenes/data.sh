@@ -1,0 +1,18 @@
+# shellcheck shell=bash
+# Imports and exports of deploy.md, and feeds.md. etcd.db is the file of an etcd 3.4.23 that was given one key.
+
+alone 1
+quorate put app/replaced old
+echo 'TRIED=1' >.env
+echo '{"key": "app/replaced", "value": "2"}' >app.jsonl
+gzip -dc "$REPOSITORY/tests/manual/etcd.db.gz" >etcd.db
+printed deploy 'quorate import'
+for row in replaced,2 saved,3 followed,4; do says "$row" cat app.csv; done
+lacks TRIED cat app.csv
+
+mkdir -p /var/lib/quorate/sync-files
+echo "whsec_$(head -c 32 /dev/urandom | base64)" >/var/lib/quorate/sync-files/hook.secret
+printed feeds 'sync add hook'
+told '^hook .*orders/' '^stream .*nats:' '^topic .*kafka:'
+quorate put orders/1 paid
+eventually says '"subject":"orders/1"' cat hooked

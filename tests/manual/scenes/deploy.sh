@@ -1,0 +1,52 @@
+# shellcheck shell=bash
+# deploy.md from the first start on, and the histories of testing.md.
+
+member 2
+member 3
+on 1
+printed deploy '--initial-cluster'
+for n in 3 2 1; do on $n; ready; done
+printed deploy 'quorate doctor'
+told FSYNC 'n1 .*dc1' 'n3 .*dc3'
+
+export QUORATE_ENDPOINT=http://n1.example:7480,http://n2.example:7480,http://n3.example:7480
+printed testing 'quorate workload'
+test -s run.history
+
+on 1
+process=$(<"$DISK/pid")
+printed deploy 'systemctl stop'
+test "$(<"$DISK/pid")" != "$process"
+
+eventually quorate leader transfer n3
+printed deploy 'leader transfer'
+eventually says n2 quorate leader show
+
+on 4
+printed deploy '--join'
+eventually says 'n4 +(voter|leader)' quorate member list
+
+# It listens elsewhere, and does not tell the others.
+moved() (
+    member "$1" --peer-addr "10.0.1.$1:7481" --advertise-peer-addr "10.0.0.$1:7481"
+    eventually quorate list --consistency stale
+)
+moved 3
+printed deploy 'member set n3 --peer-addr'
+eventually says 'n3 .*10.0.1.3:7481' quorate member list
+on 3
+ready
+
+on 4
+before() {
+    case "$*" in
+    'member promote n3') eventually says 'n3 +learner' quorate member list ;;
+    'member remove n3'*) eventually says 'n3 +(voter|leader)' quorate member list ;;
+    'member set n2'*) moved 2 ;;
+    'member set n1'*) (on 2 && ready) ;;
+    esac
+}
+printed deploy 'member remove'
+eventually lacks n3 quorate member list
+says 'm2 .*10.0.1.2:7481' quorate member list
+eventually says n1 quorate leader show

@@ -1,0 +1,49 @@
+# shellcheck shell=bash
+# recovery.md without an archive: one survivor of three, then a log without its end, then nothing but a file.
+
+cluster_id() { curl -fsS "$QUORATE_ENDPOINT/v1/status" | grep -Eo '"cluster_id": ?[0-9]+' | tr -dc 0-9; }
+
+for n in 1 2 3; do member $n; done
+ready
+quorate put some/prefix/1 kept
+says kept quorate get some/prefix/1
+quorate snapshot save last.snapshot
+first=$(cluster_id)
+for n in 1 2; do on $n; systemctl kill quorate; done
+on 3
+systemctl stop quorate
+
+printed recovery 'quorate recover --data-dir /var/lib/quorate'
+told '^role: +voter' ^uncommitted_writes: ^last_log: ^revision_max: ^last_write_at: '^lost_end_bytes: +0'
+types "$first"
+printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
+test -d /var/lib/quorate/before-recovery-1
+printed recovery 'systemctl start'
+told some/prefix/1
+second=$(cluster_id)
+test "$second" != "$first"
+
+on 1
+printed recovery 'mv /var/lib/quorate'
+eventually says 'n1 +(voter|leader)' quorate member list
+says kept quorate get some/prefix/1
+
+quorate put lost "$(head -c 30000 /dev/urandom | base64 -w 0)"
+systemctl kill quorate
+on 3
+systemctl stop quorate
+chunks=(/var/lib/quorate/log/*.wal)
+truncate -s -10000 "${chunks[-1]}"
+types "$second"
+printed recovery '--accept-lost-end'
+told 'lost_end_bytes: +[1-9]' revision_before
+systemctl start quorate
+ready
+says kept quorate get some/prefix/1
+systemctl kill quorate
+
+on 1
+types "$first"
+printed recovery '--from last.snapshot'
+quorate serve --name n1 --data-dir /var/lib/quorate.new
+says kept quorate get some/prefix/1

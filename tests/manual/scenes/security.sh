@@ -1,0 +1,37 @@
+# shellcheck shell=bash disable=SC2034,SC2329 # blocks and stage.sh use them
+# security.md: TLS on one machine; users, web tokens and the audit log on another.
+
+SCHEME=https REST=${REST#--name n1}
+printed security 'tls init'
+told '"cluster_id"' READY
+ends 60 curl -sS https://n1.example:7480/v1/status
+
+SCHEME=http
+alone 2
+before() { echo "${QUORATE_TOKEN:-}" >root.token; }
+printed security 'auth role set' <<<'correct horse'
+before() { :; }
+says unauthenticated curl -sS "$QUORATE_ENDPOINT/v1/kv/app/1"
+QUORATE_TOKEN=$(grep -Eo '^[^ ]{30,}$' told)
+quorate put app/1 allowed
+ends 1 quorate put config/1 refused
+QUORATE_TOKEN=$(quorate auth sign-in ada <<<'correct horse')
+quorate put secrets/1 hidden
+
+printed security '--jwt-keys'
+QUORATE_TOKEN=$WEB_TOKEN says hidden quorate get secrets/1
+
+QUORATE_TOKEN=$(<root.token)
+quorate auth disable
+printed security 'audit search'
+told ' ada ' '"hash"'
+quorate get secrets/1
+eventually says secrets/1 quorate audit search --key secrets/1
+
+openssl rand -hex 32 >setup.secret
+unset QUORATE_TOKEN
+alone 3 --setup-secret-file setup.secret
+ends 1 quorate auth enable
+QUORATE_TOKEN=$(<setup.secret)
+printed security 'auth role set' <<<'correct horse'
+ends 1 quorate put app/1 refused

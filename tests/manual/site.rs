@@ -1,0 +1,175 @@
+//! Where a scene is played: the manual's machines as addresses on loopback and as folders, and those whom they call.
+//!
+//! Guarantees: no block is run in which an absolute path or a foreign host is left; nothing of the caller's environment but
+//! `PATH` reaches it; all its processes end with the test. Leaves out: what stands in for systemd (`stage.sh`).
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+use serde_json::json;
+
+use crate::fake::{self, Reaction, Server};
+use crate::pages::{self, Block, root};
+
+/// How long a scene may take on a machine that is busy.
+const SCENE_MAX: Duration = Duration::from_secs(240);
+
+/// What the names of the manual stand for, replaced in this order. Machine N is 127.0.7.N; `stage.sh` and the scenes set the variables.
+const NAMES: &[(&str, &str)] = &[
+    ("127.0.0.1", "${HOST}"),
+    ("0.0.0.0", "${HOST}"),
+    ("n1.example", "127.0.7.1"),
+    ("n2.example", "127.0.7.2"),
+    ("n3.example", "127.0.7.3"),
+    ("id.example", "127.0.7.99"),
+    ("10.0.0.", "127.0.7."),
+    ("10.0.1.", "127.0.7.10"),
+    ("10.1.0.", "127.0.7.1"),
+    ("10.2.0.", "127.0.7.2"),
+    ("http://etcd.example:2379", "${OTHERS}"),
+    ("https://hooks.example", "${OTHERS}"),
+    ("/var/lib/", "${DISK}/lib/"),
+    ("/etc/", "${DISK}/config/"),
+    ("s3://bucket/prefix", "file://${SITE}/bucket"),
+    // A folder has no region.
+    (" options.aws_region=eu-central-1", ""),
+    ("age1...", "${RECIPIENT}"),
+    ("URL,URL,URL", "${QUORATE_ENDPOINT}"),
+    ("--duration 60s", "--duration 2s"),
+    (" …", " ${REST}"),
+];
+
+/// The ports of the manual: of brokers, where nobody listens, for clients, and for members. 4222 is first: one that is put in may begin so.
+const PORTS: [[&str; 2]; 3] = [[":4222", ":9092"], [":7480", ":7580"], [":7481", ":7581"]];
+
+/// The first word of a block that leads out of the site.
+pub(crate) fn foreign(block: &str) -> Option<&str> {
+    let is_ours = |host: &str| host.starts_with("127.0.7.") || host.starts_with('$');
+    let is_host = |part: &str| part.ends_with(".example") || part == "localhost" || part.parse::<Ipv4Addr>().is_ok();
+    let commands = block.lines().filter_map(|line| line.split("# ").next());
+    commands.flat_map(|line| line.split([' ', '\'', '"', '=', ',', '<', '>', '(', ')', ';'])).find(|word| {
+        let leaves = match word.split_once("://") {
+            Some((_, host)) => !is_ours(host),
+            None => word.split(':').any(|part| part.starts_with('/')) && *word != "/dev/null",
+        };
+        leaves || word.split([':', '/', '@']).any(|part| is_host(part) && !is_ours(part))
+    })
+}
+
+pub(crate) fn scene(name: &str) -> String {
+    fs::read_to_string(root().join(format!("tests/manual/scenes/{name}.sh"))).unwrap()
+}
+
+/// The block that a line `printed PAGE 'WORDS'` of a scene runs, and what follows on that line.
+pub(crate) fn printed(line: &str) -> Option<(Block, &str)> {
+    let (page, rest) = line.trim_start().strip_prefix("printed ")?.split_once(" '")?;
+    let (words, rest) = rest.split_once('\'')?;
+    Some((pages::find(page, words), rest))
+}
+
+/// An etcd with one key, and a webhook that keeps what is signed in the file `hooked`.
+fn others(site: &Path) -> Server {
+    let hooked = File::create(site.join("hooked")).unwrap();
+    let kvs = json!([{ "key": STANDARD.encode("app/followed"), "value": STANDARD.encode("4"), "mod_revision": "2" }]);
+    Server::start(move |_, request| match request.target.as_str() {
+        "/v3/kv/range" => fake::json(200, &json!({ "header": { "revision": "2" }, "kvs": kvs }).to_string()),
+        "/v3/watch" => {
+            fake::json(200, &format!("{}\n", json!({ "result": { "header": { "revision": "2" }, "created": true } })))
+        }
+        "/quorate" if request.header("webhook-signature").is_some() => {
+            (&hooked).write_all(&request.body).unwrap();
+            fake::json(200, "{}")
+        }
+        _ => Reaction::HangUp,
+    })
+}
+
+/// Writes `jwks.json` as a single sign-on would publish it, and gives its token for the user ada.
+fn web_token(site: &Path) -> String {
+    let key = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
+    let keys = json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key.public_key()) }] });
+    fs::write(site.join("jwks.json"), keys.to_string()).unwrap();
+    let claims = json!({ "preferred_username": "ada", "iss": "https://127.0.7.99", "aud": "quorate", "exp": u32::MAX });
+    let signed = [json!({ "alg": "EdDSA" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes())))
+}
+
+/// A terminal, for commands that ask before they act: where one types, and where they read it.
+fn terminal() -> (File, File) {
+    let keyboard = File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
+    grantpt(&keyboard).unwrap();
+    unlockpt(&keyboard).unwrap();
+    let path = ptsname(&keyboard, Vec::new()).unwrap().into_string().unwrap();
+    (keyboard, File::options().read(true).custom_flags(libc::O_NOCTTY).open(path).unwrap())
+}
+
+/// Writes `scene.sh`, and a file in `blocks/` for each block that it runs.
+fn write_scene(name: &str, site: &Path, ports: &[TcpListener; 3]) {
+    let mapped = |text: &str| {
+        let mut text = NAMES.iter().fold(text.to_owned(), |text, (name, here)| text.replace(name, here));
+        for (printed, held) in PORTS.iter().zip(ports) {
+            let port = format!(":{}", held.local_addr().unwrap().port());
+            text = printed.iter().fold(text, |text, printed| text.replace(printed, &port));
+        }
+        text
+    };
+    fs::create_dir(site.join("blocks")).unwrap();
+    let mut script = fs::read_to_string(root().join("tests/manual/stage.sh")).unwrap();
+    for (line, number) in scene(name).lines().zip(1..) {
+        let Some((block, rest)) = printed(line) else {
+            script += &format!("{line}\n");
+            continue;
+        };
+        let text = mapped(&block.text);
+        assert_eq!(foreign(&text), None, "nothing stands for it here: {block:#?}");
+        fs::write(site.join(format!("blocks/{number}")), text + "\n").unwrap();
+        script += &format!("printed {number}{rest}\n");
+    }
+    fs::write(site.join("scene.sh"), mapped(&script)).unwrap();
+}
+
+/// Plays a scene, which must end with success and have run each block that it names.
+pub(crate) fn play(name: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let site = folder.path();
+    // While a port is held here, no other scene gets it, and nobody listens to it on all interfaces.
+    let ports = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
+    write_scene(name, site, &ports);
+    let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
+    let (others, (keyboard, input)) = (others(site), terminal());
+    let mut bash = Command::new("bash")
+        .args(["-eu", "scene.sh"])
+        .env_clear()
+        .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
+        .envs([("SITE", site), ("HOME", site), ("TMPDIR", site), ("REPOSITORY", root())])
+        .envs([("OTHERS", others.url.clone()), ("WEB_TOKEN", web_token(site))])
+        .current_dir(site)
+        .stdin(input)
+        .stdout(keyboard)
+        .stderr(File::create(site.join("transcript")).unwrap())
+        .process_group(0)
+        .spawn()
+        .expect("bash is installed");
+    let (group, (tell, ended)) = (Pid::from_child(&bash), mpsc::sync_channel(1));
+    thread::spawn(move || tell.send(bash.wait().unwrap()));
+    let ended = ended.recv_timeout(SCENE_MAX);
+    // As a rule the scene has left nobody.
+    let _ = kill_process_group(group, Signal::KILL);
+    println!("{}", String::from_utf8_lossy(&fs::read(site.join("transcript")).unwrap()));
+    assert!(ended.is_ok_and(|status| status.success()), "{name}.sh: {ended:?}");
+    let left: Vec<_> = fs::read_dir(site.join("blocks")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert!(left.is_empty(), "{name}.sh has passed over the blocks in its lines {left:?}");
+}

@@ -38,7 +38,7 @@ fn info(api: &Api, name: &str, mirror: &Mirror) -> SyncInfo {
         Mirror { .. } => SyncState::Verifying,
     };
     let seen = api.node().source_seen(name);
-    let looked_at = seen.as_ref().filter(|_| mirror.progress.source.is_some());
+    let looked_at = seen.as_ref().filter(|seen| seen.at.is_some() && mirror.progress.source.is_some());
     let revision = api.node().mirror_reached(name, mirror);
     let source_revision = looked_at.map(|seen| seen.revision.max(revision).get());
     let compared = mirror.compared.filter(|_| !mirror.is_feed());
@@ -51,10 +51,9 @@ fn info(api: &Api, name: &str, mirror: &Mirror) -> SyncInfo {
         source_cluster_id: mirror.progress.source.map(|id| id.get()),
         revision: revision.get(),
         source_revision,
+        source_seen_at_unix_ms: looked_at.and_then(|seen| seen.at).map(|at| at.get()),
         behind_ms: looked_at.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
-        behind_bytes: looked_at
-            .zip(source_revision)
-            .map(|(seen, newest)| (newest - revision.get()) * seen.revision_bytes),
+        behind_bytes: looked_at.map(|seen| seen.bytes_behind(revision)),
         upstream: looked_at.map(|seen| seen.upstream.clone()).unwrap_or_default(),
         trouble: seen.and_then(|SourceSeen { trouble, .. }| trouble),
         compared: compared.map(|compared| ComparedInfo {
@@ -174,7 +173,7 @@ async fn end(api: &Api, call: &Call, name: &str) -> Result<Response, Failure> {
 ///
 /// `pause` has it wait; nobody else writes to its prefixes meanwhile. `verify` compares every key with the source and mends what differs,
 /// or tells a sink of everything once more.
-/// `switch` changes the parts without a loss: first nobody writes at the source any more, then the last changes are brought over, then
+/// `switch` is a switchover without a loss: first nobody writes at the source any more, then the last changes are brought over, then
 /// the source keeps itself in step with this cluster, and clients write here. `promote` ends the sync as it stands, whatever the source
 /// has that is not here: for when it is lost.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
@@ -216,7 +215,7 @@ pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failu
         return Err(Invalid::request(format!("{name} tells only changes, and not what is there")).into());
     }
     if order == "switch" && api.node().mirrors().get(&name).is_some_and(Mirror::is_feed) {
-        return Err(Invalid::request(format!("{name} has no source that it could change parts with")).into());
+        return Err(Invalid::request(format!("{name} has no source that it could switch with")).into());
     }
     api.node().change_mirrors(change, call.deadline(api)?).await?;
     match order {

@@ -8,13 +8,18 @@ use std::time::Duration;
 use super::Failure;
 use super::cluster::heading;
 use super::connect::Global;
-use super::facts::time;
+use super::facts::{size, time};
+use super::failure::note;
 use super::output::Format;
+use super::pairs::differing::keep_differing;
 use super::pairs::export::Export;
 use crate::api::model::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 use crate::client::SyncOrder;
 use crate::config::{BaseUrl, Name, Size, Span};
 use crate::types::{Sink, WallTime};
+
+/// How often is asked whether a sync has compared everything.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Syncs: keep keys as they are in another cluster, or tell others of changes
 ///
@@ -127,8 +132,8 @@ fn sasl(text: &str) -> Result<SaslMechanism, String> {
 
 /// Have a cluster that was the source follow the one that took its place
 ///
-/// What stands here is saved to a file, then all is as it is there. Whatever was written here alone is in that file: 'quorate import' brings
-/// it back.
+/// What stands here is saved to a file, then all is made as it is there, and the file keeps only what was replaced or deleted by that.
+/// Whatever was put here alone is among it: 'quorate import' brings it back.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate sync rejoin shop --from http://10.2.0.1:7480 --data shop/ --save shop-before.jsonl"
@@ -142,7 +147,7 @@ pub(super) struct Rejoin {
     from: Vec<BaseUrl>,
     #[command(flatten)]
     what: What,
-    /// Where to save what stands here, as JSON lines; must not be there yet
+    /// Where to save what differs, as JSON lines; must not be there yet
     #[arg(long, value_name = "FILE", required = true)]
     save: PathBuf,
 }
@@ -183,7 +188,7 @@ pub(super) struct Verify {
     name: Name,
 }
 
-/// Change the parts, without a loss: clients write here from then on, and the other cluster follows
+/// Switch over, without a loss: clients write here from then on, and the other cluster follows
 ///
 /// Nobody writes there any more, the last changes are brought over, and the other cluster keeps its keys as they are here. It is done
 /// once 'sync list' shows no such sync here.
@@ -197,7 +202,7 @@ pub(super) struct Switch {
 
 /// End a sync as it stands, so that clients write here: for when the other cluster is lost
 ///
-/// What that one has and has not been brought over stays there.
+/// What that one has and has not been brought over stays there. The answer tells how much that was when it was last seen.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync promote shop")]
 pub(super) struct Promote {
@@ -224,15 +229,38 @@ impl SyncCommand {
             Self::Switch(Switch { name }) => {
                 (name, SyncOrder::Switch, "is switched; it is done once 'quorate sync list' does not show it here")
             }
-            Self::Promote(Promote { name }) => (name, SyncOrder::Promote, "has ended; clients write here"),
+            Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
         let sync = global.client()?.order_sync(&name, order).await?.value;
-        let reached = match order {
-            SyncOrder::Promote => format!("; all up to revision {} of the other cluster is here", sync.revision),
-            _ => String::new(),
-        };
-        tell(global, &sync, &format!("{name} {done}{reached}"))
+        tell(global, &sync, &format!("{name} {done}"))
     }
+}
+
+async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
+    // Only the leader knows of the source, and only while the sync lasts.
+    let known = known_to_leader(global).await.map(|reply| reply.syncs).unwrap_or_default();
+    let mut sync = global.client()?.order_sync(name, SyncOrder::Promote).await?.value;
+    if sync.source_revision.is_none()
+        && let Some(known) = known.into_iter().find(|known| known.name == sync.name)
+    {
+        sync = SyncInfo { revision: sync.revision.max(known.revision), ..known };
+    }
+    if sync.sink.is_some() {
+        return tell(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
+    }
+    let here = match sync.state {
+        _ if sync.compared.is_none() => "its first copy was not finished, so any key may be missing".to_owned(),
+        SyncState::Verifying => format!("keys that were not compared yet may be older than revision {}", sync.revision),
+        _ => format!("all up to revision {} of the other cluster is here", sync.revision),
+    };
+    let lost = match behind(&sync).zip(last_seen(&sync)) {
+        Some((behind, seen)) => {
+            format!("{seen}; revisions missing of those known then: {behind}; all that it took since is missing")
+        }
+        None => "how much is missing is not known: the sync was paused, or the leader tells nothing of the source"
+            .to_owned(),
+    };
+    tell(global, &sync, &format!("{name} has ended; clients write here; {here}; {lost}"))
 }
 
 fn file(path: Option<PathBuf>) -> Option<String> {
@@ -279,6 +307,9 @@ impl Add {
 
 impl Rejoin {
     async fn run(self, global: &Global) -> Result<(), Failure> {
+        if self.save.as_os_str() == "-" {
+            return Err(Failure::usage("--save is read again, so it can't be standard output; name a file"));
+        }
         // What an earlier try has saved is nowhere else by now.
         if self.save.exists() {
             return Err(Failure::usage(format!("{} is there already; name another file", self.save.display())));
@@ -289,9 +320,34 @@ impl Rejoin {
         client.put_sync(&self.name, &declaration, true, true).await?;
         let prefixes = declaration.data.into_iter().map(|part| part.into.into());
         Export::all_of(self.save.clone(), prefixes.collect()).run(global).await?;
-        let sync = client.order_sync(&self.name, SyncOrder::Resume).await?.value;
+        client.order_sync(&self.name, SyncOrder::Resume).await?;
         let saved = self.save.display();
-        tell(global, &sync, &format!("{} follows; what stood here before is in {saved}", self.name))
+        let whole = |failure: Failure| {
+            failure.with(&format!("all that stood here is in {saved}; 'quorate sync list' tells how it goes on"))
+        };
+        // The nodes compare: they alone have the files by which the other cluster is reached.
+        note("comparing them with the other cluster; Ctrl-C leaves all of them in the file, and the sync goes on");
+        let sync = following(global, &self.name).await.map_err(whole)?;
+        let kept = keep_differing(&client, &self.save).await.map_err(whole)?;
+        tell(
+            global,
+            &sync,
+            &format!("{} follows; the keys that differed ({kept}) are in {saved}, as they stood here", self.name),
+        )
+    }
+}
+
+/// Waits until a sync has compared everything, unless something hinders it.
+async fn following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
+    loop {
+        match known_to_leader(global).await?.syncs.into_iter().find(|sync| sync.name == name.as_str()) {
+            None => return Err(Failure::refused(format!("{name} was ended meanwhile"))),
+            Some(sync) if sync.state == SyncState::Following => return Ok(sync),
+            Some(sync) if sync.trouble.is_some() || sync.state == SyncState::Paused => {
+                return Err(Failure::unavailable(told(&sync)));
+            }
+            Some(_) => tokio::time::sleep(LOOK_INTERVAL).await,
+        }
     }
 }
 
@@ -314,7 +370,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
             let head = heading(&["NAME", "STATE", "KEYS", "FROM OR TO", "REVISION", "BEHIND", "VERIFIED"]);
             out.table(&std::iter::once(head).chain(reply.syncs.iter().map(row)).collect::<Vec<_>>())?;
             for sync in &reply.syncs {
-                if let Some(trouble) = &sync.trouble {
+                if let Some(trouble) = trouble(sync) {
                     out.line(&format!("{}: {trouble}", sync.name))?;
                 }
             }
@@ -351,23 +407,36 @@ fn state(sync: &SyncInfo) -> &'static str {
     }
 }
 
+/// How many revisions are missing, and where it is known their size and age.
+fn behind(sync: &SyncInfo) -> Option<String> {
+    let revisions = sync.source_revision?.saturating_sub(sync.revision);
+    let bytes = sync.behind_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("about {}", size(bytes)));
+    let age = sync.behind_ms.filter(|ms| *ms >= 1_000).map(|ms| Span(Duration::from_secs(ms / 1_000)).to_string());
+    let more: Vec<String> = bytes.into_iter().chain(age).collect();
+    Some(if more.is_empty() { revisions.to_string() } else { format!("{revisions} ({})", more.join(", ")) })
+}
+
+fn last_seen(sync: &SyncInfo) -> Option<String> {
+    let at = sync.source_seen_at_unix_ms.filter(|_| sync.sink.is_none())?;
+    Some(format!("the source was last seen at {}", time(WallTime::new(at))))
+}
+
+fn trouble(sync: &SyncInfo) -> Option<String> {
+    let why = sync.trouble.as_ref()?;
+    Some(last_seen(sync).map_or_else(|| why.clone(), |seen| format!("{why}; {seen}")))
+}
+
 /// How a sync stands, in a line.
 pub(super) fn told(sync: &SyncInfo) -> String {
-    let trouble = sync.trouble.as_ref().map(|why| format!(", and does not come further: {why}")).unwrap_or_default();
-    format!("the sync {} is {}{trouble}", sync.name, state(sync))
+    let behind = behind(sync).map(|behind| format!(", behind by {behind}")).unwrap_or_default();
+    let trouble = trouble(sync).map(|why| format!(", and does not come further: {why}")).unwrap_or_default();
+    format!("the sync {} is {} at revision {}{behind}{trouble}", sync.name, state(sync), sync.revision)
 }
 
 fn row(sync: &SyncInfo) -> Vec<String> {
     let part = |part: &SyncPart| match part.from == part.into {
         true => part.from.clone(),
         false => format!("{}={}", part.from, part.into),
-    };
-    let behind = match (sync.source_revision, sync.behind_ms) {
-        (None, _) => "-".to_owned(),
-        (Some(newest), None | Some(0..1_000)) => newest.saturating_sub(sync.revision).to_string(),
-        (Some(newest), Some(time)) => {
-            format!("{} ({})", newest.saturating_sub(sync.revision), Span(Duration::from_secs(time / 1_000)))
-        }
     };
     let verified = sync.compared.map_or("-".to_owned(), |compared| {
         let at = time(WallTime::new(compared.at_unix_ms));
@@ -379,7 +448,7 @@ fn row(sync: &SyncInfo) -> Vec<String> {
         sync.data.iter().map(part).collect::<Vec<_>>().join(" "),
         sync.sink.clone().unwrap_or_else(|| sync.source.join(",")),
         sync.revision.to_string(),
-        behind,
+        behind(sync).unwrap_or_else(|| "-".to_owned()),
         verified,
     ]
 }

@@ -18,7 +18,7 @@ pub enum SyncOrder {
     Resume,
     /// Compare all, and mend what differs.
     Verify,
-    /// Change the parts with the source.
+    /// Become the source, and have that one follow.
     Switch,
     /// End, as it stands.
     Promote,

@@ -17,7 +17,7 @@ use super::request::WriteError;
 use super::{Inner, Node};
 use crate::clock::Instant;
 use crate::state::{Level, Mirror, MirrorChange, Mirrors, Operation};
-use crate::types::Revision;
+use crate::types::{Revision, WallTime};
 use crate::watch;
 
 /// What the node that brings a mirror further knows of its source.
@@ -25,6 +25,8 @@ use crate::watch;
 pub struct SourceSeen {
     /// Its newest revision that was heard of.
     pub revision: Revision,
+    /// When it was last heard of; `None` if not since this node brings the mirror further.
+    pub at: Option<WallTime>,
     /// Up to where nothing is missing here. What changes no key of the mirror is noted in the state now and then only.
     pub reached: Revision,
     /// Since when it has something that is missing here.
@@ -37,6 +39,14 @@ pub struct SourceSeen {
     pub gaps: u64,
     /// Why the mirror does not come further, if so.
     pub trouble: Option<String>,
+}
+
+impl SourceSeen {
+    /// About how many bytes are missing where everything up to a revision has arrived.
+    #[must_use]
+    pub fn bytes_behind(&self, reached: Revision) -> u64 {
+        self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
+    }
 }
 
 /// Mirrors that do not come further, as the leader tells.
@@ -72,15 +82,17 @@ impl Collector for MirrorCollector {
         let Some(node) = self.0.upgrade().map(Node) else { return Ok(()) };
         let mirrors = node.mirrors();
         let here = |name: &str| mirrors.get(name).map(|mirror| node.mirror_reached(name, mirror).get() as f64);
-        let seen = |name: &str| node.source_seen(name);
+        let seen = |name: &str| node.source_seen(name).filter(|seen| seen.at.is_some());
+        let bytes = |name: &str| Some(seen(name)?.bytes_behind(node.mirror_reached(name, mirrors.get(name)?)) as f64);
         let behind = |name: &str| Some(seen(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
         type Figure<'a> = &'a dyn Fn(&str) -> Option<f64>;
-        let figures: [(_, _, Figure<'_>); 4] = [
+        let figures: [(_, _, Figure<'_>); 5] = [
             ("sync_revision", "Revision up to which everything is here, or the sink was told", &here),
             ("sync_source_revision", "Newest revision there is, as the leader knows it", &|name| {
                 Some(seen(name)?.revision.get() as f64)
             }),
             ("sync_behind_seconds", "Since when something is missing, as the leader knows it", &behind),
+            ("sync_behind_bytes", "About how much is missing, as the leader knows it", &bytes),
             ("sync_gaps", "How often changes were given up before a sink was told, since this node leads", &|name| {
                 Some(seen(name)?.gaps as f64)
             }),

@@ -17,6 +17,9 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// So many keys are compared at once by what they come to.
 const KEYS_ALIKE: u32 = 10_000;
 
+/// So many of the keys that a comparison mends are named in the log.
+const KEYS_NAMED: u64 = 10;
+
 /// What a stretch of keys comes to on both sides.
 enum Alike {
     /// The same; so far it has come.
@@ -68,11 +71,24 @@ impl Keeper {
             let here = self.here(&part.into, comparing.behind.as_ref()).await?;
             for step in differences(&at, comparing, there, here, &part.into) {
                 let now = step.now.clone();
+                self.name_differing(&at, &step);
                 self.take(&at, vec![step]).await?;
                 at = now;
             }
         }
         Ok(())
+    }
+
+    /// Logs the first keys that differ, unless this is the first copy, where all do.
+    fn name_differing(&self, at: &Progress, step: &MirrorStep) {
+        if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.compared.is_none()) {
+            return;
+        }
+        let named = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
+        for (key, value) in step.writes.iter().take(KEYS_NAMED.saturating_sub(named) as usize) {
+            let by = if value.is_some() { "put" } else { "delete" };
+            tracing::warn!(sync = self.name, key = %key.escape_ascii(), by, "a key differs from the source, and is mended");
+        }
     }
 
     /// Compares the next keys by what they come to.

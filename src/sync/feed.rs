@@ -56,6 +56,8 @@ impl Keeper {
         let own = self.node.status().cluster_id;
         let teller = Teller::new(own, declaration.data.clone());
         let mut line = Line { declaration: declaration.clone(), files: self.files.clone(), teller, taker: None };
+        // It falls behind also while the sink is away.
+        self.saw(self.node.revision());
         // Whoever declares one wants to know at once whether that will do, also while there is nothing to tell.
         line.reach().await.map_err(Stop::Trouble)?;
         let (mut at, mut is_told) = (mirror.progress, true);

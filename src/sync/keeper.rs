@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::files::Files;
-use crate::api::model::SyncDeclaration;
+use crate::api::model::{Code, SyncDeclaration};
 use crate::client::Error;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -59,7 +59,11 @@ pub(super) enum Stop {
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
-        Self::Trouble(format!("the source: {error}"))
+        let hint = match error.code() {
+            Some(Code::Unauthenticated) => "; --remote-token-file has to hold a token that it knows",
+            _ => "",
+        };
+        Self::Trouble(format!("the source: {error}{hint}"))
     }
 }
 
@@ -128,6 +132,7 @@ impl Keeper {
     }
 
     pub(super) fn saw(&mut self, revision: Revision) {
+        self.seen.at = Some(clock::wall());
         if revision > self.seen.revision {
             self.seen.revision = revision;
             if self.ahead.len() == AHEAD_MAX {

@@ -1,4 +1,4 @@
-//! A mirror: compares, follows, and changes the parts.
+//! A mirror: compares, follows, and switches over.
 //!
 //! Guarantees: a revision of the source is brought over whole, and behind the one before it. Leaves out: trying again (`keeper`), and
 //! that each counts once (`state::mirrors`).
@@ -56,7 +56,8 @@ impl Keeper {
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);
         let verify_at = WallTime::new(compared_at.get() + declaration.verify_ms.unwrap_or(VERIFY_MS));
         if clock::wall() >= verify_at {
-            return self.begin_comparing(&progress, newest).await.map(drop);
+            // As of what is here: newer changes are no differences, and are still to come one by one.
+            return self.begin_comparing(&progress, progress.revision).await.map(drop);
         }
         let Some(period) = declaration.period_ms.map(Duration::from_millis) else {
             return self.follow(&source, parts, progress, None).await.map(drop);
@@ -230,7 +231,7 @@ impl Keeper {
         }
     }
 
-    /// Changes the parts: nobody writes there any more, the last changes come here, the source follows this cluster, and everybody may
+    /// The switchover: nobody writes there any more, the last changes come here, the source follows this cluster, and everybody may
     /// write here. Each step can be done again.
     async fn switch(&mut self, source: &Client, declaration: &SyncDeclaration, at: Progress) -> Result<(), Stop> {
         let urls = self.node.client_urls();

@@ -182,7 +182,10 @@ async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
     let since = async || told(&receiver).split_off(before);
     until("everything is told once more", async || (since().await.len() >= 5).then_some(())).await;
     let events = since().await;
-    assert_eq!(shown(&events), ["gap", "snapshot", "put k/2 b", "put k/3 c", "progress"]);
+    let mut kinds = shown(&events);
+    // Different keys are told side by side.
+    kinds[2..4].sort();
+    assert_eq!(kinds, ["gap", "snapshot", "put k/2 b", "put k/3 c", "progress"]);
     assert_eq!(events[0]["data"]["revision"], newest);
 
     assert_eq!(http.send("POST", "/v1/syncs/hook/verify", &[], "").await.status(), 200);

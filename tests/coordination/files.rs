@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::http::Http;
 use crate::support;
+use crate::syncs::pairs;
 
 fn run(url: &str, folder: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -72,4 +73,42 @@ async fn a_value_is_as_long_as_the_cluster_allows_or_nothing_is_written() {
     assert_eq!(Http::new(&few.url).revision().await, 0, "nothing was written");
     let (code, told, said) = ran(&many.url, folder.path(), &["import", "keys.jsonl"]).await;
     assert_eq!((code, &told["written"]), (Some(0), &2.into()), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_tells_what_an_import_then_does_and_writes_nothing() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let (http, folder) = (Http::new(&node.url), folder.path());
+    std::fs::write(folder.join(".env"), "SAME=1\nOTHER=2\nNEW=3\nNEWER=4\n").unwrap();
+    http.put("SAME", "1").await;
+    http.put("OTHER", "1").await;
+    for (flags, counts, revision) in [
+        (&["skip", "--dry-run"][..], [2, 0, 1, 1], 2),
+        (&["replace", "--dry-run"], [2, 1, 1, 0], 2),
+        (&["replace"], [2, 1, 1, 0], 3),
+    ] {
+        let (_, told, said) = ran(&node.url, folder, &[&["import", ".env", "--existing"], flags].concat()).await;
+        assert_eq!(
+            ["written", "replaced", "same", "skipped"].map(|name| told[name].as_u64()),
+            counts.map(Some),
+            "{said}"
+        );
+        assert_eq!(http.revision().await, revision, "{flags:?}");
+    }
+}
+
+/// etcd 3.4.23 has made it, behind: `k/000` to `k/099` with their numbers, `k/001` anew, `k/002` deleted, `long`, and a key with a lease.
+const ETCD_SNAPSHOT: &[u8] = include_bytes!("etcd-3.4.snapshot.zst");
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_a_snapshot_that_etcd_has_made_the_newest_values_come_in() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    std::fs::write(folder.path().join("etcd.db"), zstd::decode_all(ETCD_SNAPSHOT).unwrap()).unwrap();
+    let (code, _, said) = ran(&node.url, folder.path(), &["import", "etcd.db", "--prefix", "old/"]).await;
+    assert!(code == Some(0) && said.contains("leases are left out (1)"), "{said}");
+    let mut expected: Vec<_> = (0..100).map(|at| (format!("k/{at:03}"), format!("{at}"))).collect();
+    expected[1].1 = "anew".to_owned();
+    expected.remove(2);
+    expected.push(("long".to_owned(), "x".repeat(10_000)));
+    assert_eq!(pairs(&Http::new(&node.url), "old/").await, expected);
 }

@@ -15,6 +15,7 @@ mod files;
 mod http;
 mod leases;
 mod locks;
+mod mirrors;
 mod proxy;
 mod retries;
 #[path = "../support/mod.rs"]

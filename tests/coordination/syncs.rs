@@ -9,7 +9,7 @@ use crate::http::{Http, Refused, refused};
 use crate::support::{self, PATIENCE};
 
 /// The keys with their values, without what they begin with.
-async fn pairs(http: &Http, prefix: &str) -> Vec<(String, String)> {
+pub(crate) async fn pairs(http: &Http, prefix: &str) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let items = http.list(&format!("prefix={prefix}&limit=1000")).await.items;
     items.iter().map(|item| (text(&item.key[prefix.len()..]), text(item.value.as_ref().unwrap()))).collect()
@@ -31,7 +31,7 @@ pub(crate) async fn syncs(http: &Http) -> Vec<SyncInfo> {
 }
 
 /// Once a sync has all that there is at its source, as the leader sees it.
-async fn in_step(http: &Http, source: &Http) -> SyncInfo {
+pub(crate) async fn in_step(http: &Http, source: &Http) -> SyncInfo {
     let newest = source.revision().await;
     until("the sync is in step", async || {
         let found = syncs(http).await.into_iter().next()?;
@@ -42,13 +42,13 @@ async fn in_step(http: &Http, source: &Http) -> SyncInfo {
     .await
 }
 
-async fn add(http: &Http, target: &str, sources: &[&str], from: &str, into: &str) {
+pub(crate) async fn add(http: &Http, target: &str, sources: &[&str], from: &str, into: &str) {
     let body = json!({ "source": sources, "data": [{ "from": from, "into": into }] }).to_string();
     let answer = http.send("PUT", target, &[], body).await;
     assert_eq!(answer.status(), 201, "{}", answer.text().await.unwrap());
 }
 
-async fn equal(source: (&Http, &str), here: (&Http, &str)) {
+pub(crate) async fn equal(source: (&Http, &str), here: (&Http, &str)) {
     until("both sides are equal", async || {
         (pairs(source.0, source.1).await == pairs(here.0, here.1).await).then_some(())
     })

@@ -162,6 +162,9 @@ pub struct SyncInfo {
     pub revision: u64,
     /// The newest revision of that cluster; only the leader knows it, all others say `null`.
     pub source_revision: Option<u64>,
+    /// When the leader last heard of that cluster, in milliseconds since the Unix epoch. What was written there since is in no figure.
+    #[serde(default)]
+    pub source_seen_at_unix_ms: Option<u64>,
     /// For how many milliseconds something has been missing, 0 if nothing is; known to the leader, too.
     #[serde(default)]
     pub behind_ms: Option<u64>,

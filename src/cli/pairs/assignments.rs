@@ -3,7 +3,12 @@
 //! Guarantees: quotes, escapes, comments and lines that go on are read as shells' and Java's readers do, and nothing is taken from the
 //! environment. Leaves out: which keys can stand there (`write`).
 
-use super::{Fault, Pair};
+use super::{Fault, Pair, offset};
+
+/// In which column of a line a slice of it begins.
+fn column(line: &str, slice: &str) -> usize {
+    line[..offset(line, slice)].chars().count() + 1
+}
 
 /// Whether a text can be a variable.
 pub(super) fn is_variable(name: &str) -> bool {
@@ -16,19 +21,21 @@ pub(super) fn is_variable(name: &str) -> bool {
 pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     let mut lines = text.lines().zip(1..);
-    while let Some((line, number)) = lines.next() {
-        let line = line.trim_start();
+    while let Some((whole, number)) = lines.next() {
+        let line = whole.trim_start();
         let line = line.strip_prefix("export ").map_or(line, str::trim_start);
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let Some((name, value)) = line.split_once('=') else {
-            faults.push(Fault::at_line(number, "there is no '='; it must be like NAME=value"));
+            let behind_name = line.trim_start_matches(|character: char| !character.is_whitespace());
+            faults.push(Fault::at(number, column(whole, behind_name), "there is no '='; it must be like NAME=value"));
             continue;
         };
+        let (begin, mut last) = (column(whole, value.trim_start()), (whole, number));
         let (name, mut value) = (name.trim(), value.to_owned());
         if name.is_empty() || name.contains(char::is_whitespace) {
-            faults.push(Fault::at_line(number, format!("'{name}' is no name")));
+            faults.push(Fault::at(number, column(whole, line), format!("'{name}' is no name")));
             continue;
         }
         let read = loop {
@@ -36,19 +43,20 @@ pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
                 Unquoted::Whole(read) => break Ok(read),
                 Unquoted::Open => match lines.next() {
                     // A value in quotes goes on.
-                    Some((more, _)) => value = format!("{value}\n{more}"),
-                    None => break Err("the quotes around the value never end".to_owned()),
+                    Some(more) => (value, last) = (format!("{value}\n{}", more.0), more),
+                    None => break Err(Fault::at(number, begin, "the quotes around the value never end")),
                 },
                 Unquoted::GoesOn(rest) => {
-                    break Err(format!(
+                    let why = format!(
                         "behind the quotes stands {rest}; the whole value must be in one pair of quotes, with \\\" for one in it"
-                    ));
+                    );
+                    break Err(Fault::at(last.1, last.0.trim_end().chars().count() - rest.chars().count() + 1, why));
                 }
             }
         };
         match read {
             Ok(read) => pairs.push(Pair { key: name.to_owned().into(), value: read.into(), line: number }),
-            Err(why) => faults.push(Fault::at_line(number, why)),
+            Err(fault) => faults.push(fault),
         }
     }
     (pairs, faults)
@@ -114,6 +122,8 @@ pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
+        // Of each line that is joined: at which byte it begins, its number, and its first column.
+        let mut pieces = vec![(0, number, column(line, line.trim_start()))];
         let mut line = line.trim_start().to_owned();
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
@@ -121,7 +131,8 @@ pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
         // An odd number of backslashes at its end: it goes on.
         while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();
-            let Some((more, _)) = lines.next() else { break };
+            let Some((more, number)) = lines.next() else { break };
+            pieces.push((line.len(), number, column(more, more.trim_start())));
             line.push_str(more.trim_start());
         }
         let mut is_escaped = false;
@@ -133,19 +144,25 @@ pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
         let (name, rest) = line.split_at(end.unwrap_or(line.len()));
         let rest = rest.trim_start();
         let rest = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start();
+        let fault = |slice: &str, why: &str| {
+            let at = offset(&line, slice);
+            let (begin, number, first) = pieces[pieces.partition_point(|piece| piece.0 <= at) - 1];
+            Fault::at(number, first + line[begin..at].chars().count(), why)
+        };
         match (unescaped(name), unescaped(rest)) {
-            (Ok(name), Ok(_)) if name.is_empty() => faults.push(Fault::at_line(number, "there is no name")),
+            (Ok(name), Ok(_)) if name.is_empty() => faults.push(fault(&line, "there is no name")),
             (Ok(name), Ok(value)) => pairs.push(Pair { key: name.into(), value: value.into(), line: number }),
-            (Err(why), _) | (_, Err(why)) => faults.push(Fault::at_line(number, why)),
+            (Err((slice, why)), _) | (_, Err((slice, why))) => faults.push(fault(slice, &why)),
         }
     }
     (pairs, faults)
 }
 
-fn unescaped(text: &str) -> Result<String, String> {
+/// An error has the text from the escapes on that are wrong.
+fn unescaped(text: &str) -> Result<String, (&str, String)> {
     let mut units: Vec<u16> = Vec::new();
     let mut read = String::new();
-    let mut characters = text.chars();
+    let (mut characters, mut rest) = (text.chars(), text);
     // Characters beyond the first plane are two escapes, one behind the other.
     let settle = |units: &mut Vec<u16>, read: &mut String| {
         let text = String::from_utf16(units).map_err(|_| "a \\u escape is half of a character".to_owned())?;
@@ -158,10 +175,12 @@ fn unescaped(text: &str) -> Result<String, String> {
         if escaped == Some('u') {
             let digits: String = characters.by_ref().take(4).collect();
             let unit = u16::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 4 && !digits.starts_with('+'));
-            units.push(unit.ok_or_else(|| format!("\\u{digits} is no character: four hexadecimal digits are"))?);
+            units
+                .push(unit.ok_or_else(|| (rest, format!("\\u{digits} is no character: four hexadecimal digits are")))?);
             continue;
         }
-        settle(&mut units, &mut read)?;
+        settle(&mut units, &mut read).map_err(|why| (rest, why))?;
+        rest = characters.as_str();
         read.push(match escaped {
             Some('n') => '\n',
             Some('r') => '\r',
@@ -171,7 +190,7 @@ fn unescaped(text: &str) -> Result<String, String> {
             None => character,
         });
     }
-    settle(&mut units, &mut read)?;
+    settle(&mut units, &mut read).map_err(|why| (rest, why))?;
     Ok(read)
 }
 

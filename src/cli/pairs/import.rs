@@ -75,7 +75,7 @@ enum Existing {
 
 /// What the cluster has under a key, compared with the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
+pub(super) enum Found {
     Nothing,
     Same,
     /// Another value, of this revision.
@@ -90,7 +90,7 @@ struct Tally {
     skipped: usize,
 }
 
-type Entry = (Key, Bytes);
+pub(super) type Entry = (Key, Bytes);
 
 impl Import {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
@@ -331,7 +331,7 @@ fn batches(entries: &[Entry]) -> Vec<&[Entry]> {
 }
 
 /// What the cluster has under a few keys.
-async fn look(client: &Client, batch: &[Entry]) -> Result<Vec<Found>, Failure> {
+pub(super) async fn look(client: &Client, batch: &[Entry]) -> Result<Vec<Found>, Failure> {
     let (mut found, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
     while let Some(part) = waiting.pop() {
         let get = |(key, _): &Entry| {

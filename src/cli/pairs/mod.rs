@@ -4,6 +4,8 @@
 //! revisions and leases, which mean nothing in another cluster.
 
 mod assignments;
+pub(super) mod differing;
+mod documents;
 mod etcd;
 pub(super) mod export;
 pub(super) mod import;
@@ -62,9 +64,26 @@ impl Fault {
         Self { place: format!("line {line}"), why: why.to_string() }
     }
 
+    /// Both count from 1. The columns of a table are its cells.
+    fn at(line: usize, column: usize, why: impl ToString) -> Self {
+        Self { place: format!("line {line}: column {column}"), why: why.to_string() }
+    }
+
+    /// Of JSON that begins in this line.
+    fn of_json(line: usize, error: &serde_json::Error) -> Self {
+        let why = error.to_string();
+        let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
+        Self::at(line + error.line().saturating_sub(1), error.column().max(1), why)
+    }
+
     fn of_key(key: &[u8], why: impl ToString) -> Self {
         Self { place: format!("the key '{}'", key.escape_ascii()), why: why.to_string() }
     }
+}
+
+/// At which byte of a text a slice of it begins.
+fn offset(text: &str, slice: &str) -> usize {
+    slice.as_ptr().addr() - text.as_ptr().addr()
 }
 
 /// The most faults that are told one by one.

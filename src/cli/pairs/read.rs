@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::assignments::{read_env, read_properties};
+use super::documents::{read_consul, read_manifest};
 use super::{Fault, Form, Pair};
 
 /// What a file comes to.
@@ -42,8 +43,8 @@ pub(super) fn read(form: Form, text: &str) -> Read {
         Form::Csv => read_table(text),
         Form::Env => read_env(text),
         Form::Properties => read_properties(text),
-        Form::Configmap => whole(text, of_manifest),
-        Form::Consul => whole(text, of_consul),
+        Form::Configmap => read_manifest(text),
+        Form::Consul => read_consul(text),
     }
 }
 
@@ -70,19 +71,18 @@ fn either(name: &str, plain: Option<String>, base64: Option<String>) -> Result<B
 fn read_lines(text: &str) -> Read {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
-        let read = serde_json::from_str::<Line>(line).map_err(|error| {
-            // Each line is a document of its own, whose first line this is.
-            let why = error.to_string();
-            let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
-            format!("column {}: {why}", error.column())
-        });
+        let read = serde_json::from_str::<Line>(line).map_err(|error| Fault::of_json(number, &error));
+        let field = |name: &str, plain, base64| {
+            let column = || line.find(&format!("\"{name}_base64\"")).unwrap_or(0) + 1;
+            either(name, plain, base64).map_err(|why| Fault::at(number, column(), why))
+        };
         let pair = read.and_then(|Line { key, key_base64, value, value_base64 }| {
-            let (key, value) = (either("key", key, key_base64)?, either("value", value, value_base64)?);
+            let (key, value) = (field("key", key, key_base64)?, field("value", value, value_base64)?);
             Ok(Pair { key, value, line: number })
         });
         match pair {
             Ok(pair) => pairs.push(pair),
-            Err(why) => faults.push(Fault::at_line(number, why)),
+            Err(fault) => faults.push(fault),
         }
     }
     (pairs, faults)
@@ -114,7 +114,11 @@ fn read_table(text: &str) -> Read {
                 continue;
             }
         };
-        let line = row.position().map_or(0, |position| position.line() as usize);
+        let line = row.position().map_or(0, |position| {
+            // A row is said to begin before empty lines, and in the middle of a CRLF.
+            let ends = text.bytes().skip(position.byte() as usize).take_while(|byte| b"\r\n".contains(byte));
+            position.line() as usize + ends.filter(|byte| *byte == b'\n').count()
+        });
         let place = |name: &str| row.iter().position(|cell| cell.trim().eq_ignore_ascii_case(name));
         if at == 0 && place("key").is_some() && place("value").is_some() {
             (columns, width) = ([place("key"), place("value"), place("encoding")], row.len());
@@ -127,94 +131,35 @@ fn read_table(text: &str) -> Read {
         if row.iter().skip(width).any(|cell| !cell.is_empty()) {
             let why =
                 format!("there are {} cells; {width} must be: a value with a separator in it needs quotes", row.len());
-            faults.push(Fault::at_line(line, why));
+            faults.push(Fault::at(line, width + 1, why));
             continue;
         }
         let [key, value, encoding] = columns.map(|column| column.and_then(|column| row.get(column)));
+        let fault = |of: usize, why: String| Fault::at(line, columns[of].unwrap_or(0) + 1, why);
         let pair = match (key, value, encoding.unwrap_or_default().trim()) {
             (Some(key), Some(value), "") => Ok((key.to_owned().into(), value.to_owned().into())),
             (Some(key), Some(value), "base64") => {
-                let decode = |name, text: &str| either(name, None, Some(text.to_owned()));
-                decode("key", key).and_then(|key| Ok((key, decode("value", value)?)))
+                let decode = |of: usize, text: &str| {
+                    STANDARD
+                        .decode(text)
+                        .map(Bytes::from)
+                        .map_err(|error| fault(of, format!("it is no base64: {error}")))
+                };
+                decode(0, key).and_then(|key| Ok((key, decode(1, value)?)))
             }
             (Some(_), Some(_), other) => {
-                Err(format!("the encoding '{other}' is unknown; it must be base64 or nothing"))
+                Err(fault(2, format!("the encoding '{other}' is unknown; it must be base64 or nothing")))
             }
-            _ => Err("there are no two columns; the first must be the key, the second the value".to_owned()),
+            _ => Err(Fault::at(
+                line,
+                row.len() + 1,
+                "there are no two columns; the first must be the key, the second the value",
+            )),
         };
         match pair {
             Ok((key, value)) => pairs.push(Pair { key, value, line }),
-            Err(why) => faults.push(Fault::at_line(line, why)),
+            Err(fault) => faults.push(fault),
         }
     }
     (pairs, faults)
-}
-
-/// Reads a document that is no list of lines.
-fn whole(text: &str, read: impl Fn(&Value, &mut Vec<Pair>) -> Result<(), String>) -> Read {
-    let mut pairs = Vec::new();
-    let parsed: Result<Value, _> = serde_json::from_str(text);
-    let faults = match parsed {
-        Err(error) => {
-            let why = error.to_string();
-            let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
-            vec![Fault::at_line(error.line(), format!("column {}: {why}", error.column()))]
-        }
-        Ok(value) => match read(&value, &mut pairs) {
-            Ok(()) => Vec::new(),
-            Err(why) => vec![Fault { place: "the document".into(), why }],
-        },
-    };
-    (pairs, faults)
-}
-
-/// A ConfigMap or a Secret, or a list of them, each then in a folder of its own, within that of its namespace if there are several.
-fn of_manifest(value: &Value, pairs: &mut Vec<Pair>) -> Result<(), String> {
-    if let Some(items) = value["items"].as_array() {
-        let namespace = |item: &'_ Value| item["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
-        let is_one = items.windows(2).all(|pair| namespace(&pair[0]) == namespace(&pair[1]));
-        for item in items {
-            let name = item["metadata"]["name"].as_str().ok_or("an item has no metadata.name")?;
-            // The same names are in several namespaces.
-            let name = if is_one { name.to_owned() } else { format!("{}/{name}", namespace(item)) };
-            let begin = pairs.len();
-            of_manifest(item, pairs)?;
-            for pair in &mut pairs[begin..] {
-                pair.key = [name.as_bytes(), b"/", &pair.key].concat().into();
-            }
-        }
-        return Ok(());
-    }
-    let is_secret = match value["kind"].as_str() {
-        Some("ConfigMap") => false,
-        Some("Secret") => true,
-        other => {
-            return Err(format!(
-                "its kind is {}; it must be ConfigMap, Secret or a list of them",
-                other.unwrap_or("missing")
-            ));
-        }
-    };
-    for (field, is_base64) in [("data", is_secret), ("stringData", false), ("binaryData", true)] {
-        for (name, value) in value[field].as_object().into_iter().flatten() {
-            let text = value.as_str().ok_or_else(|| format!("{field}.{name} is no text"))?.to_owned();
-            let read = if is_base64 { either(name, None, Some(text))? } else { text.into() };
-            pairs.push(Pair { key: name.clone().into(), value: read, line: 0 });
-        }
-    }
-    Ok(())
-}
-
-fn of_consul(value: &Value, pairs: &mut Vec<Pair>) -> Result<(), String> {
-    let all = value.as_array().ok_or("it is no list, as 'consul kv export' writes it")?;
-    for (entry, number) in all.iter().zip(1..) {
-        // The HTTP API begins them with capitals.
-        let field = |name: &str, of_api: &str| entry[name].as_str().or_else(|| entry[of_api].as_str());
-        let key = field("key", "Key").ok_or_else(|| format!("entry {number} has no key"))?;
-        // A folder is a key without a value that ends with a slash.
-        let value = either("value", None, Some(field("value", "Value").unwrap_or_default().to_owned()));
-        let value = value.map_err(|why| format!("entry {number} ({key}): {why}"))?;
-        pairs.push(Pair { key: key.to_owned().into(), value, line: 0 });
-    }
-    Ok(())
 }

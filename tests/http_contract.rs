@@ -1,6 +1,6 @@
 //! The HTTP contract, asked of running nodes: every call, every status and every code that can be provoked.
 //!
-//! Leaves out: `revision_compacted` (this version has no call that compacts) and `internal` (a healthy node has none);
+//! Leaves out: `revision_compacted` (`cluster_process/compaction.rs`) and `internal` (a healthy node has none);
 //! how they are told is tested beside the code. Limits of the accept loop are tested in `src/api/server/tests.rs`.
 
 #[path = "support/http.rs"]

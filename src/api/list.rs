@@ -264,12 +264,14 @@ struct Streaming {
     _pass: Pass,
 }
 
-/// Streams a whole range. Nothing is read before the client has taken what was read before.
+/// Streams a whole range. Nothing is read before the client has taken what was read before. A compaction on command
+/// breaks it off; one that the leader does by itself does not.
 fn stream_response(api: &Api, plan: Plan, view: StateView, pass: Pass) -> Result<Response, Failure> {
     let rest = Some(plan.range.clone());
     let start = Streaming { api: api.clone(), plan, view, rest, _pass: pass };
     let chunks = stream::try_unfold(start, |mut streaming| async move {
         let Some(range) = streaming.rest.take() else { return Ok(None) };
+        streaming.api.node().may_hold(streaming.view.revision()).map_err(std::io::Error::other)?;
         let read = streaming.plan.range_read(range, CHUNK_RECORDS_MAX, CHUNK_BYTES_MAX);
         let (view, keys_only) = (streaming.view.clone(), streaming.plan.keys_only);
         let read = streaming.api.service().scan(None, move || chunk(&view, &read, keys_only)).await;

@@ -174,6 +174,48 @@ fn contradictions_are_refused_with_a_way_out() {
 }
 
 #[test]
+fn history_is_an_age_a_size_or_a_number_and_never_nothing() {
+    assert_eq!(resolve("").unwrap().history, History::Share);
+    for (value, kept) in [
+        ("'all'", History::All),
+        ("'7d'", History::Age(Duration::from_secs(7 * 86_400))),
+        ("'10m'", History::Age(Duration::from_secs(600))),
+        ("'10GiB'", History::Bytes(10 << 30)),
+        ("'10MB'", History::Bytes(10_000_000)),
+        ("'1000'", History::Revisions(1_000)),
+        ("1000", History::Revisions(1_000)),
+    ] {
+        assert_eq!(resolve(&format!("history = {value}")).unwrap().history, kept, "{value}");
+    }
+    for (values, expected) in [
+        (["'0s'", "'0d'", "'0B'", "'0'", "0"], "keeps nothing; the least are 1, 1B and 1s"),
+        (["'10M'", "'-1d'", "-1", "''", "'for ever'"], "is neither an age such as 7d, nor a size"),
+    ] {
+        for value in values {
+            let refused = refusal(&format!("history = {value}"));
+            assert!(refused.contains(expected), "{value}: {refused}");
+        }
+    }
+}
+
+#[test]
+fn a_node_is_never_half_secured() {
+    let tls = ["tls_cert = '/c'", "tls_key = '/k'", "tls_ca = '/a'", "tls_client_ca = '/u'", "tls_optional = true"];
+    let jwt = ["jwt_keys = '/k'", "jwt_issuer = 'i'", "jwt_audience = 'a'", "jwt_claim = 'name'"];
+    for lines in [&tls[..], &jwt[..]] {
+        // Every choice of them, a bit for each; the first three are needed.
+        for bits in 1..(1_u32 << lines.len()) {
+            let chosen: Vec<_> = (0..lines.len()).filter(|at| bits & (1 << at) != 0).map(|at| lines[at]).collect();
+            let expected = if bits & 0b111 == 0b111 { "accepted" } else { "give all three" };
+            assert!(refusal(&chosen.join("\n")).contains(expected), "{chosen:?}");
+        }
+    }
+    for named in ["'i'", "'a'"] {
+        assert!(refusal(&jwt.join("\n").replace(named, "''")).contains("give all three"), "{named} is empty");
+    }
+}
+
+#[test]
 fn the_list_of_first_members_says_where_this_node_is_called() {
     let config = resolve("peer_addr = '0.0.0.0:7481'\ninitial_cluster = 'n1=h1:7481'").unwrap();
     assert_eq!(config.advertise_peer_addr.to_string(), "h1:7481");

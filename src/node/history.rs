@@ -1,19 +1,31 @@
 //! How much history is kept: the leader gives up the oldest by itself, and on command.
 //!
 //! Guarantees: what is younger than [`SETTLED`] is given up on command alone, so that listings in pages are not cut off; with
-//! [`History::Share`], which is the default, a small store keeps every revision, and no disk fills because of the past. Leaves out:
-//! what giving up does (`state`).
+//! [`History::Share`], which is the default, a small store keeps every revision, and no disk fills because of the past. Listings
+//! that are streamed hold their view, however long they take, and are ended on command alone. The log does not say who wanted a
+//! compaction, so whoever takes the command tells the members that it reaches. Leaves out: what giving up does (`state`).
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
 
 use super::Node;
 use super::read::barrier_error;
-use super::request::WriteError;
+use super::request::{ReadError, WriteError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::state::{Applied, Level, Mirror, Operation, Rejection};
-use crate::types::{Revision, WallTime};
+use crate::transport::Channel;
+use crate::types::{ClusterId, Revision, WallTime};
+
+/// The first byte of the news that history was given up on command. Format (1), cluster (8) and revision (8) follow, little-endian.
+pub(super) const COMPACTED: u8 = 0xF6;
+
+/// The format of that news.
+const VERSION: u8 = 1;
 
 /// Listings in pages, whose cursors any node may get, are done after so long.
 const SETTLED: Duration = Duration::from_secs(10 * 60);
@@ -82,12 +94,62 @@ impl History {
     }
 }
 
+/// The revision below which history was given up on command, as far as this process has heard.
+#[derive(Default)]
+pub(super) struct Commanded(AtomicU64);
+
+impl Commanded {
+    fn news(cluster: ClusterId, revision: u64) -> Bytes {
+        [&[COMPACTED, VERSION][..], &cluster.get().to_le_bytes(), &revision.to_le_bytes()].concat().into()
+    }
+
+    /// Takes note of news, and sends it back; `None` for what is none to this cluster.
+    pub(super) fn hear(&self, cluster: ClusterId, news: Bytes) -> Option<Bytes> {
+        let revision = u64::from_le_bytes(*news.last_chunk::<8>()?);
+        if news != Self::news(cluster, revision) {
+            return None;
+        }
+        self.0.fetch_max(revision, Ordering::Relaxed);
+        Some(news)
+    }
+}
+
 impl Node {
-    /// Gives up history below a revision; returns where it begins then. Raises the format level where that takes it.
+    /// Whether a view at this revision may be held on to, which keeps room from coming back.
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] once it was given up on command.
+    pub fn may_hold(&self, requested: Revision) -> Result<(), ReadError> {
+        let oldest = self.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
+        let commanded = Revision::new(self.0.peer_desk.commanded.0.load(Ordering::Relaxed));
+        if requested < oldest.min(commanded) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
+    }
+
+    /// Gives up history below a revision, and ends the listings that are streamed of it; returns where it begins then. Raises the
+    /// format level where that takes it.
     ///
     /// # Errors
     /// As [`Self::write`], and as [`Self::raise_level`].
     pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        let oldest = self.give_up(revision, deadline).await?;
+        self.0.peer_desk.commanded.0.fetch_max(revision.get(), Ordering::Relaxed);
+        // Below this level a member may not know such news.
+        if self.has_level(Level::COMPACTION).is_ok()
+            && let (Some(raft), Some(identity)) = (self.0.raft.get(), self.0.desk.identity())
+        {
+            let news = Commanded::news(identity.cluster, revision.get());
+            let deadline = deadline.min(clock::now() + self.0.timers.election_min);
+            let mut others = raft.roster().members;
+            others.remove(&raft.id());
+            let told = others
+                .values()
+                .map(|member| self.0.transport.call(&member.peer_addr, Channel::Control, news.clone(), deadline));
+            join_all(told).await;
+        }
+        Ok(oldest)
+    }
+
+    async fn give_up(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
         let applied = raft.reader().applied();
         if revision <= applied.compacted {
@@ -124,7 +186,7 @@ impl Node {
                 let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
                 let facts = Facts { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
                 let Some(revision) = history.begins(&facts, held) else { continue };
-                match node.compact(revision, clock::now() + TIMEOUT).await {
+                match node.give_up(revision, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history begins later"),
                     Err(error) => tracing::debug!(%error, "history was not given up"),
                 }
@@ -137,8 +199,6 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-
-    use bytes::Bytes;
 
     use super::*;
     use crate::state::{Command, MirrorChange, Principal, StateConfig, StateMachine, Txn, TxnOp};

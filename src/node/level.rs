@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::Node;
 use super::neighbours::silence;
+use super::read::barrier_error;
 use super::request::WriteError;
 use crate::clock::{self, Instant};
 use crate::raft::RaftNode;
@@ -91,7 +92,13 @@ impl Node {
         let levels = loop {
             // Whoever has said so before may be down by now, and come back with an older program.
             let told = self.ask_others(raft, deadline.min(clock::now() + self.0.timers.election_min)).await;
-            let levels = self.levels_by(to, |id| told.get(&id).map(|said| said.level));
+            let known_by = |id: NodeId| told.get(&id).map(|said| said.level);
+            let mut levels = self.levels_by(to, known_by);
+            if levels.level < to && levels.held_back_by.is_empty() {
+                // A node that has just started, or is behind, does not know all members.
+                raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+                levels = self.levels_by(to, known_by);
+            }
             // Who was silent may have been busy, but who has answered will say the same again.
             let is_sure = levels.level >= to || levels.held_back_by.iter().all(|(_, knows)| knows.is_some());
             if is_sure || clock::now() + RETRY_PAUSE * 2 >= deadline {

@@ -2,12 +2,13 @@
 //!
 //! The first byte tells them apart: Raft's messages begin with their format version, which stays below 128, forming
 //! messages with [`FORMING`], questions about the group with [`GROUP`], orders to hand over with [`TRANSFER`], to change
-//! the members with [`MEMBERSHIP`], news of off-site copies with [`ARCHIVE`], questions about leases with [`LEASE`].
+//! the members with [`MEMBERSHIP`], news of off-site copies with [`ARCHIVE`], questions about leases with [`LEASE`], news of
+//! a compaction with [`COMPACTED`].
 //!
 //! Guarantees: where callers have certificates, whoever is no member gets no further than to ask to be taken in; a node can be
 //! asked who it is at any time; Raft messages that come too early are refused without an answer, so that the sender tries again.
 //! Leaves out: what the messages mean (`raft`, `forming`, `group`, `leader_transfer`, `membership`, `archiving`, `leases`,
-//! `neighbours`).
+//! `history`, `neighbours`).
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use super::archiving::{ARCHIVE, Archiving};
 use super::forming::{FORMING, FormingDesk};
 use super::group::{GROUP, GroupDesk};
+use super::history::{COMPACTED, Commanded};
 use super::leader_transfer::TRANSFER;
 use super::leases::{LEASE, LeaseDesk};
 use super::membership::{self, MEMBERSHIP, Membership};
@@ -37,11 +39,12 @@ pub(super) struct PeerDesk {
     forming: Arc<FormingDesk>,
     room: OwnRoom,
     raft: OnceLock<Running>,
+    pub(super) commanded: Commanded,
 }
 
 impl PeerDesk {
     pub(super) fn new(forming: Arc<FormingDesk>, room: OwnRoom) -> Self {
-        Self { forming, room, raft: OnceLock::new() }
+        Self { forming, room, raft: OnceLock::new(), commanded: Commanded::default() }
     }
 
     /// From now on Raft's messages, questions about the group and orders are answered, too.
@@ -65,7 +68,7 @@ impl PeerHandler for PeerDesk {
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
-        let is_for_members = matches!(request.first(), Some(&(TRANSFER | LEASE | ARCHIVE)));
+        let is_for_members = matches!(request.first(), Some(&(TRANSFER | LEASE | ARCHIVE | COMPACTED)));
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
@@ -94,6 +97,9 @@ impl PeerDesk {
             }
             (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
             (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),
+            (Some(&COMPACTED), Some(running)) => {
+                Box::pin(std::future::ready(self.commanded.hear(running.membership.transfers.cluster, request)))
+            }
             (Some(_), Some(running)) => match caller {
                 Some(caller) => running.raft.handle_of(caller, channel, request),
                 None => running.raft.handle(channel, request),

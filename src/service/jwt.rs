@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, decode, decode_header};
 use ring::signature as ring;
@@ -57,6 +58,8 @@ struct Shared {
 struct Loaded {
     text: String,
     keys: Vec<Key>,
+    /// What is wrong with each key that is malformed.
+    faults: Vec<InvalidValue>,
 }
 
 struct Key {
@@ -125,21 +128,53 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 impl Key {
-    /// What can be used of a key; `None` for other kinds, and for those that are for something else.
-    fn of(key: &Value) -> Option<Self> {
-        let jwk: Jwk = serde_json::from_value(key.clone()).ok()?;
-        let is_for_signatures =
-            jwk.common.public_key_use.as_ref().is_none_or(|purpose| *purpose == PublicKeyUse::Signature);
-        let key = DecodingKey::from_jwk(&jwk).ok()?;
-        // Whoever reads the file could sign with a secret.
-        if !is_for_signatures || key.family() == AlgorithmFamily::Hmac {
-            return None;
-        }
-        let algorithms = match jwk.common.key_algorithm {
-            Some(algorithm) => vec![algorithm.to_string().parse().ok()?],
-            None => key.family().algorithms().to_vec(),
+    /// What can be used of a key, or what is wrong with it; `None` for other kinds, and for those that are for something else.
+    fn of(jwk: &Value) -> Result<Option<Self>, String> {
+        let optional = |name: &str| match &jwk[name] {
+            Value::Null => Ok(None),
+            Value::String(text) => Ok(Some(text.as_str())),
+            _ => Err(format!("\"{name}\" is no text")),
         };
-        Some(Self { id: jwk.common.key_id, algorithms, key })
+        let needed = |name: &str| optional(name)?.ok_or_else(|| format!("\"{name}\" is missing"));
+        let number = |name: &str, least: usize, most: usize| {
+            let text = needed(name)?;
+            let bytes = BASE64.decode(text).map_err(|_| format!("\"{name}\" is no base64url without padding"))?.len();
+            let allowed = if least == most { least.to_string() } else { format!("{least} to {most}") };
+            (least..=most)
+                .contains(&bytes)
+                .then_some(text)
+                .ok_or_else(|| format!("\"{name}\" has {bytes} bytes, not {allowed}"))
+        };
+        let Ok(named) = optional("alg")?.map(str::parse::<Algorithm>).transpose() else { return Ok(None) };
+        if optional("use")?.is_some_and(|purpose| purpose != "sig") {
+            return Ok(None);
+        }
+        let kind = needed("kty")?;
+        let curve = if matches!(kind, "EC" | "OKP") { needed("crv")? } else { "" };
+        let (key, mut algorithms) = match (kind, curve) {
+            ("RSA", _) => (
+                DecodingKey::from_rsa_components(number("n", 256, 1_024)?, number("e", 1, 5)?),
+                AlgorithmFamily::Rsa.algorithms().to_vec(),
+            ),
+            ("EC", "P-256") => {
+                (DecodingKey::from_ec_components(number("x", 32, 32)?, number("y", 32, 32)?), vec![Algorithm::ES256])
+            }
+            ("EC", "P-384") => {
+                (DecodingKey::from_ec_components(number("x", 48, 48)?, number("y", 48, 48)?), vec![Algorithm::ES384])
+            }
+            ("OKP", "Ed25519") => (DecodingKey::from_ed_components(number("x", 32, 32)?), vec![Algorithm::EdDSA]),
+            // Secrets, too: whoever reads the file could sign with one.
+            _ => return Ok(None),
+        };
+        algorithms.retain(|algorithm| named.is_none_or(|named| named == *algorithm));
+        if algorithms.is_empty() {
+            return Err("\"alg\" is for another kind of key".to_owned());
+        }
+        Ok(Some(Self {
+            id: optional("kid")?.map(str::to_owned),
+            algorithms,
+            key: key.map_err(|error| error.to_string())?,
+        }))
     }
 }
 
@@ -155,8 +190,17 @@ impl Loaded {
         let set: KeySet = serde_json::from_str(&text).map_err(|error| {
             wrong(&format!("it is no set of keys (JWKS), which begins with {{\"keys\": [: {error}"))
         })?;
-        let keys: Vec<Key> = set.keys.iter().filter_map(Key::of).collect();
-        Ok(Self { text, keys })
+        let (mut keys, mut faults) = (Vec::new(), Vec::new());
+        for (at, jwk) in set.keys.iter().enumerate() {
+            match Key::of(jwk) {
+                Ok(key) => keys.extend(key),
+                Err(why) => {
+                    let id = jwk.get("kid").map(|id| format!(" ({id})")).unwrap_or_default();
+                    faults.push(wrong(&format!("key {}{id}: {why}", at + 1)));
+                }
+            }
+        }
+        Ok(Self { text, keys, faults })
     }
 }
 
@@ -164,11 +208,14 @@ impl JwtKeys {
     /// Reads the keys.
     ///
     /// # Errors
-    /// [`InvalidValue`], which names the file.
+    /// [`InvalidValue`], which names the file, and the key if one is malformed.
     pub fn open(settings: JwtSettings) -> Result<Self, InvalidValue> {
         // Whoever has set another one before checks signatures as well.
         let _ = PROVIDER.install_default();
-        let loaded = Loaded::read(&settings.keys)?;
+        let mut loaded = Loaded::read(&settings.keys)?;
+        if !loaded.faults.is_empty() {
+            return Err(loaded.faults.remove(0));
+        }
         if loaded.keys.is_empty() {
             let (path, why) =
                 (settings.keys.display(), "it has no public key for signatures by RSA, P-256, P-384 or Ed25519");
@@ -207,6 +254,10 @@ impl JwtKeys {
             let Ok(read) = host::spawn_blocking(move || Loaded::read(&path)).await else { continue };
             match read {
                 Ok(new) if new.text != self.0.loaded.load().text => {
+                    // A malformed key must not keep one in force that was taken out beside it.
+                    for error in &new.faults {
+                        tracing::warn!(%error, "a key for web tokens is left out, and the node would not start with it");
+                    }
                     // Also none: that is how all are taken back.
                     tracing::info!(keys = new.keys.len(), "new keys for web tokens are in force");
                     self.0.loaded.store(Arc::new(new));
@@ -226,8 +277,6 @@ impl JwtKeys {
 #[cfg(test)]
 mod tests {
     use ::ring::rand::SystemRandom;
-    use base64::Engine as _;
-    use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
     use serde_json::json;
 
     use super::*;
@@ -257,11 +306,14 @@ mod tests {
     }
 
     fn open(text: &str) -> Result<JwtKeys, String> {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), text).unwrap();
+        open_at(tempfile::NamedTempFile::new().unwrap().path(), text)
+    }
+
+    fn open_at(path: &Path, text: &str) -> Result<JwtKeys, String> {
+        std::fs::write(path, text).unwrap();
         let named = |name: &str| name.to_owned();
         let (issuer, audience, claim) = (named("https://id.example"), named("quorate"), named("sub"));
-        let settings = JwtSettings { keys: file.path().to_owned(), issuer, audience, claim };
+        let settings = JwtSettings { keys: path.to_owned(), issuer, audience, claim };
         JwtKeys::open(settings).map_err(|error| error.to_string())
     }
 
@@ -310,6 +362,54 @@ mod tests {
     }
 
     #[test]
+    fn a_malformed_key_is_named_and_one_for_something_else_is_passed_over() {
+        let (issuer, bytes) = (Issuer::new(), |count: usize| BASE64.encode(vec![0xFF_u8; count]));
+        for (changes, expected) in [
+            (json!({"kty": null}), Err(r#""kty" is missing"#)),
+            (json!({"crv": 256}), Err(r#""crv" is no text"#)),
+            (json!({"y": null}), Err(r#""y" is missing"#)),
+            (json!({"x": "a+b="}), Err(r#""x" is no base64url"#)),
+            (json!({"crv": "P-384"}), Err(r#""x" has 32 bytes, not 48"#)),
+            (json!({"alg": "RS256"}), Err(r#""alg" is for another kind"#)),
+            (json!({"kty": "RSA", "n": bytes(128), "e": "AQAB"}), Err(r#""n" has 128 bytes, not 256 to 1024"#)),
+            (json!({"kty": "RSA", "n": bytes(256), "e": "AQAB", "alg": "PS256"}), Ok(2)),
+            (json!({"crv": "P-384", "x": bytes(48), "y": bytes(48)}), Ok(2)),
+            (json!({"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA"}), Ok(2)),
+            (json!({"kty": "OKP", "crv": "X25519"}), Ok(1)),
+            (json!({"crv": "P-521"}), Ok(1)),
+            (json!({"use": "enc"}), Ok(1)),
+            (json!({"alg": "ECDH-ES"}), Ok(1)),
+        ] {
+            let mut second = issuer.jwk("b");
+            second.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+            let opened = open(&json!({"keys": [issuer.jwk("a"), second]}).to_string());
+            match expected {
+                Ok(count) => assert_eq!(opened.unwrap().0.loaded.load().keys.len(), count, "{changes}"),
+                Err(why) => assert!(opened.unwrap_err().contains(&format!(r#"key 2 ("b"): {why}"#)), "{changes}"),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_come_and_go_with_the_file_and_stay_while_it_is_broken() {
+        let (old, new, file) = (Issuer::new(), Issuer::new(), tempfile::NamedTempFile::new().unwrap());
+        let keys = open_at(file.path(), &json!({"keys": [old.jwk("a")]}).to_string()).unwrap();
+        tokio::spawn(keys.clone().follow_file(CancellationToken::new()));
+        let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX});
+        let counts = |issuer: &Issuer| keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).is_some();
+        for (content, expected) in [
+            (json!("broken"), (true, false)),
+            (json!({"keys": [old.jwk("a"), new.jwk("b")]}), (true, true)),
+            (json!({"keys": [{"kty": "EC"}, new.jwk("b")]}), (false, true)),
+            (json!({"keys": []}), (false, false)),
+        ] {
+            std::fs::write(file.path(), content.to_string()).unwrap();
+            tokio::time::sleep(LOOK_EVERY * 3).await;
+            assert_eq!((counts(&old), counts(&new)), expected, "{content}");
+        }
+    }
+
+    #[test]
     fn a_file_without_a_key_to_check_with_is_refused() {
         for (text, says) in [
             ("{", "no set of keys"),
@@ -322,5 +422,18 @@ mod tests {
         }
         let saved_by_windows = format!("\u{feff}{}", json!({"keys": [Issuer::new().jwk("a")]}));
         assert!(open(&saved_by_windows).is_ok());
+    }
+
+    #[test]
+    fn fuzzed_keys_and_signed_tokens_are_read_or_refused() {
+        let issuer = Issuer::new();
+        let (set, header) = (json!({"keys": [issuer.jwk("b")]}).to_string(), json!({"alg": "ES256", "kid": "b"}));
+        let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX, "nbf": 1});
+        let keys = open(&set).unwrap();
+        crate::codec::fuzz::run([issuer.token(&header, &claims), claims.to_string(), set], |bytes| {
+            let text = String::from_utf8_lossy(bytes);
+            let signed = serde_json::from_slice(bytes).map(|claims| issuer.token(&header, &claims));
+            open(&text).is_ok() | keys.check(&signed.unwrap_or_else(|_| text.to_string())).is_some()
+        });
     }
 }

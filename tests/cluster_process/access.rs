@@ -5,11 +5,13 @@ use std::process::{Command, Output};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use quorate::workload::Access;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
 use crate::process::{Cluster, Settings, http};
+use crate::registers::Registers;
 
 /// Writes the public key of somebody who signs web tokens into a file; gives what signs.
 fn issuer(path: &Path) -> impl Fn(&Value) -> String + use<> {
@@ -108,4 +110,39 @@ async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members
     // The end is cut off: only who kept a hash notices.
     std::fs::write(&file, text.lines().take(2).map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     assert_eq!((verify(&[]).status.code(), verify(&["--holds", &hash]).status.code()), (Some(0), Some(4)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_are_asked_for_under_load_and_all_members_refuse_the_same_writes() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    let token = format!("quorate_0123456789abcdef_{}", "A".repeat(43));
+    let mut load = Registers::start_with(Access { tls: None, token: Some(token.clone()) }, &cluster.endpoints());
+    let nameless = cluster.nodes.iter().map(async |node| {
+        let (client, url) = (http(), node.url(&format!("/v1/kv/{}", node.name)));
+        for value in 0_u32..100_000 {
+            let status = client.put(&url).body(value.to_string()).send().await.unwrap().status();
+            if status == 401 {
+                return (node.name.clone(), value);
+            }
+        }
+        panic!("{} serves everybody", node.name);
+    });
+    let enable = async {
+        load.acknowledged(100).await;
+        let order = http().post(cluster.nodes[1].url("/v1/auth/enable")).json(&json!({"user": "root", "token": token}));
+        assert_eq!(order.send().await.unwrap().status(), 201);
+    };
+    let (refused, ()) = tokio::join!(futures::future::join_all(nameless), enable);
+    // What it applies anew must end as it did the first time.
+    cluster.nodes[2].kill();
+    cluster.nodes[2].start();
+    cluster.ready().await;
+    load.acknowledged(100).await;
+    load.judge(&cluster).await;
+    for (key, value) in refused {
+        let read = http().get(cluster.nodes[2].url(&format!("/v1/kv/{key}"))).bearer_auth(&token).send().await;
+        assert!(read.unwrap().json::<u32>().await.unwrap() < value, "{key} has what was refused");
+    }
+    assert!(quorate(&cluster.nodes[0].url(""), &token, &["auth", "disable"]).status.success());
+    cluster.converged().await;
 }

@@ -1,6 +1,6 @@
 //! History that was given up: gone on every node, over restarts and in snapshots, and nothing else is.
 
-use quorate::api::model::{CompactReply, Problem};
+use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
 
 use crate::process::{Cluster, Member, PATIENCE, Settings, http};
@@ -56,4 +56,40 @@ async fn history_that_was_given_up_is_gone_everywhere_and_for_good() {
     begins_at(&cluster, 40).await;
     let (_, body) = compact(&cluster.nodes[0], 10).await;
     assert_eq!(serde_json::from_str::<CompactReply>(&body).unwrap().compacted_revision, 40, "it does not come back");
+}
+
+/// Writes a hundred keys in one revision.
+async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, values: &[String]) {
+    let puts = (0..100)
+        .zip(values.iter().cycle())
+        .map(|(key, value)| format!(r#"{{"put":{{"key":"{prefix}/{key}","value":"{value}"}}}}"#));
+    let body = format!(r#"{{"success":[{}]}}"#, puts.collect::<Vec<_>>().join(","));
+    let write = client.post(node.url("/v1/txn")).header("quorate-timeout", "60s").body(body);
+    let answer = write.timeout(PATIENCE).send().await.unwrap();
+    assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compaction_on_command_ends_the_pages_and_streams_below_it_on_every_node() {
+    let cluster = Cluster::start(&Settings::default()).await;
+    // More than the sockets hold for a client that does not read.
+    for prefix in 0..10 {
+        put_hundred(&http(), &cluster.nodes[0], prefix, &["x".repeat(16_000)]).await;
+    }
+    let list = |at: usize, query: &str| http().get(cluster.nodes[at].url(&format!("/v1/kv{query}"))).timeout(PATIENCE);
+    let stream = async |at| list(at, "").header("accept", "application/x-ndjson").send().await.unwrap();
+    let page: Listing = list(0, "?limit=1").send().await.unwrap().json().await.unwrap();
+    let (below, cursor) = ([stream(0).await, stream(1).await], page.next_cursor.unwrap());
+    put_hundred(&http(), &cluster.nodes[0], 0, &[String::new()]).await;
+    let (kept, oldest) = (stream(1).await, page.revision + 1);
+    assert_eq!(compact(&cluster.nodes[0], oldest).await.0, 200);
+    cluster.converged().await;
+    for (at, stream) in below.into_iter().enumerate() {
+        assert!(stream.bytes().await.is_err_and(|error| !error.is_timeout()), "the stream of node {at} went on");
+        let next = list(at, &format!("?cursor={cursor}")).send().await.unwrap();
+        assert_eq!(next.status(), 410);
+        let problem: Problem = next.json().await.unwrap();
+        assert!(problem.detail.contains(&format!("the oldest that can be read is {oldest}")), "{problem:?}");
+    }
+    assert_eq!(kept.text().await.unwrap().lines().count(), 1_000);
 }

@@ -1,9 +1,16 @@
 //! TLS: a cluster is moved to it while it serves, certificates change under load, and who has none of the cluster's stays out.
 
+use std::io;
+
+use quorate::api::model::StatusReply;
 use quorate::tls::{Authority, ClientTls, Issued};
 use quorate::workload::Access;
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType, date_time_ymd};
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::moving::take_each_others_address;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, client_builder, http};
@@ -43,6 +50,20 @@ impl Site {
 
     fn client(&self) -> ClientTls {
         ClientTls::new(Some(&self.dir.path().join("ca.crt")), None).unwrap()
+    }
+
+    /// A caller whom the authority has signed this name for, until a year begins.
+    fn caller(&self, name: &str, until: i32, purposes: &[ExtendedKeyUsagePurpose]) -> ClientTls {
+        let (mut authority, mut params) = (CertificateParams::default(), CertificateParams::default());
+        authority.distinguished_name.push(DnType::CommonName, "Quorate authority of test");
+        let issuer = Issuer::new(authority, KeyPair::from_pem(&self.authority.files().key).unwrap());
+        params.subject_alt_names = vec![SanType::URI(format!("quorate://{name}").try_into().unwrap())];
+        params.not_after = date_time_ymd(until, 1, 1);
+        params.extended_key_usages = purposes.to_vec();
+        let (key, path) = (KeyPair::generate().unwrap(), |file: &str| self.dir.path().join(file));
+        std::fs::write(path("caller.crt"), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+        std::fs::write(path("caller.key"), key.serialize_pem()).unwrap();
+        ClientTls::new(Some(&path("ca.crt")), Some((&path("caller.crt"), &path("caller.key")))).unwrap()
     }
 
     /// Three nodes that speak TLS alone.
@@ -195,5 +216,91 @@ async fn a_member_with_a_certificate_of_somebody_else_is_refused_and_the_term_st
     cluster.nodes[at].settings = settings;
     cluster.nodes[at].start();
     cluster.nodes[at].ready().await;
+    cluster.converged().await;
+}
+
+/// A term that no elections of a test come to.
+const LATE_TERM: u64 = 1_000;
+
+/// Sends a node a heartbeat of member `from` as the leader of [`LATE_TERM`]; returns what is readable of the answer.
+async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::Result<String> {
+    let mut stream = caller.connect("localhost", TcpStream::connect(&to.peer_addr).await?).await?;
+    stream.write_all(b"QPER\x01\x01\x01\0").await?;
+    stream.flush().await?;
+    stream.read_u64().await?;
+    // Format and form, envelope, the tag of an append, its vote, and no entries.
+    let message = ([2_u8, 0], (to.cluster_id, from, to.id), 0_u8, (LATE_TERM, from, true), [0_u8; 3]);
+    let message = postcard::to_stdvec(&message).unwrap();
+    stream.write_u32(message.len() as u32).await?;
+    stream.write_all(&message).await?;
+    stream.flush().await?;
+    let mut answer = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut answer).await?;
+    Ok(String::from_utf8_lossy(&answer).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_another_cluster_move_no_term() {
+    let site = Site::new();
+    let mut cluster = site.cluster().await;
+    let first = &cluster.nodes[0];
+    let removed = first.http().delete(first.url("/v1/cluster/members/2?force=true")).send().await.unwrap();
+    assert_eq!(removed.status(), 200, "{}", removed.text().await.unwrap());
+    cluster.nodes.remove(1);
+    let (n1, both) = (cluster.converged().await, &[ServerAuth, ClientAuth]);
+    for (caller, from, why) in [
+        (site.client(), 3, "CertificateRequired"),
+        (site.caller("test/n3", 2001, both), 3, "CertificateExpired"),
+        (site.caller("test/client/n3", 4000, &[ClientAuth]), 3, "AccessDenied"),
+        (site.caller("other/n3", 4000, both), 3, "AccessDenied"),
+        (site.caller("test/n2", 4000, both), 2, "n2 says to be member 2, and there is none here"),
+        (site.caller("test/n2", 4000, both), 3, "member 3 is n3, and the certificate is that of n2"),
+    ] {
+        match claim_to_lead(&caller, from, &n1).await {
+            // A reset may overtake the alert.
+            Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {}
+            told => assert!(format!("{told:?}").contains(why), "{why}: {told:?}"),
+        }
+        assert!(cluster.converged().await.term < LATE_TERM, "{why}");
+    }
+    // The same message does it with the right certificate.
+    claim_to_lead(&site.caller("test/n3", 4000, both), 3, &n1).await.unwrap();
+    let moved = async {
+        while cluster.converged().await.term < LATE_TERM {
+            sleep(POLL).await;
+        }
+    };
+    timeout(PATIENCE, moved).await.expect("a member is believed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have() {
+    let site = Site::new();
+    let cluster = site.cluster().await;
+    let address = &cluster.nodes[0].client_addr;
+    let call = async |host| site.client().connect(host, TcpStream::connect(address).await?).await.map(drop);
+    call("localhost").await.unwrap();
+    for host in ["other.invalid", "n1", "127.0.0.2"] {
+        let refused = call(host).await.unwrap_err();
+        assert!(refused.to_string().contains("not valid for name"), "{host}: {refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handshake_that_stalls_is_ended_on_both_ports() {
+    let site = Site::new();
+    let cluster = site.cluster().await;
+    let mut stalled = Vec::new();
+    for address in [&cluster.nodes[0].client_addr, &cluster.nodes[0].peer_addr] {
+        // Nothing, and the beginning of a hello of 512 bytes.
+        for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(sent).await.unwrap();
+            stalled.push(stream);
+        }
+    }
+    for mut stream in stalled {
+        assert!(timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.is_ok(), "{stream:?} is held");
+    }
     cluster.converged().await;
 }

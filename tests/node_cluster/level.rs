@@ -1,24 +1,73 @@
-//! Members of two versions in one cluster: the format level rises only once all of them know it.
+//! Members of two versions in one cluster: the format level rises only once all of them know it. And what a leader does
+//! by itself as time passes.
+
+use std::sync::OnceLock;
 
 use bytes::Bytes;
+use quorate::host::SimulatedHost;
+use quorate::node::History;
 use quorate::state::{Level, TxnReply};
 use quorate::transport::{BoxFuture, Channel};
-use quorate::types::Selector;
+use quorate::types::{Selector, WallTime};
 
 use super::*;
 
 /// The first byte of what members ask each other for the time and the level that they know.
 const ECHO: u8 = 0xF8;
 
-/// A member that answers this question as the first version does: it sends back what it gets.
-struct FirstVersion(Arc<dyn PeerHandler>);
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// The first message that a member of the first version could not have read.
+type Unread = Arc<OnceLock<Bytes>>;
+
+/// A member that knows the messages of the first version (`c32aca7`) alone, and to this question sends back what it gets.
+struct FirstVersion(Arc<dyn PeerHandler>, Unread);
 
 impl PeerHandler for FirstVersion {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        match request.first() {
-            Some(&ECHO) => Box::pin(std::future::ready(Some(request))),
-            _ => self.0.handle(channel, request),
+        let is_known = match &request[..] {
+            [ECHO, ..] => return Box::pin(std::future::ready(Some(request))),
+            // Each with its format: forming, group and archive; transfer and membership.
+            [0xF0 | 0xF1 | 0xF4, 2, ..] | [0xF2 | 0xF3, 1, ..] => true,
+            // Raft: cluster, sender, addressee, and one of ten requests. Within a data centre none is packed.
+            [2, 0, body @ ..] => postcard::from_bytes::<[u64; 4]>(body).is_ok_and(|[.., tag]| tag < 10),
+            _ => false,
+        };
+        if is_known {
+            return self.0.handle(channel, request);
         }
+        let _ = self.1.set(request);
+        Box::pin(std::future::ready(None))
+    }
+}
+
+/// Three members, of which the last is of the first version, and where they are.
+async fn mixed(dir: &Path, unread: &Unread) -> ([TestNode; 3], BTreeMap<String, String>) {
+    raise_file_limit();
+    let (mut sockets, first) = listeners(&["n1", "n2", "n3"]).await;
+    let config = |name| config(dir, name, &first);
+    let older = |handler| Arc::new(FirstVersion(handler, unread.clone())) as Arc<dyn PeerHandler>;
+    let (third, second) = (sockets.pop().unwrap(), sockets.pop().unwrap());
+    let (n1, n2, n3) = tokio::join!(
+        start(config("n1"), sockets.pop().unwrap()),
+        start(config("n2"), second),
+        start_behind(config("n3"), third, older),
+    );
+    ([n1, n2, n3].map(Result::unwrap), first)
+}
+
+/// Puts the monotonic clock forward; it goes on from there, as sockets and disks take their time.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Node::deadline_in(PATIENCE);
+    while !holds() {
+        assert!(quorate::clock::now() < deadline, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -41,16 +90,8 @@ async fn refusal(node: &TestNode) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut sockets, first) = listeners(&["n1", "n2", "n3"]).await;
-    let config = |name| config(dir.path(), name, &first);
-    let older = |handler| Arc::new(FirstVersion(handler)) as Arc<dyn PeerHandler>;
-    let (third, second) = (sockets.pop().unwrap(), sockets.pop().unwrap());
-    let (n1, n2, n3) = tokio::join!(
-        start(config("n1"), sockets.pop().unwrap()),
-        start(config("n2"), second),
-        start_behind(config("n3"), third, older),
-    );
-    let (n1, n2, n3) = (n1.unwrap(), n2.unwrap(), n3.unwrap());
+    let unread = Unread::default();
+    let ([n1, n2, n3], first) = mixed(dir.path(), &unread).await;
     let revision = put(&n1.node, "k", "1").await.unwrap();
 
     let why = refusal(&n1).await;
@@ -60,12 +101,14 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     let refused = write(&n2.node, take_k()).await.unwrap_err();
     assert!(refused.to_string().contains("n3 runs a program that knows level 1 at most"), "{refused}");
     assert_eq!(n1.node.levels().level, Level::FIRST);
+    n1.node.compact(Revision::ZERO, Node::deadline_in(PATIENCE)).await.unwrap();
+    assert_eq!(unread.get(), None, "the first version can't read this");
 
     // Upgraded; but while it is away nobody knows what it will come back with.
     n3.stop().await;
     let why = refusal(&n1).await;
     assert!(why.contains("n3 does not answer"), "{why}");
-    let n3 = start(config("n3"), rebind(&first["n3"]).await).await.unwrap();
+    let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();
     n3.node.ready(Node::deadline_in(PATIENCE)).await.unwrap();
     let future = Revision::new(revision.get() + 1);
     n2.node.compact(future, Node::deadline_in(PATIENCE)).await.unwrap_err();
@@ -87,4 +130,50 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     for node in [n1, n2, n3] {
         node.stop().await;
     }
+}
+
+#[tokio::test]
+async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
+    let dir = tempfile::tempdir().unwrap();
+    let ([n1, n2, n3], first) = mixed(dir.path(), &Unread::default()).await;
+    // Asked at once, when they may not have heard yet who the members are.
+    for node in [&n2, &n1] {
+        let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap_err();
+        assert!(refused.to_string().contains("n3 runs a program"), "{refused}");
+    }
+    n3.stop().await;
+    skip(48 * HOUR).await;
+    let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();
+    let nodes = [n1, n2, n3];
+    for hours in [23, 2] {
+        until("all hear each other", || nodes.iter().all(|node| node.node.levels().held_back_by.is_empty())).await;
+        assert!(nodes.iter().all(|node| node.node.levels().level == Level::FIRST));
+        skip(hours * HOUR).await;
+    }
+    until("the level rises", || nodes.iter().all(|node| node.node.levels().level == Level::NEWEST)).await;
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn the_leader_gives_up_old_history_by_itself_and_ends_no_stream_by_that() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut sockets, first) = listeners(&["n1"]).await;
+    let n1 = start(config(dir.path(), "n1", &first), sockets.remove(0)).await.unwrap();
+    let node = &n1.node;
+    node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap();
+    node.keep_history(History::Revisions(1), |_| None, dir.path().to_owned());
+    let (oldest, kept) = (put(node, "k", "1").await.unwrap(), put(node, "k", "2").await.unwrap());
+    put(node, "k", "3").await.unwrap();
+    let later = SimulatedHost::new(0);
+    later.set_wall(WallTime::new(quorate::clock::wall().get() + HOUR.as_secs() * 1_000));
+    let later = later.enter();
+    skip(HOUR).await;
+    until("history is given up", || node.status().compacted_revision == kept).await;
+    drop(later);
+    node.may_hold(oldest).unwrap();
+    node.compact(kept, Node::deadline_in(PATIENCE)).await.unwrap();
+    assert!(node.may_hold(oldest).is_err() && node.may_hold(kept).is_ok());
+    n1.stop().await;
 }

@@ -60,9 +60,9 @@ impl Keeper {
             return self.begin_comparing(&progress, progress.revision).await.map(drop);
         }
         let Some(period) = declaration.period_ms.map(Duration::from_millis) else {
-            return self.follow(&source, parts, progress, None).await.map(drop);
+            return self.follow(&source, parts, progress, None, false).await.map(drop);
         };
-        let at = self.follow(&source, parts, progress, Some(newest)).await?;
+        let at = self.follow(&source, parts, progress, Some(newest), false).await?;
         self.rest(period, &at).await
     }
 
@@ -143,15 +143,16 @@ impl Keeper {
     }
 
     /// Brings over every change, as it comes: up to a revision if one is given, otherwise for a while. Returns how far it has come.
+    /// `switches` is what the caller has acted on: a switch may have been ordered since.
     async fn follow(
         &mut self,
         source: &Client,
         parts: &[SyncPart],
         mut at: Progress,
         until: Option<Revision>,
+        switches: bool,
     ) -> Result<Progress, Stop> {
         let options = WatchOptions { from_revision: Some(at.revision.next()), ..WatchOptions::default() };
-        let switches = self.node.mirrors().get(&self.name).is_some_and(|mirror| mirror.is_switching);
         let mut messages =
             pin!(source.watch_once(&Selector::Range(covering(parts.iter().map(|part| part.from.as_str()))?), options));
         let (mut steps, mut told, mut noted): (Vec<MirrorStep>, _, _) = (Vec::new(), at.revision, clock::now());
@@ -236,7 +237,9 @@ impl Keeper {
     async fn switch(&mut self, source: &Client, declaration: &SyncDeclaration, at: Progress) -> Result<(), Stop> {
         let urls = self.node.client_urls();
         if urls.is_empty() {
-            return Err(Stop::Trouble("no member here has told where clients reach it (--client-url)".to_owned()));
+            return Err(Stop::Trouble(
+                "no member here has told where clients reach it (--advertise-client-url)".to_owned(),
+            ));
         }
         let back = |part: &SyncPart| SyncPart { from: part.into.clone(), into: part.from.clone() };
         let data = declaration.data.iter().map(back).collect();
@@ -245,7 +248,7 @@ impl Keeper {
         source.put_sync(&name, &reverse, true, true).await?;
         // Asked behind that, since whoever answered may not know yet what was written last.
         let (_, last) = self.look(source, &declaration.data).await?;
-        self.follow(source, &declaration.data, at, Some(last)).await?;
+        self.follow(source, &declaration.data, at, Some(last), true).await?;
         source.order_sync(&name, SyncOrder::Resume).await?;
         let promote = MirrorChange::Remove { name: self.name.clone() };
         self.node.change_mirrors(promote, clock::now() + COMMAND_TIMEOUT).await?;

@@ -10,6 +10,8 @@ pub mod files;
 
 use std::cell::RefCell;
 use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -153,6 +155,16 @@ pub fn disk_space(path: &Path) -> Option<DiskSpace> {
     let disk = if is_simulated() { None } else { rustix::fs::statvfs(path).ok() }?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     Some(DiskSpace { free: bytes(disk.f_bavail), size: bytes(disk.f_blocks - disk.f_bfree + disk.f_bavail) })
+}
+
+/// Writes a small file, or another one in its place, by way of `<name>.tmp`; on return it is on disk.
+pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let temporary = folder.join(format!("{name}.tmp"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, folder.join(name))?;
+    File::open(folder)?.sync_all()
 }
 
 /// Does work that may block, beside the tasks of the runtime; a task among them on a made-up machine.

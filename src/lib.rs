@@ -8,6 +8,7 @@ pub mod client;
 pub mod clock;
 pub mod codec;
 pub mod config;
+pub mod encryption;
 pub mod host;
 mod net;
 pub mod node;

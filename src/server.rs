@@ -6,7 +6,7 @@
 
 use std::future::pending;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
@@ -14,10 +14,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::model::SyncDeclaration;
-use crate::api::{self, Api, ApiConfig, ApiMetrics, JwtKeys};
+use crate::api::{self, Api, ApiConfig, ApiMetrics, JwtKeys, SetupSecret};
 use crate::audit::AuditLog;
+use crate::encryption::{KeyError, KeySource, Rotation};
 use crate::net;
-use crate::node::{DirectoryError, History, Node, NodeConfig, StartError, Whereabouts};
+use crate::node::{self, DirectoryError, History, Node, NodeConfig, StartError, Whereabouts};
 use crate::state::Grant;
 use crate::sync;
 use crate::telemetry::Metrics;
@@ -45,10 +46,14 @@ pub struct ServerConfig {
 pub struct Extras {
     /// Its certificates.
     pub tls: Option<NodeTls>,
+    /// Where the key comes from that its directory is encrypted with.
+    pub encryption_key: Option<KeySource>,
     /// What it records.
     pub audit: Option<Audit>,
     /// Whose web tokens name users.
     pub jwt: Option<JwtKeys>,
+    /// What orders take until users are asked for.
+    pub setup_secret: Option<SetupSecret>,
     /// How often each client may ask in a second.
     pub client_rate_max: Option<u32>,
     /// Where files lie that syncs refer to; in the data directory if not given.
@@ -85,6 +90,9 @@ pub enum ServerError {
     /// A setting of the edge is out of its bounds.
     #[error(transparent)]
     Api(#[from] api::InvalidConfig),
+    /// There is no key for its directory.
+    #[error(transparent)]
+    Key(#[from] KeyError),
     /// The node can't start.
     #[error(transparent)]
     Node(#[from] StartError),
@@ -111,6 +119,13 @@ async fn listen(address: &str, purpose: &'static str, flag: &'static str) -> Res
         flag,
         source,
     })
+}
+
+fn unlock(dir: &Path, source: KeySource) -> Result<Rotation, ServerError> {
+    let masters = source.read_for(dir)?;
+    let keyring = node::unlock(dir, &masters).map_err(StartError::from)?;
+    tracing::info!(fingerprint = keyring.fingerprint(), "the data directory is encrypted");
+    Ok(Rotation::new(dir.to_owned(), keyring, source, masters))
 }
 
 impl Server {
@@ -145,7 +160,7 @@ impl Server {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on_with(
-        Extras { tls, audit, jwt, client_rate_max, sync_files, syncs }: Extras,
+        Extras { tls, encryption_key, audit, jwt, setup_secret, client_rate_max, sync_files, syncs }: Extras,
         config: ServerConfig,
         clients: TcpListener,
         peers: TcpListener,
@@ -154,7 +169,11 @@ impl Server {
         let metrics = Metrics::new();
         let transport_metrics = metrics.register(TransportMetrics::register);
         let transport = TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone());
+        let rotation = encryption_key.map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let node = Node::open(&config.node, Arc::new(transport))?;
+        if clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
+            node.mark_exposed();
+        }
         let client_addr = clients.local_addr().map_or(config.client_addr, |address| address.to_string());
         let text = metrics.clone();
         let api_metrics = metrics.register(ApiMetrics::register);
@@ -167,6 +186,7 @@ impl Server {
             node.audit_to(log);
         }
         client_rate_max.into_iter().for_each(|rate| api.bound_rates(rate));
+        setup_secret.into_iter().for_each(|secret| api.set_up_by(secret));
         jwt.iter().for_each(|keys| api.sign_in_by(keys.clone()));
         let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {
@@ -185,6 +205,10 @@ impl Server {
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
             server.clients.spawn(tls.clone().follow_files(stop_clients.clone()));
+        }
+        if let Some(rotation) = rotation {
+            server.metrics.register(|registry| rotation.register(registry));
+            server.clients.spawn(rotation.follow(stop_clients.clone()));
         }
         if let Some(keys) = jwt {
             server.clients.spawn(keys.follow_file(stop_clients.clone()));

@@ -18,8 +18,12 @@ use crate::http::Http;
 const METRICS: &str = include_str!("../docs/monitoring.md");
 
 /// Told only behind more than a small test does: a log that was purged, a place for backups, a certificate.
-const SELDOM: &[&str] =
-    &["quorate_raft_purged_index", "quorate_backup_exposure_seconds", "quorate_certificate_expires_timestamp_seconds"];
+const SELDOM: &[&str] = &[
+    "quorate_encryption_key_available",
+    "quorate_raft_purged_index",
+    "quorate_backup_exposure_seconds",
+    "quorate_certificate_expires_timestamp_seconds",
+];
 
 /// The first cells of the rows of the table of series, without their quotes.
 fn documented_series() -> BTreeSet<String> {

@@ -11,7 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::storage::{Engine, Order, Scan, SledConfig, SledEngine, Write};
+use quorate::encryption::{self, Keyring, MasterKeys};
+use quorate::storage::{self, Engine, Order, Scan, SledConfig, Write};
 use rand::Rng;
 use tempfile::TempDir;
 
@@ -60,7 +61,7 @@ fn batch(number: u64) -> Vec<Write> {
 }
 
 /// The newest batch in the store and every check of its state: exactly what the batches up to it leave behind.
-fn checked_newest(engine: &SledEngine) -> u64 {
+fn checked_newest(engine: &dyn Engine) -> u64 {
     let scan = |prefix: &'static [u8], end: &'static [u8]| {
         let scan = Scan {
             start: Bound::Included(prefix),
@@ -91,8 +92,15 @@ fn checked_newest(engine: &SledEngine) -> u64 {
     newest
 }
 
-fn open(directory: &Path) -> SledEngine {
-    SledEngine::open(directory, &SledConfig::default()).expect("the store opens behind a kill")
+fn masters() -> MasterKeys {
+    MasterKeys::parse(&[b'1'; 64]).expect("a key")
+}
+
+fn open(directory: &Path, config: &SledConfig) -> Box<dyn Engine> {
+    if let Some(home) = encryption::directory_of(directory) {
+        encryption::unlock(&home, Keyring::open(&home, &masters()).expect("its keyring"));
+    }
+    storage::open(directory, config).expect("the store opens behind a kill")
 }
 
 /// The child: goes on behind the newest batch until it is killed.
@@ -101,8 +109,8 @@ fn write_until_killed(directory: &Path) {
     // Every other child reopens its store at each flush, so that kills also meet closing and opening.
     let pinned_bytes = if random.random() { 0 } else { SledConfig::default().pinned_bytes };
     let config = SledConfig { pinned_bytes, ..SledConfig::default() };
-    let engine = SledEngine::open(directory, &config).expect("the store opens behind a kill");
-    let mut number = checked_newest(&engine);
+    let engine = open(directory, &config);
+    let mut number = checked_newest(&*engine);
     while number < BATCHES_MAX {
         for _ in 0..random.random_range(1..=BATCHES_PER_FLUSH_MAX) {
             number += 1;
@@ -133,7 +141,17 @@ fn killed_writers_lose_only_an_unflushed_tail() {
         write_until_killed(Path::new(&directory));
         return;
     }
+    kill_writers(&TempDir::new().expect("a temporary directory"));
+}
+
+#[test]
+fn killed_writers_of_an_encrypted_store_lose_only_an_unflushed_tail() {
     let home = TempDir::new().expect("a temporary directory");
+    Keyring::create(home.path(), &masters()).expect("a keyring");
+    kill_writers(&home);
+}
+
+fn kill_writers(home: &TempDir) {
     let directory = home.path().join("state");
     let mut random = rand::rng();
     let mut before = 0;
@@ -156,8 +174,8 @@ fn killed_writers_lose_only_an_unflushed_tail() {
         // What it still said before it died counts too.
         newest_flushed = lines.map_while(Result::ok).filter_map(|line| flushed(&line)).last().unwrap_or(newest_flushed);
 
-        let engine = open(&directory);
-        let newest = checked_newest(&engine);
+        let engine = open(&directory, &SledConfig::default());
+        let newest = checked_newest(&*engine);
         assert!(newest >= newest_flushed, "round {round}: batch {newest_flushed} was flushed, only {newest} is left");
         assert!(newest >= before, "round {round}: the store went back behind an earlier opening");
         before = newest;

@@ -11,8 +11,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate::encryption::Keyring;
 use quorate::storage::conformance::{self, Medium};
-use quorate::storage::{Engine, Error, FaultPoint, MemoryEngine, Order, Scan, Section, SledConfig, SledEngine, Write};
+use quorate::storage::{
+    EncryptedEngine, Engine, Error, FaultPoint, MemoryEngine, Order, Scan, Section, SledConfig, SledEngine, Write,
+};
 use tempfile::TempDir;
 
 /// A directory that goes away with the test, and how it is opened.
@@ -35,6 +38,52 @@ impl Medium for Directory {
     fn open(&self) -> Result<SledEngine, Error> {
         SledEngine::open(&self.0.path().join("state"), &self.1)
     }
+}
+
+/// The same with its keys.
+struct Encrypted(Directory, Arc<Keyring>);
+
+impl Encrypted {
+    fn new(directory: Directory) -> Self {
+        Self(directory, Arc::new(Keyring::ephemeral()))
+    }
+}
+
+impl Medium for Encrypted {
+    type Engine = EncryptedEngine;
+
+    fn open(&self) -> Result<EncryptedEngine, Error> {
+        let Self(Directory(home, config), keyring) = self;
+        EncryptedEngine::open(&home.path().join("state"), config, Arc::clone(keyring))
+    }
+}
+
+#[test]
+fn encrypted_sled_conforms() {
+    conformance::check(|| Encrypted::new(Directory::new()));
+    conformance::check(|| Encrypted::new(Directory::starved()));
+}
+
+#[test]
+fn below_an_encrypted_store_no_row_is_readable_none_changes_unseen_and_none_stays_for_ever() {
+    let all = |engine: &dyn Engine| {
+        let (start, end) = (Bound::Unbounded, Bound::Unbounded);
+        engine.scan(Scan { start, end, order: Order::Ascending, limit: ENDLESS, bytes_max: ENDLESS })
+    };
+    let (store, keys) = (Encrypted::new(Directory::new()), (0..40).map(|at| Bytes::from(format!("secret{at}"))));
+    let puts = keys.clone().map(|key| Write::Put(key, "secret".repeat(35).into()));
+    store.open().unwrap().commit(puts.collect()).unwrap();
+    let below = all(&store.0.open().unwrap()).unwrap();
+    for (at, (key, value)) in below.iter().enumerate() {
+        assert!(!String::from_utf8_lossy(&[&key[..], value].concat()).contains("secret"));
+        for forged in [Write::Delete(key.clone()), Write::Put(key.clone(), below[(at + 1) % below.len()].1.clone())] {
+            store.0.open().unwrap().commit(vec![forged]).unwrap();
+            assert!(matches!(store.open().and_then(|engine| all(&engine)), Err(Error::Damaged(_))), "{key:?}");
+        }
+        store.0.open().unwrap().commit(vec![Write::Put(key.clone(), value.clone())]).unwrap();
+    }
+    store.open().unwrap().commit(keys.map(Write::Delete).collect()).unwrap();
+    assert_eq!(all(&store.0.open().unwrap()).unwrap().len(), 2, "the first page and its fence");
 }
 
 /// A disk in memory that outlives its engine handles.
@@ -477,6 +526,11 @@ fn replay<M: Medium>(medium: &M, history: Vec<Step>) {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn encrypted_sled_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
+        replay(&Encrypted::new(Directory::new()), history);
+    }
 
     #[test]
     fn sled_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {

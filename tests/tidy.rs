@@ -22,13 +22,14 @@ struct Room {
 }
 
 /// Everything below the edge, for the rooms that may use all of it.
-const CORE: [&str; 13] = [
+const CORE: [&str; 14] = [
     "types",
     "codec",
     "host",
     "watch",
     "clock",
     "audit",
+    "encryption",
     "storage",
     "tls",
     "telemetry",
@@ -47,7 +48,8 @@ const ROOMS: &[Room] = &[
     Room { name: "net", may_use: &["host"], crates: &[] },
     Room { name: "clock", may_use: &["types", "host"], crates: &[] },
     Room { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
-    Room { name: "storage", may_use: &["types", "codec", "clock"], crates: &["sled"] },
+    Room { name: "encryption", may_use: &["codec", "host"], crates: &[] },
+    Room { name: "storage", may_use: &["types", "codec", "clock", "encryption"], crates: &["sled"] },
     Room {
         name: "tls",
         may_use: &["types", "codec", "host", "clock"],
@@ -59,15 +61,26 @@ const ROOMS: &[Room] = &[
         may_use: &["types", "host", "net", "clock", "tls", "telemetry"],
         crates: &["tokio_util::codec"],
     },
-    Room { name: "state", may_use: &["types", "codec", "storage"], crates: &[] },
+    Room { name: "state", may_use: &["types", "codec", "encryption", "storage"], crates: &[] },
     Room {
         name: "raft",
-        may_use: &["types", "codec", "host", "watch", "clock", "telemetry", "storage", "transport", "state"],
+        may_use: &[
+            "types",
+            "codec",
+            "host",
+            "watch",
+            "clock",
+            "telemetry",
+            "encryption",
+            "storage",
+            "transport",
+            "state",
+        ],
         crates: &["openraft", "raft_log", "codeq"],
     },
     Room {
         name: "backup",
-        may_use: &["types", "codec", "host", "watch", "clock", "storage", "state", "tls"],
+        may_use: &["types", "codec", "host", "watch", "clock", "encryption", "storage", "state", "tls"],
         crates: &["object_store", "age", "croner"],
     },
     Room { name: "node", may_use: &CORE, crates: &[] },
@@ -86,6 +99,7 @@ const ROOMS: &[Room] = &[
             "net",
             "clock",
             "audit",
+            "encryption::DataFile",
             "tls",
             "telemetry",
             "state",
@@ -126,6 +140,7 @@ const ROOMS: &[Room] = &[
             "net",
             "clock",
             "audit",
+            "encryption",
             "tls",
             "telemetry",
             "transport",

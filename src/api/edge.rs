@@ -28,7 +28,7 @@ use crate::audit::AuditLog;
 use crate::clock;
 use crate::net::Open;
 use crate::node::Node;
-use crate::service::{Admission, Caller, Deed, JwtKeys, Service, ServiceError};
+use crate::service::{Admission, Caller, Deed, JwtKeys, Service, ServiceError, SetupSecret};
 use crate::state::{Grant, Keys, Right};
 
 /// How long an order waits until this node knows what the others do.
@@ -82,6 +82,11 @@ impl Api {
     /// Has users known by web tokens as well, which these keys have signed.
     pub fn sign_in_by(&self, keys: JwtKeys) {
         self.service().sign_in_by(keys);
+    }
+
+    /// Has orders to the cluster take this secret until users are asked for.
+    pub fn set_up_by(&self, secret: SetupSecret) {
+        self.service().set_up_by(secret);
     }
 
     /// Lets each client ask so often in a second: a user, or an address without one.
@@ -167,6 +172,9 @@ impl Api {
             self.node().catch_up(deadline).await;
         }
         if asks == Asks::Nothing || !self.node().asks_for_users() {
+            if asks != Asks::Nothing && route.is_order(&call.head.method) {
+                self.admit_without_users(route, call)?;
+            }
             return self.count(route, call);
         }
         let shown = credentials::of(&call.head)?;
@@ -177,6 +185,16 @@ impl Api {
         };
         checked.map_err(ServiceError::from)?;
         self.count(route, call)
+    }
+
+    /// Whether an order is taken where nothing is known of users.
+    fn admit_without_users(&self, route: Route, call: &Call) -> Result<(), Failure> {
+        let may = self.service().may_set_up(&credentials::of(&call.head).unwrap_or_default());
+        // A node that starts has its audit log already, and must not turn away for good who may be an administrator.
+        if !may || route == Route::Audit {
+            self.node().knows_users()?;
+        }
+        if may { Ok(()) } else { Err(EdgeError::NoSetupSecret.into()) }
     }
 
     /// Counts a request against the rate of its client. Not those about the node: whoever checks its health must not be shut out.

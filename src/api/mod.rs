@@ -53,4 +53,4 @@ pub use openapi::openapi_json;
 pub use routes::router;
 pub use server::{serve, serve_with};
 
-pub use crate::service::{JwtKeys, JwtSettings};
+pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};

@@ -3,19 +3,22 @@
 //! Guarantees: `/healthz` says that the process answers and nothing more; `/readyz` proves now, by a read barrier, that
 //! linearizable reads are served. Leaves out: making the snapshot (`node`).
 
+use std::io::{self, Read as _};
+
 use axum::body::Body;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures::StreamExt;
+use futures::{Stream, StreamExt, stream};
 use http::header::{self, HeaderName, HeaderValue};
-use tokio_util::io::ReaderStream;
 
 use super::accept::{VARY, welcome};
 use super::call::Call;
 use super::edge::Api;
 use super::model::{Problem, RawBytes};
 use super::problem::{EdgeError, Failure};
+use crate::encryption::DataFile;
+use crate::host;
 use crate::node::ReadError;
 use crate::service::TIMEOUT_MAX;
 use crate::telemetry;
@@ -98,16 +101,18 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let deadline = api.service().deadline(call.timeout()?.or(Some(TIMEOUT_MAX)));
     let pass = api.admission().streams.enter(1)?;
     let snapshot = api.node().snapshot(deadline).await?;
-    let unreadable = |error: std::io::Error| {
+    let unreadable = |error: io::Error| {
         EdgeError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
-    let file = tokio::fs::File::open(&snapshot.path).await.map_err(unreadable)?;
+    let path = snapshot.path.clone();
+    let opened = host::spawn_blocking(move || DataFile::open(&path)).await;
+    let file = opened.map_err(io::Error::from).flatten().map_err(unreadable)?;
     let digest = format!("sha-256=:{}:", STANDARD.encode(snapshot.sha256));
     call.revision = Some(snapshot.revision);
     let (size, revision) = (snapshot.size, snapshot.revision);
     // The file and the place among the streams are held until the last piece is sent.
     let held = (snapshot, pass);
-    let pieces = ReaderStream::with_capacity(file, SNAPSHOT_CHUNK_BYTES).map(move |piece| {
+    let pieces = pieces_of(file).map(move |piece| {
         let _held = &held;
         piece
     });
@@ -119,4 +124,14 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
         headers.insert(REPR_DIGEST, digest);
     }
     Ok(response)
+}
+
+fn pieces_of(file: DataFile) -> impl Stream<Item = io::Result<Vec<u8>>> {
+    let next = |mut file: DataFile| {
+        let mut piece = vec![0; SNAPSHOT_CHUNK_BYTES];
+        let len = file.read(&mut piece)?;
+        piece.truncate(len);
+        Ok((len > 0).then_some((piece, file)))
+    };
+    stream::try_unfold(file, move |file| async move { host::spawn_blocking(move || next(file)).await? })
 }

@@ -61,6 +61,10 @@ impl From<Scarce> for Failure {
 pub(super) enum EdgeError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all")]
     UnknownEndpoint,
+    #[error(
+        "until users are asked for, this takes the setup secret as a token: what the nodes have in --setup-secret-file"
+    )]
+    NoSetupSecret,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
     MethodNotAllowed { method: Method, allowed: &'static str },
     #[error("the request has too many headers or too long ones; {headers} headers and {bytes} bytes are allowed")]
@@ -322,6 +326,7 @@ fn of_denial(denial: &Denial) -> Class {
 
 fn of_edge(error: &EdgeError) -> Class {
     match error {
+        EdgeError::NoSetupSecret => of_denial(&Denial::NotSignedIn),
         EdgeError::UnknownEndpoint => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
         EdgeError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
         EdgeError::HeadersTooLarge { .. } => {

@@ -114,4 +114,13 @@ mod tests {
         forged[3] = Record { request: "nothing".into(), ..record }.line().0;
         assert_eq!(faults(&forged), [(5, Fault::Foreign)]);
     }
+
+    #[test]
+    fn fuzzed_records_are_read_or_refused() {
+        crate::codec::fuzz::run([lines()[..2].join("\n")], |bytes| {
+            let mut chain = Chain::default();
+            crate::audit::number(bytes).is_some()
+                & String::from_utf8_lossy(bytes).lines().all(|line| chain.read(line).is_ok())
+        });
+    }
 }

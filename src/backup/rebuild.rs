@@ -16,7 +16,7 @@ use crate::state::snapshot::{Draft, SnapshotError, SnapshotReader};
 use crate::state::{
     self, BatchError, Checkpointer, Command, LoadError, LogContent, LogEntry, StateConfig, StateMachine,
 };
-use crate::storage::{self, Engine, SledConfig, SledEngine};
+use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// Steps that were read and wait to be applied; each is at most as large as an entry of the log.
@@ -435,7 +435,7 @@ impl Trial {
     /// # Errors
     /// [`RebuildError`].
     pub fn load(folder: &Path, cluster: ClusterId, snapshot: &Path) -> Result<Self, RebuildError> {
-        let engine = Arc::new(SledEngine::open(folder, &SledConfig::default())?);
+        let engine = Arc::from(storage::open(folder, &SledConfig::default())?);
         let (machine, _) = load(engine, StateConfig::new(TRIAL_OVERLAY_BYTES, 0), cluster, snapshot, None)?;
         Ok(Self { machine, replay: Replay::new(Target::Latest) })
     }

@@ -23,6 +23,7 @@ use super::segment::{SegmentError, SegmentReader};
 use super::times::{self, Weighing};
 use super::transfer::{FetchError, fetch};
 use crate::codec::framed::FrameError;
+use crate::encryption::DataFile;
 use crate::state::snapshot;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
@@ -234,7 +235,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StageE
 async fn kept(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, StageError> {
     let (object, file) = (object.clone(), path.to_owned());
     let look = tokio::task::spawn_blocking(move || {
-        if File::open(&file).and_then(|open| open.metadata()).is_ok_and(|meta| meta.len() != object.plain_bytes) {
+        if DataFile::open(&file).and_then(|open| open.size()).is_ok_and(|size| size != object.plain_bytes) {
             return false;
         }
         match object.kind {
@@ -294,13 +295,13 @@ impl Staged {
 struct Segment {
     object: Arc<Object>,
     path: PathBuf,
-    reader: SegmentReader<BufReader<File>>,
+    reader: SegmentReader<BufReader<DataFile>>,
 }
 
 impl Segment {
     fn open(object: &Object, path: &Path, cluster: ClusterId) -> Result<Self, StageError> {
         let object = Arc::new(object.clone());
-        let file = File::open(path).map_err(failed("open", path))?;
+        let file = DataFile::open(path).map_err(failed("open", path))?;
         let reader = SegmentReader::new(BufReader::with_capacity(READ_BUFFER_BYTES, file));
         let reader = reader.map_err(|error| unreadable(&object, path, error))?;
         let header = reader.header();

@@ -5,7 +5,7 @@
 //! name. Packing and unpacking happen on threads that may block; memory holds a few parts of an object, never all of a large
 //! one. Leaves out: making the object known (`catalogue`).
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,7 @@ use super::repository::{PART_BYTES, Repository, StoreError, part_bytes};
 use super::seal::{Identities, OpenError, OpenReader, Recipients, SealWriter, Sealed};
 use super::segment::{SegmentHeader, SegmentWriter, StateMark};
 use super::times;
+use crate::encryption::DataFile;
 use crate::host;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
@@ -197,7 +198,7 @@ async fn store_file<F: Future<Output = ()>>(
     let packing = host::spawn_blocking(move || {
         let sealing = SealWriter::new(Parts::new(parts, part_bytes), &keys)?;
         let mut sealing = BufWriter::with_capacity(PART_BYTES / 8, sealing);
-        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, File::open(file)?), &mut sealing)?;
+        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, DataFile::open(&file)?), &mut sealing)?;
         let (sealed, mut parts) = sealing.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
         parts.send()?;
         Ok::<_, io::Error>(sealed)
@@ -338,7 +339,7 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
     let temporary = PathBuf::from(temporary);
-    let mut out = BufWriter::with_capacity(1 << 20, File::create(&temporary).map_err(local(&temporary))?);
+    let mut out = BufWriter::with_capacity(1 << 20, DataFile::create(&temporary).map_err(local(&temporary))?);
     let opened = OpenReader::new(&mut hashed, is_encrypted(&object.name), identities);
     if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
         drop(opened);

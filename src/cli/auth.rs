@@ -49,7 +49,7 @@ pub(super) struct Status {}
 /// Serve users alone from now on; prints the token of the first administrator
 ///
 /// The token is shown this once. If the cluster is below format level 5, it is raised: from then on no member can go back to a
-/// program that does not know users.
+/// program that does not know users. Where the nodes have a --setup-secret-file, show that secret as your token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(super) struct Enable {

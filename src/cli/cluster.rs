@@ -24,13 +24,14 @@ impl Status {
         let replies = futures::future::join_all(clients.iter().map(|client| client.status())).await;
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
-        let (mut silent, mut format, mut quotas) = (Vec::new(), None, Vec::new());
+        let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
         for (endpoint, reply) in global.endpoint.iter().zip(replies) {
             match reply {
                 Ok(status) if out.format == Format::Json => out.json(&status.value)?,
                 Ok(status) => {
                     rows.push(row(&status.value));
                     format = format.or(status.value.format);
+                    open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
                     if quotas.is_empty() {
                         quotas = status.value.quotas;
                     }
@@ -50,9 +51,8 @@ impl Status {
         }
         out.finish()?;
         // The table is for programs too, which count its columns.
-        if let Some(format) = format.filter(|format| format.level < format.newest) {
-            note(&level::told(&format));
-        }
+        format.iter().for_each(|format| note(&level::told(format)));
+        open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
         quotas.iter().for_each(|quota| note(&quota::told(quota)));
         // Not everybody may see them, and older nodes have none.
         if silent.len() < global.endpoint.len()

@@ -38,12 +38,14 @@ mod snapshot;
 mod sync;
 mod tls;
 mod txn;
+mod unlocking;
 mod watch;
 mod workload;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
+use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use connect::Global;
@@ -119,6 +121,9 @@ pub fn run() -> ExitCode {
     let variables = std::env::vars_os().collect();
     let mut definition = environment::as_meant(Cli::command(), &variables);
     let matches = definition.try_get_matches_from_mut(std::env::args_os());
+    if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
+        return Failure::usage("--token shows it in the list of processes; use QUORATE_TOKEN or --token-file").report();
+    }
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),

@@ -12,7 +12,9 @@ use super::Failure;
 use super::connect::Global;
 use super::facts::{self, Fact, object, time};
 use super::output::Format;
+use super::unlocking::EncryptionArg;
 use crate::config::{BaseUrl, HostPort, Name};
+use crate::encryption;
 use crate::node::{Founding, NewCluster, Opened, RecoverError, Survivor};
 use crate::raft::{self, LogConfig};
 use crate::types::{ClusterId, LogPosition, Member, NodeId};
@@ -63,6 +65,8 @@ pub(super) struct Recover {
     /// Leave out so many revisions, more than can have been written and lost; history is given up. 0 for neither
     #[arg(long, value_name = "COUNT", default_value_t = SKIPPED_REVISIONS_DEFAULT)]
     pub(super) bump_revision: u64,
+    #[command(flatten)]
+    pub(super) encryption: EncryptionArg,
     /// Do not ask; for scripts
     #[arg(long)]
     pub(super) yes: bool,
@@ -76,6 +80,10 @@ impl Recover {
                 "standard input is no terminal, so nobody can confirm; give --yes to go on without",
             ));
         }
+        // No keyring is made where a name is mistyped.
+        let writes = self.as_new_cluster && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
+        let read = [self.from.as_deref(), Some(&*self.data_dir)];
+        self.encryption.unlock(&read.into_iter().flatten().collect::<Vec<_>>(), writes.then_some(&*self.data_dir))?;
         let opened = match &self.from {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
             Some(file) => Survivor::open_file(file, &self.data_dir, LogConfig::default()).await,
@@ -323,6 +331,9 @@ pub(super) fn next_steps(founded: &NewCluster, dir: &str) -> String {
          Then have the others join, each with an EMPTY directory and --join. Never start one with its old data.\n",
         member.name, member.name
     );
+    if encryption::keyring_of(dir.as_ref()).is_some() {
+        text += "The directory is encrypted: 'quorate serve' needs the same --encryption-key-from.\n";
+    }
     if let Some(aside) = &founded.aside {
         text += &format!("Keep {} until you have looked at the data; then it may be removed.\n", aside.display());
     }

@@ -17,6 +17,7 @@ use super::interrupt::interruptible;
 use super::output::Format;
 use super::recover::{self, Recover, SKIPPED_REVISIONS_DEFAULT};
 use super::restore_prefix::{PrefixArgs, Scratch, scratch};
+use super::unlocking::EncryptionArg;
 use super::{Failure, failure};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
@@ -77,6 +78,8 @@ pub(super) struct Restore {
     /// Leave out so many revisions, not as many as clients may have seen; history is given up. 0 for neither
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
+    #[command(flatten)]
+    encryption: EncryptionArg,
     #[command(flatten)]
     subtree: PrefixArgs,
     #[command(flatten)]
@@ -151,9 +154,18 @@ impl Restore {
         }
         let identities = self.keys.for_plan(&plan)?;
         if self.subtree.is_given() {
-            return interruptible(self.subtree.run(global, &repository, &plan, &identities, asks)).await;
+            return interruptible(self.subtree.run(
+                global,
+                &repository,
+                &plan,
+                &identities,
+                asks,
+                self.encryption.is_given(),
+            ))
+            .await;
         }
         let place = place.expect("it was asked for above");
+        self.encryption.unlock(&[], Some(&place.data_dir))?;
         let emptied = match Emptied::open(&place.data_dir).map_err(recover::failure)? {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(unfinished) => {
@@ -208,6 +220,7 @@ impl Restore {
             peer_addr: self.peer_addr,
             client_url: self.client_url,
             bump_revision: self.bump_revision.unwrap_or(SKIPPED_REVISIONS_DEFAULT),
+            encryption: self.encryption,
             yes: self.yes,
         })
     }

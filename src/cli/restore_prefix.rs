@@ -20,6 +20,7 @@ use crate::backup::rebuild::Reached;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::client::{Client, ListOptions, WriteOptions};
+use crate::encryption::{self, Keyring};
 use crate::node;
 use crate::state::{RangeRead, Record};
 use crate::storage::Order;
@@ -80,7 +81,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Makes a folder to work in.
+/// Makes a folder to work in. In an encrypted directory, where nodes have their drills, it gets a key that ends with this process.
 pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
     let mut builder = tempfile::Builder::new();
     let builder = builder.prefix("quorate-restore-");
@@ -88,6 +89,11 @@ pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
         Some(place) => builder.tempdir_in(place),
         None => builder.tempdir(),
     };
+    if let Ok(folder) = &made
+        && encryption::directory_of(folder.path()).is_some()
+    {
+        encryption::unlock(folder.path(), Keyring::ephemeral());
+    }
     made.map(Scratch).map_err(|error| {
         Failure::usage(format!("can't make a folder to work in: {error}; name another with --scratch"))
     })
@@ -106,6 +112,7 @@ impl PrefixArgs {
         plan: &Plan,
         identities: &Identities,
         asks: bool,
+        encrypts: bool,
     ) -> Result<(), Failure> {
         let prefix = self.prefix.unwrap_or_default().into_encoded_bytes();
         let into = self.into.unwrap_or_default();
@@ -118,6 +125,9 @@ impl PrefixArgs {
             )));
         }
         let folder = scratch(self.scratch.as_ref())?;
+        if encrypts {
+            encryption::unlock(folder.path(), Keyring::ephemeral());
+        }
         let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
         let (target, workshop, wanted) = (plan.target, folder.path().join("state"), range.clone());
         let reading = tokio::task::spawn_blocking(move || {

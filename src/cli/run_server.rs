@@ -15,7 +15,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio_util::sync::CancellationToken;
 
 use super::Failure;
-use crate::api::{ApiConfig, JwtKeys};
+use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ServeConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::node::{History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin, Whereabouts};
@@ -62,7 +62,9 @@ pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure>
         let (here, history) = (config.said.clone(), config.history);
         let jwt =
             config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
-        let extras = Extras { tls: open_tls(&config)?, jwt, ..extras(&config) };
+        let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
+        let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
+        let extras = Extras { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
         let peers = config.peer_addr.clone();
@@ -126,6 +128,7 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
 
 fn extras(config: &ServeConfig) -> Extras {
     Extras {
+        encryption_key: config.encryption_key.clone(),
         audit: Some(config.audit.clone()),
         client_rate_max: config.client_rate_max,
         sync_files: config.sync_files.clone(),

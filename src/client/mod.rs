@@ -79,6 +79,8 @@ struct Shared {
     attempts_max: u32,
     /// Whether writes get names.
     names: AtomicBool,
+    /// Whether each request shows a token.
+    has_token: bool,
 }
 
 /// What a [`Client`] is made of.
@@ -182,9 +184,12 @@ impl Builder {
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
+        let has_token = headers.contains_key(AUTHORIZATION);
         let http = http_client(self.tls, endpoints.are_encrypted(), headers)?;
         let Self { timeout, attempts_max, names, .. } = self;
-        Ok(Client { shared: Arc::new(Shared { http, endpoints, timeout, attempts_max, names: names.into() }) })
+        Ok(Client {
+            shared: Arc::new(Shared { http, endpoints, timeout, attempts_max, names: names.into(), has_token }),
+        })
     }
 }
 

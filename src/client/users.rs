@@ -32,14 +32,14 @@ impl Client {
     }
 
     /// Has the cluster serve users alone, this one being the first administrator. With a token of one's own it is sent again until its
-    /// outcome is known.
+    /// outcome is known, unless this client shows another: the setup secret.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be so, and without a token of one's own nobody knows it.
     pub async fn enable_auth(&self, user: &Name, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
         let request = EnableAuthRequest { user: user.to_string(), token };
         let mut call = order(Method::POST, format!("{AUTH}/enable"), &request)?;
-        if let Some(token) = &request.token {
+        if let Some(token) = request.token.as_ref().filter(|_| !self.shared.has_token) {
             // Once it is so, whoever repeats it must be known.
             let shown = HeaderValue::try_from(format!("Bearer {token}"));
             let shown = shown.map_err(|_| Error::Usage("the token is none".to_owned()))?;

@@ -7,6 +7,8 @@
 
 pub mod framed;
 #[cfg(test)]
+pub(crate) mod fuzz;
+#[cfg(test)]
 pub(crate) mod golden;
 pub mod ordered;
 #[cfg(test)]

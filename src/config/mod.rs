@@ -25,11 +25,12 @@ pub use settings::Settings;
 pub use sync::SyncSettings;
 pub use values::{
     Addresses, AuditRules, BaseUrl, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember, InvalidValue, Kept,
-    NAME_CHARS_MAX, Name, Rate, Size, Span, bare, wait,
+    KeyFrom, NAME_CHARS_MAX, Name, Rate, Size, Span, bare, wait,
 };
 
 use self::place::Place;
 use crate::api::{ApiConfig, JwtSettings};
+use crate::encryption::KeySource;
 use crate::node::{ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, Whereabouts};
 use crate::server::Audit;
 use crate::tls::TlsFiles;
@@ -229,6 +230,10 @@ pub struct ServeConfig {
     pub tls_is_optional: bool,
     /// Whose web tokens name users, if any do.
     pub jwt: Option<JwtSettings>,
+    /// The file with what orders take until users are asked for.
+    pub setup_secret_file: Option<PathBuf>,
+    /// Where the key comes from, if its directory is encrypted.
+    pub encryption_key: Option<KeySource>,
     /// How often each client may ask in a second.
     pub client_rate_max: Option<u32>,
     /// What it records of who does what.
@@ -289,6 +294,8 @@ impl ServeConfig {
             tls,
             tls_is_optional,
             jwt: jwt(&settings)?,
+            setup_secret_file: settings.setup_secret_file.clone(),
+            encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
             client_rate_max: settings
                 .client_rate_max
                 .map(|rate| between("client_rate_max", rate, 1, RATE_MAX))

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::backup::BackupSettings;
 use super::sync::SyncSettings;
-use super::values::{Addresses, AuditRules, BaseUrl, HostPort, InitialCluster, Kept, Name, Rate, Size, Span};
+use super::values::{Addresses, AuditRules, BaseUrl, HostPort, InitialCluster, Kept, KeyFrom, Name, Rate, Size, Span};
 use super::{ConfigError, LogFormat, paths};
 use crate::codec::text;
 
@@ -153,6 +153,18 @@ pub struct Settings {
     /// What in a web token names the user [default: sub]
     #[arg(long, env = "QUORATE_JWT_CLAIM", hide_env_values = true, value_name = "NAME")]
     pub jwt_claim: Option<String>,
+    /// File with a secret that orders to the cluster must show as their token until users are asked for
+    ///
+    /// So that no stranger makes the first administrator. The same on every node; 'openssl rand -hex 32' makes one
+    #[arg(long, env = "QUORATE_SETUP_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub setup_secret_file: Option<PathBuf>,
+    /// Encrypt log, state and snapshots with the key from FILE, env:NAME or command:LINE
+    ///
+    /// 'openssl rand -hex 32' makes one. A directory is encrypted from its first start on, or never. A key that is put before the
+    /// old one takes its place while the node serves
+    #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
+    pub encryption_key_from: Option<KeyFrom>,
     /// What is done with keys that the audit log records, beside orders to the cluster, sign-ins and refusals [default: nothing]
     ///
     /// read:secrets/,write: are reads of the keys that begin with secrets/, and all writes
@@ -289,7 +301,7 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub runtime_threads: Option<usize>,
-    /// Folder with the files that syncs refer to: tokens, secrets, certificates; 'sync-files' in the data directory if not given
+    /// Folder with the files that syncs refer to: tokens, secrets, certificates [default: sync-files in the data directory]
     ///
     /// Nothing else is read for them, whoever declares one
     #[arg(long, env = "QUORATE_SYNC_FILES", hide_env_values = true, value_name = "DIR")]

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
+use super::paths;
+use crate::encryption::KeySource;
 use crate::node::History;
 use crate::state::Grant;
 pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
@@ -325,6 +327,27 @@ impl FromStr for AuditRules {
     }
 }
 
+/// Where the key for encryption at rest comes from: `FILE`, `file:FILE`, `env:NAME` or `command:LINE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyFrom(pub KeySource);
+
+impl FromStr for KeyFrom {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        let file = |name| paths::at_home(paths::named(name).into()).map(KeySource::File);
+        let source = match text.trim().split_once(':').unwrap_or(("file", text.trim())) {
+            ("file" | "env" | "command", "") => Err(InvalidValue::new("it must be FILE, env:NAME or command:LINE")),
+            ("env", name) => Ok(KeySource::Variable(name.trim().to_owned())),
+            ("command", line) => Ok(KeySource::Command(line.to_owned())),
+            ("file", name) => file(name),
+            _ => file(text),
+        };
+        source.map(Self)
+    }
+}
+
+from_file_as_string!(KeyFrom, "a file, \"env:NAME\" or \"command:LINE\"");
 from_file_as_string!(AuditRules, "rules like \"read:secrets/,write:\"", joined by ",");
 from_file_as_string!(Addresses, "addresses like \"h1:7481,h2:7481\"", joined by ",");
 from_file_as_string!(InitialCluster, "members like \"n1=h1:7481,n2=h2:7481\"", joined by ",");

@@ -16,7 +16,7 @@ use super::directory::DirectoryError;
 use super::exchange::{PARTS, exists, failed, names, sync};
 
 /// What the folders are called; a number follows.
-const NAME: &str = "damaged-";
+pub(super) const NAME: &str = "damaged-";
 
 /// Behind the name of one that is not complete.
 const UNFINISHED: &str = ".tmp";

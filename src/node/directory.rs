@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! identity   who this is: framed (magic "QIDN"), checksummed, fsynced
+//! keyring    where it is encrypted; see `unlocking`
 //! members    see `last_members`
 //! whereabouts   see there
 //! LOCK       held by the running process
@@ -15,7 +16,7 @@
 //! refused. Leaves out: what lies in the other folders (`raft`).
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,12 +26,17 @@ use serde::{Deserialize, Serialize};
 
 use super::exchange;
 use crate::codec::framed::{self, FrameError};
+use crate::encryption::{self, KEYRING, KeyringError};
+use crate::host;
 use crate::raft::LOG_CHUNK_EXTENSION;
 use crate::state::Level;
 use crate::types::{ClusterId, NodeId};
 
 /// The version of the frame is the format level that the data may be at: a program that does not know it leaves all as it is.
 const MAGIC: [u8; 4] = *b"QIDN";
+
+/// Added to that version in an encrypted directory: a program without encryption would take all in there for damage.
+const ENCRYPTED: u8 = 0x80;
 
 /// The folder that takes what a restore reads. It goes once the new member is whole.
 pub(super) const RESTORE_STAGE: &str = "restore-stage";
@@ -78,6 +84,18 @@ pub enum DirectoryError {
         #[source]
         source: FrameError,
     },
+    /// It is encrypted, and was not unlocked.
+    #[error("{0} is encrypted; give its key with --encryption-key-from")]
+    Encrypted(PathBuf),
+    /// A key was given for data that has none.
+    #[error(
+        "{0} holds data and no keyring: it is not encrypted, or has lost that file; encryption begins in an empty directory, \
+         so put this one aside and let the node join again, or leave out --encryption-key-from"
+    )]
+    NoKeyring(PathBuf),
+    /// Its keyring can't be used.
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
     /// It belongs to a node of another name.
     #[error("{path} belongs to node {found}, not {expected}; give --name {found}, or another --data-dir")]
     OtherName {
@@ -124,10 +142,15 @@ impl DirectoryError {
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
-            Self::Identity { source, .. } => !matches!(source, FrameError::Newer { .. }),
+            Self::Identity { source, .. } | Self::Keyring(KeyringError::Frame(_, source)) => {
+                !matches!(source, FrameError::Newer { .. })
+            }
             Self::LogGone { .. } | Self::NoIdentity(_) => true,
             Self::Io { .. }
             | Self::InUse(_)
+            | Self::Encrypted(_)
+            | Self::NoKeyring(_)
+            | Self::Keyring(_)
             | Self::OtherName { .. }
             | Self::Exchanging { .. }
             | Self::Restoring { .. } => false,
@@ -148,8 +171,17 @@ impl Directory {
     /// Creates the directory if need be, readable for this user alone, and locks it.
     ///
     /// # Errors
-    /// [`DirectoryError::InUse`], if it is still locked after a second, or [`DirectoryError::Io`].
+    /// [`DirectoryError::InUse`], if it is still locked after a second, [`DirectoryError::Encrypted`] or [`DirectoryError::Io`].
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+        let directory = Self::lock(path)?;
+        if exchange::exists(&path.join(KEYRING))? && encryption::keyring_of(path).is_none() {
+            return Err(DirectoryError::Encrypted(path.to_owned()));
+        }
+        Ok(directory)
+    }
+
+    /// As [`Self::open`], encrypted or not.
+    pub(super) fn lock(path: &Path) -> Result<Self, DirectoryError> {
         let io = |action| move |source| DirectoryError::Io { action, path: path.to_owned(), source };
         let mut builder = fs::DirBuilder::new();
         #[cfg(unix)]
@@ -222,8 +254,16 @@ impl Directory {
             Err(source) => return Err(DirectoryError::Io { action: "read", path, source }),
         };
         let malformed = |source| DirectoryError::Identity { path: path.clone(), source };
-        let (version, body) = framed::open(MAGIC, Level::NEWEST.get(), &bytes).map_err(malformed)?;
-        *self.level.lock() = Level::new(version);
+        let (version, body) = framed::open(MAGIC, u8::MAX, &bytes).map_err(malformed)?;
+        let (level, newest) = (version & !ENCRYPTED, Level::NEWEST.get());
+        if level > newest {
+            return Err(malformed(FrameError::Newer { found: version, newest }));
+        }
+        match (version & ENCRYPTED != 0, encryption::keyring_of(&self.path)) {
+            (true, None) => return Err(DirectoryError::Encrypted(self.path.clone())),
+            (false, Some(_)) => return Err(DirectoryError::NoKeyring(self.path.clone())),
+            (true, Some(_)) | (false, None) => *self.level.lock() = Level::new(level),
+        }
         postcard::from_bytes(body).map(Some).map_err(|_| malformed(FrameError::Body))
     }
 
@@ -271,20 +311,13 @@ impl Directory {
 /// Writes the identity into a folder, marked with a format level; on return it is on disk.
 pub(super) fn write_identity(folder: &Path, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
     let body = postcard::to_stdvec(identity).expect("plain data into a growing vector can't fail");
-    write_file(folder, "identity", &framed::seal(MAGIC, level.get(), &body))
+    let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
+    write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
 }
 
 /// Writes a small file, or another one in its place; on return it is on disk.
 pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
-    let (path, tmp) = (folder.join(name), folder.join(format!("{name}.tmp")));
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&tmp)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&tmp, &path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().map_err(|source| DirectoryError::Io { action: "write", path: path.clone(), source })
+    host::replace_file(folder, name, bytes).map_err(exchange::failed("write", &folder.join(name)))
 }
 
 /// Syncs the folder that a directory lies in, so that all of it is not lost with its name. One that may be entered but not

@@ -17,15 +17,16 @@ use std::path::{Path, PathBuf};
 
 use super::directory::DirectoryError;
 use crate::audit;
+use crate::encryption::KEYRING;
 
 /// What makes a directory that of a member, each in one piece. Without the identity the rest is refused.
 pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
 
 /// What the folder is called that is to come; a number follows.
-const COMING: &str = "recovery-";
+pub(super) const COMING: &str = "recovery-";
 
 /// What the folder is called that takes what was there; the same number follows.
-const ASIDE: &str = "before-recovery-";
+pub(super) const ASIDE: &str = "before-recovery-";
 
 /// In the folder that is to come: what whoever made it wants to know when it goes on. It takes no place.
 const NOTE: &str = "note.json";
@@ -59,9 +60,12 @@ pub(super) fn is_leftover(name: &str) -> bool {
     number.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// Whether a name says nothing of a member: the lock, the audit log, what a crash has left, and what a file system makes at its root.
+/// Whether a name says nothing of a member: lock, keyring, audit log and files for syncs, what a crash has left, and what a file
+/// system makes at its root.
 pub(super) fn means_nothing(name: &str) -> bool {
-    name == "LOCK" || name == audit::FOLDER || name == "lost+found" || is_leftover(name)
+    ["LOCK", audit::FOLDER, "sync-files", "lost+found"].contains(&name)
+        || name.trim_end_matches(UNFINISHED) == KEYRING
+        || is_leftover(name)
 }
 
 /// Removes what a crash has left, while an exchange was prepared or at its very end.

@@ -273,4 +273,11 @@ mod tests {
         let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
         assert_eq!(decode::<Account>(old), Some(account()));
     }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run([encode(&account())], |bytes| {
+            decode::<Account>(bytes).is_some() | decode::<Question>(bytes).is_some()
+        });
+    }
 }

@@ -349,4 +349,11 @@ mod tests {
             assert_eq!(decode::<Order>(foreign), None, "{foreign:?}");
         }
     }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run(crate::codec::golden::read("transfer-messages-v1").values(), |bytes| {
+            decode::<Order>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+        });
+    }
 }

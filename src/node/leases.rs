@@ -481,4 +481,11 @@ mod tests {
         }
         assert_eq!(decode::<Answer>(b"\xF5\x02\x01"), None);
     }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
+            decode::<Question>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+        });
+    }
 }

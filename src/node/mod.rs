@@ -31,6 +31,7 @@ mod restoring;
 mod room;
 mod start;
 mod status;
+mod unlocking;
 mod users;
 mod whereabouts;
 mod write;
@@ -62,6 +63,8 @@ pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use restoring::{BuildMemory, Emptied, Restorable, RestoreError, Restored, state_at};
 pub use start::{NodeConfig, Origin, StartError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
+pub use unlocking::unlock;
+pub(crate) use unlocking::unlock_to_restore;
 pub use whereabouts::{Said, Whereabouts};
 
 use parking_lot::Mutex;
@@ -115,6 +118,8 @@ struct Inner {
     counting: tokio::sync::Mutex<()>,
     /// Where it is recorded who did what, if anywhere.
     audit: OnceLock<AuditLog>,
+    /// Whether clients are served on another address than loopback.
+    is_exposed: std::sync::atomic::AtomicBool,
 }
 
 impl Node {
@@ -136,6 +141,11 @@ impl Node {
     /// once, before [`Self::start`].
     pub fn audit_to(&self, log: AuditLog) {
         let _ = self.0.audit.set(log);
+    }
+
+    /// Other machines can reach its client port, whatever URL it tells.
+    pub(crate) fn mark_exposed(&self) {
+        self.0.is_exposed.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Answers the calls of other members, from the first moment on.

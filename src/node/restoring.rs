@@ -21,7 +21,7 @@ use crate::backup::stage::Staged;
 use crate::raft::{self, Founder, LogConfig, Raise, Recovered};
 use crate::state::snapshot::Draft;
 use crate::state::{Level, StateConfig, StateMachine};
-use crate::storage::{self, SledConfig, SledEngine};
+use crate::storage::{self, SledConfig};
 use crate::types::{ClusterId, Member};
 
 /// Memory for building a state, in bytes.
@@ -278,7 +278,7 @@ fn build(
     seen: impl Fn(usize),
 ) -> Result<(StateMachine, Option<Draft>, Reached), RestoreError> {
     let config = SledConfig { cache_bytes: memory.read, pinned_bytes: memory.written, ..SledConfig::default() };
-    let engine = Arc::new(SledEngine::open(folder, &config)?);
+    let engine = Arc::from(storage::open(folder, &config)?);
     let state = StateConfig::new(memory.overlay, memory.values);
     let (mut machine, draft) = rebuild::load(engine, state, staged.cluster, &staged.snapshot, draft)?;
     let reached = rebuild::replay(&mut machine, staged.steps(), target, seen)?;

@@ -191,6 +191,7 @@ impl Node {
             leases: OnceLock::new(),
             counting: tokio::sync::Mutex::default(),
             audit: OnceLock::new(),
+            is_exposed: AtomicBool::new(false),
         };
         Ok(Self(Arc::new(inner)))
     }

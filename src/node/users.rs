@@ -3,7 +3,7 @@
 //! Guarantees: what is known here is as new as what is applied here. Leaves out: who asks, and what that one may (`service`).
 
 use super::Node;
-use super::request::WriteError;
+use super::request::{ReadError, WriteError};
 use crate::clock::Instant;
 use crate::state::{Level, Operation, UserChange, Users};
 use crate::watch;
@@ -19,6 +19,13 @@ impl Node {
     #[must_use]
     pub fn asks_for_users(&self) -> bool {
         self.0.raft.get().is_some_and(|raft| raft.users().borrow().are_asked())
+    }
+
+    /// Whether it can tell that no users are asked for: not while it starts, or has not caught up with its own joining.
+    pub(crate) fn knows_users(&self) -> Result<(), ReadError> {
+        let raft = self.raft().map_err(ReadError::NotReady)?;
+        let has_joined = raft.committed_roster().members.contains_key(&raft.id());
+        has_joined.then_some(()).ok_or_else(|| ReadError::NotReady("this node has not joined its cluster yet".into()))
     }
 
     /// Returns once what was acknowledged anywhere before is known here, or it can't be found out until the deadline.

@@ -14,9 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use crate::storage::{
-    self, Batch, Engine, Location, MemoryEngines, Order, Owner, Scan, SledConfig, SledEngine, Values,
-};
+use crate::encryption;
+use crate::storage::{self, Batch, Engine, Location, MemoryEngines, Order, Owner, Scan, SledConfig, Values};
 
 /// The part of an engine's memory that is for pages which were only read; the rest is for freshly written ones, and a
 /// checkpoint that finds more of those closes the engine and opens it again, which takes 0.1 to 0.2 s.
@@ -127,7 +126,7 @@ impl EngineHome {
                 let pinned_bytes = ((self.cache_bytes - read) as u64).max(WRITTEN_MIN);
                 let config =
                     SledConfig { cache_bytes: read, pinned_bytes, on_endless: end_process, ..SledConfig::default() };
-                Ok(Box::new(SledEngine::open(path, &config)?))
+                storage::open(path, &config)
             }
             Engines::Memory(engines) => {
                 std::fs::create_dir_all(path).map_err(|source| self.error("create", source))?;
@@ -173,7 +172,9 @@ fn condemned(path: &Path) -> PathBuf {
 /// Has the next start rebuild it; told where that is not possible.
 fn write_condemned(path: &Path, reason: &storage::Error) {
     let path = condemned(path);
-    if let Err(error) = std::fs::write(&path, reason.to_string()) {
+    // A reason may name a key.
+    let reason = encryption::keyring_of(&path).map_or_else(|| reason.to_string(), |_| "damage, as logged then".into());
+    if let Err(error) = std::fs::write(&path, reason) {
         tracing::error!(path = %path.display(), %error, "can't condemn a damaged state; remove state/ before the next start");
     }
 }
@@ -283,6 +284,10 @@ impl Values for Generation {
 
     fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, storage::Error> {
         self.with_values(|files| files.read(owner, at))
+    }
+
+    fn overhead_bytes(&self) -> u32 {
+        self.engine().values().map_or(0, Values::overhead_bytes)
     }
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, storage::Error> {

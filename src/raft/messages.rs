@@ -478,4 +478,11 @@ mod tests {
             let _ = decode_response(&bytes);
         }
     }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run(crate::codec::golden::read("peer-messages-v2").values(), |bytes| {
+            decode::<(Envelope, Request)>(bytes).is_ok() | decode_response(bytes).is_ok()
+        });
+    }
 }

@@ -277,4 +277,11 @@ mod tests {
             let _ = runtime.block_on(Unpacker::default().unpack(packed_as(64, &bytes)));
         }
     }
+
+    #[test]
+    fn fuzzed_frames_unpack_to_what_they_claim_or_not_at_all() {
+        crate::codec::fuzz::run([zstd::bulk::compress(&text(5_000)[HEAD_BYTES..], 1).unwrap()], |frame| {
+            unpacked(frame, 5_000).inspect(|message| assert_eq!(message.len(), HEAD_BYTES + 5_000)).is_ok()
+        });
+    }
 }

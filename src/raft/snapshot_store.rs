@@ -16,6 +16,7 @@ use super::membership::{MembershipError, decode_membership};
 use super::retention::is_outgrown;
 use super::snapshot_transfer::is_incoming;
 use super::types::SnapshotMeta;
+use crate::encryption::DataFile;
 use crate::state::PinnedState;
 use crate::state::snapshot::{self, SnapshotError};
 use crate::storage;
@@ -115,10 +116,8 @@ impl SnapshotHandle {
     /// It can't be read, does not begin as a snapshot, or is of another cluster.
     pub(super) fn open(path: PathBuf, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
         let meta = snapshot::inspect(&path)?;
-        let file_bytes = path
-            .metadata()
-            .map_err(|source| SnapshotStoreError::Dir { path: path.display().to_string(), source })?
-            .len();
+        let size = DataFile::open(&path).and_then(|file| file.size());
+        let file_bytes = size.map_err(|source| SnapshotStoreError::Dir { path: path.display().to_string(), source })?;
         Self::new(path, meta, file_bytes, None, cluster)
     }
 
@@ -354,8 +353,9 @@ impl SnapshotStore {
         }
         let incoming = self.dir.join(FOREIGN);
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
-        std::fs::copy(snapshot.path(), &incoming).map_err(io)?;
-        std::fs::File::open(&incoming).and_then(|file| file.sync_all()).map_err(io)?;
+        let (mut from, mut to) =
+            (DataFile::open(snapshot.path()).map_err(io)?, DataFile::create(&incoming).map_err(io)?);
+        std::io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).map_err(io)?;
         self.adopt(&incoming, snapshot.sha256()?).map(drop)
     }
 

@@ -439,4 +439,13 @@ mod tests {
         }
         assert!(all.len() <= 10 && all.contains_key(&99));
     }
+
+    #[test]
+    fn fuzzed_tokens_are_read_or_refused() {
+        crate::codec::fuzz::run([NewToken::new("ada", None, None, String::new()).unwrap().text], |bytes| {
+            let text = String::from_utf8_lossy(bytes).into_owned();
+            assert!(by_token(&Users::default(), &text).is_none());
+            NewToken::given("ada", text, String::new()).is_some()
+        });
+    }
 }

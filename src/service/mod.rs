@@ -15,6 +15,7 @@ mod locks;
 mod pace;
 mod rates;
 mod request;
+mod setup;
 mod sparing;
 mod watch;
 
@@ -29,6 +30,7 @@ pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
 pub(crate) use locks::{Claim, Held, LockError};
 pub(crate) use request::{Freshness, Request, Write};
+pub use setup::SetupSecret;
 pub(crate) use sparing::Sparing;
 pub(crate) use watch::{News, Sign, Watch, Watcher};
 
@@ -68,6 +70,7 @@ pub(crate) struct Service {
     passwords: access::Passwords,
     auditor: OnceLock<Arc<audit::Auditor>>,
     jwts: OnceLock<JwtKeys>,
+    setup: OnceLock<SetupSecret>,
     /// How often each client may ask, if that is bounded.
     rates: OnceLock<Rates<Client>>,
 }
@@ -89,6 +92,7 @@ impl Service {
             passwords: access::Passwords::default(),
             auditor: OnceLock::new(),
             jwts: OnceLock::new(),
+            setup: OnceLock::new(),
             rates: OnceLock::new(),
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn meta(engine: &dyn Engine, key: &[u8], place: Place) -> Result<Opti
 /// How long the value of a version is that the engine must have. The value is not read.
 pub(super) fn value_len(engine: &dyn Engine, key: &[u8], place: Place) -> Result<u64, Error> {
     let body = body(engine, key, place)?;
-    let (found, len) = decode_value_len(&body)?;
+    let (found, len) = decode_value_len(&body, engine.values().map_or(0, |values| values.overhead_bytes()))?;
     check_key(key, found, place)?;
     Ok(len)
 }

@@ -190,11 +190,11 @@ pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], Links), Error> {
     decode_head(body).map(|(head, _)| (head.key, head.links))
 }
 
-/// Reads the key of a record and how long its value is.
-pub(super) fn decode_value_len(body: &[u8]) -> Result<(&[u8], u64), Error> {
+/// Reads the key of a record and how long its value is; in a file it takes `overhead` bytes more.
+pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64), Error> {
     let (head, value) = decode_head(body)?;
     if body[0] == FILED_FORMAT {
-        return Ok((head.key, filed(body, value)?.location.len.into()));
+        return Ok((head.key, filed(body, value)?.location.len.saturating_sub(overhead).into()));
     }
     Ok((head.key, head.put.and_then(|put| put.apart).unwrap_or(value.len() as u64)))
 }

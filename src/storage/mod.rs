@@ -6,6 +6,7 @@
 //! immutable, versioned records and filter. Leaves out: what the bytes mean.
 
 pub mod conformance;
+mod encrypted;
 mod endless;
 mod engine;
 mod memory;
@@ -15,6 +16,7 @@ mod stamps;
 mod value_files;
 mod values;
 
+pub use encrypted::{EncryptedEngine, open};
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub use section::Section;

@@ -27,7 +27,7 @@ pub struct Location {
     pub file: u64,
     /// Where in the file the head of the value begins.
     pub offset: u64,
-    /// The length of the value.
+    /// The length of the value, and [`Values::overhead_bytes`].
     pub len: u32,
 }
 
@@ -59,6 +59,11 @@ pub trait Values: Send + Sync {
     /// # Errors
     /// [`Error`], local and fatal: [`Error::Damaged`] if it is not the value that this owner has there.
     fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error>;
+
+    /// By how much the length in a [`Location`] is greater than that of its value.
+    fn overhead_bytes(&self) -> u32 {
+        0
+    }
 
     /// Every file there is, by number, with its length in bytes.
     ///

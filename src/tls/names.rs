@@ -75,3 +75,25 @@ pub(super) fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option
 pub(super) fn cluster(certificate: &CertificateDer<'_>) -> Option<Name> {
     names(certificate).ok()?.first()?.parse().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzzed_certificates_and_keys_are_read_or_refused() {
+        let cluster: Name = "test".parse().unwrap();
+        let issued =
+            crate::tls::Authority::new(cluster.clone(), 9).unwrap().member("n1".parse().unwrap(), &[], 9).unwrap();
+        let file =
+            |bytes: &[u8]| tempfile::NamedTempFile::new().inspect(|file| std::fs::write(file, bytes).unwrap()).unwrap();
+        let der = crate::tls::pem::certificates(file(issued.certificate.as_bytes()).path()).unwrap();
+        crate::codec::fuzz::run([&der[0][..], issued.certificate.as_bytes(), issued.key.as_bytes()], |bytes| {
+            let (der, file) = (CertificateDer::from(bytes), file(bytes));
+            member(&der).is_ok()
+                | client(&der, &cluster).is_some()
+                | crate::tls::pem::authorities(file.path()).is_ok()
+                | crate::tls::pem::key(file.path()).is_ok()
+        });
+    }
+}

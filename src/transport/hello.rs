@@ -200,4 +200,11 @@ mod tests {
         assert_eq!(judge(OURS, *b"GET / HT"), None);
         assert_eq!(judge(OURS, *b"QPER\x01\x01\x63\x00"), Some(Err(Refusal::Channel)));
     }
+
+    #[test]
+    fn fuzzed_hellos_are_judged() {
+        crate::codec::fuzz::run([greet(OURS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"], |bytes| {
+            bytes.first_chunk().is_some_and(|heard| judge(OURS, *heard).is_some() | understand(OURS, *heard).is_ok())
+        });
+    }
 }

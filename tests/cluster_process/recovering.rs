@@ -25,7 +25,7 @@ fn recovery(node: &Member, flags: &[&str]) -> Command {
 }
 
 /// Runs it; what it said on standard output, and its exit code with standard error if it refused.
-fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i32>, String)> {
+pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i32>, String)> {
     let output = recovery(node, flags).output().unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     if output.status.code() != Some(0) {
@@ -36,7 +36,7 @@ fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i32>, String)
 }
 
 /// Waits until a node has said something.
-async fn says(node: &Member, what: &str) {
+pub(crate) async fn says(node: &Member, what: &str) {
     let deadline = Instant::now() + PATIENCE;
     while !node.said().contains(what) {
         assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.said());

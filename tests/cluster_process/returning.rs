@@ -35,7 +35,7 @@ const DAMAGES: [Damage; 6] = [
 ];
 
 /// Waits until a node votes under another id than the one it had, with three members in all; what the others know of it.
-async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberInfo {
+pub(crate) async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberInfo {
     let (other, name) = (&cluster.nodes[(at + 1) % 3], cluster.nodes[at].name.clone());
     let is_back = |members: &[MemberInfo]| {
         members.len() == 3 && votes(members, &name) == Some(true) && members.iter().all(|member| member.id != old)

@@ -339,7 +339,8 @@ async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_to
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_that_archives_makes_drills_and_leaves_nothing_behind() {
-    let cluster = Cluster::start(&Settings::default()).await;
+    // The harder case: the drill's process has not got the key of the directory that it works in.
+    let cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::encryption::source(1)])).await;
     let store = folder(&cluster, "store");
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms", "drill": "* * * * *"});
     let (status, added) = send(&cluster.nodes[0], "POST", "/v1/backups", &block).await;

@@ -134,6 +134,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a web page asks", EdgeError::FromBrowser { origin: "null".into() }.into()),
         ("a development cluster is called by a foreign name", EdgeError::ForeignHost { host: "x".into() }.into()),
         ("what comes is not HTTP/1.1", EdgeError::NotHttp.into()),
+        ("the setup secret is missing", EdgeError::NoSetupSecret.into()),
         ("nobody is signed in", ServiceError::from(Denial::NotSignedIn).into()),
         ("http:// is asked where only https:// is served", EdgeError::NotEncrypted.into()),
         ("the path and query are too long", EdgeError::UriTooLong { bytes: 1 }.into()),

@@ -14,7 +14,7 @@ fn keys() -> [(Identities, Recipients); 2] {
 }
 
 fn read_segment(path: &Path) -> Vec<LogEntry> {
-    let mut reader = SegmentReader::new(BufReader::new(File::open(path).unwrap())).unwrap();
+    let mut reader = SegmentReader::new(BufReader::new(fs::File::open(path).unwrap())).unwrap();
     let mut found = Vec::new();
     while let Some(entry) = reader.next_entry().unwrap() {
         found.push(entry);

@@ -4,7 +4,7 @@
 //! out: objects that are known to be missing are told twice.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,6 +23,7 @@ use super::super::segment::{SegmentError, SegmentReader, StateMark};
 use super::super::transfer::{self, FetchError};
 use super::{Finding, Level, Progress, Report, Run, Scope, VerifyError};
 use crate::codec::framed::FrameError;
+use crate::encryption::DataFile;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{ClusterId, LogPosition};
@@ -223,7 +224,7 @@ fn decode_segment(
     mut seen: impl FnMut(&LogEntry) -> Result<(), RebuildError>,
 ) -> Result<u64, Broken> {
     let broken = |error: &dyn std::fmt::Display| Broken::Content(error.to_string());
-    let file = File::open(path).map_err(|error| broken(&error))?;
+    let file = DataFile::open(path).map_err(|error| broken(&error))?;
     let mut reader = SegmentReader::new(BufReader::with_capacity(1 << 20, file))?;
     if reader.header().cluster != cluster {
         return Err(broken(&format!("it is of cluster {:016x}", reader.header().cluster.get())));

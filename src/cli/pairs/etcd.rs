@@ -315,4 +315,9 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn fuzzed_snapshots_are_read_or_refused() {
+        crate::codec::fuzz::run([snapshot()], |bytes| told(bytes.to_vec()).is_ok());
+    }
 }

@@ -63,7 +63,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_a_reader_panic(text in any::<String>()) {
+    fn no_text_makes_a_reader_panic(text in prop_oneof![any::<String>(), "[ \\n\\r\"\\\\=,ué]{0,24}"]) {
         for form in ALL {
             let _ = read(form, &text);
         }
@@ -88,7 +88,10 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
     assert_eq!(pairs(Form::Env, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     assert_eq!(
         faults(Form::Env, "A=1\nnonsense\nB='x"),
-        ["line 2: there is no '='; it must be like NAME=value", "line 3: the quotes around the value never end"]
+        [
+            "line 2: column 9: there is no '='; it must be like NAME=value",
+            "line 3: column 3: the quotes around the value never end"
+        ]
     );
     assert_eq!(
         pairs(Form::Env, "PASSWORD= # set me\nA='x' # why\nB=\"1  \n2\"")
@@ -98,7 +101,7 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
         ["", "x", "1  \n2"]
     );
     for pieces in ["A='it'\\''s'", "A='it\\'s'", "A=\"b\"c"] {
-        assert!(faults(Form::Env, pieces)[0].starts_with("line 1: behind the quotes stands "), "{pieces}");
+        assert!(faults(Form::Env, pieces)[0].contains(": behind the quotes stands "), "{pieces}");
     }
 }
 
@@ -115,7 +118,7 @@ fn properties_are_read_as_java_does() {
     ];
     assert_eq!(pairs(Form::Properties, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     for wrong in ["\\u12g4", "\\u+123"] {
-        assert!(faults(Form::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: {wrong}")));
+        assert!(faults(Form::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: column 3: {wrong}")));
     }
 }
 
@@ -134,8 +137,8 @@ fn a_table_is_read_whatever_spreadsheet_has_saved_it() {
         pairs(Form::Csv, "db,postgres://h;x\n,\n\"a;b;c\",1\n"),
         [("db", "postgres://h;x"), ("a;b;c", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()))
     );
-    assert!(faults(Form::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: there are 3 cells; 2 must be"));
-    assert!(faults(Form::Csv, "key,value\nonly\n")[0].starts_with("line 2: there are no two columns"));
+    assert!(faults(Form::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: there are 3 cells; 2 must be"));
+    assert!(faults(Form::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: there are no two columns"));
 }
 
 #[test]
@@ -164,8 +167,24 @@ fn lines_that_are_broken_are_all_told_with_line_and_column() {
     assert_eq!(read(Form::Jsonl, text).0.len(), 2);
     assert_eq!(
         faults(Form::Jsonl, text),
-        ["line 2: column 10: EOF while parsing an object", "line 4: there is no value"]
+        ["line 2: column 10: EOF while parsing an object", "line 4: column 1: there is no value"]
     );
+}
+
+#[test]
+fn every_form_tells_all_its_faults_where_they_stand() {
+    for (form, text, places) in [
+        (Form::Env, "export a b=1\nA=\"1\né\" x \n", [(1, 8), (3, 4)]),
+        (Form::Properties, " =1\na=b\\\n  é\\ud83d!", [(1, 2), (3, 4)]),
+        (Form::Csv, "key,value,encoding\r\nYQ==,!,base64\r\n\r\na,1,hex\r\n", [(2, 2), (4, 3)]),
+        (Form::Jsonl, "{\"key\":\"a\",\"value_base64\":\"!\"}\n{}", [(1, 12), (2, 1)]),
+        (Form::Configmap, "{\"kind\":\"Secret\",\"data\":{\n\"z\": 1,\n\"a\": \"!\"}}", [(2, 6), (3, 6)]),
+        (Form::Configmap, "{\"items\":[\n{\"kind\":\"ConfigMap\",\n\"data\":[]}]}", [(2, 1), (3, 8)]),
+        (Form::Consul, "[{},\r\n{\"key\":\"a\",\"value\":5},{\"key\":\"b/\",\"value\":null}]", [(1, 2), (2, 20)]),
+    ] {
+        let found: Vec<String> = read(form, text).1.into_iter().map(|fault| fault.place).collect();
+        assert_eq!(found, places.map(|(line, column)| format!("line {line}: column {column}")), "{text}");
+    }
 }
 
 #[test]
@@ -182,4 +201,15 @@ fn a_form_is_known_by_name_or_by_how_a_file_begins() {
     ] {
         assert_eq!(form_of(name, text), form, "{name}");
     }
+}
+
+#[test]
+fn fuzzed_files_of_every_form_are_read_or_refused() {
+    let all =
+        BTreeMap::from([("a".into(), "one \"é\"\ntwo".into()), ("B_2".into(), "7".into()), ("c".into(), vec![0xff])]);
+    crate::codec::fuzz::run(ALL.map(|form| written(form, &all).0), |bytes| {
+        let text = String::from_utf8_lossy(bytes);
+        let sound: Vec<_> = ALL.into_iter().filter(|form| faults(*form, &text).is_empty()).collect();
+        form_of("", &text).is_some_and(|form| sound.contains(&form))
+    });
 }

@@ -90,8 +90,8 @@ fn the_defaults_that_are_told_are_those_that_are_taken() {
     for option in options() {
         let (key, (default, _)) = (option.get_id().as_str(), told_by(&option));
         let given = resolved(&format!("{key} = '{default}'")).or_else(|| resolved(&format!("{key} = {default}")));
-        // Some are told in words, which no setting takes.
-        if default != "none" && given.is_some() {
+        // Some are told in words, which no setting takes but one for a folder.
+        if default != "none" && key != "sync_files" && given.is_some() {
             assert_eq!(given, resolved(""), "{key}");
             compared += 1;
         }

@@ -149,7 +149,8 @@ fn open_access(node: &Node) -> Option<(String, Cause)> {
         action: "give the programs tokens and serve users alone ('quorate auth enable'), as docs/security.md tells",
     };
     let url = node.0.member.client_url.as_str();
-    (!node.asks_for_users() && !url.is_empty() && !is_local(url)).then(|| ("clients".into(), cause()))
+    let is_exposed = node.0.is_exposed.load(std::sync::atomic::Ordering::Relaxed) || !(url.is_empty() || is_local(url));
+    (is_exposed && !node.asks_for_users()).then(|| ("clients".into(), cause()))
 }
 
 /// Whether the audit log can't be written.

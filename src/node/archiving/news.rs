@@ -190,4 +190,11 @@ mod tests {
     fn the_bytes_of_format_two_stay_readable() {
         assert_eq!(&encode(&message())[..], b"\xF4\x02\x07\x01\x02\x01\x04main");
     }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run([encode(&message())], |bytes| {
+            decode::<Message>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+        });
+    }
 }

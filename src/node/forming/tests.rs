@@ -299,3 +299,10 @@ async fn who_waits_to_be_taken_in_again_is_waited_for() {
     run_and_kill(&desks[0], &network, || true).await;
     assert_eq!(desks[0].identity(), None);
 }
+
+#[test]
+fn fuzzed_messages_are_read_or_refused() {
+    crate::codec::fuzz::run(crate::codec::golden::read("forming-messages-v2").values(), |bytes| {
+        super::decode::<super::Request>(bytes).is_ok() | super::decode::<super::Response>(bytes).is_ok()
+    });
+}

@@ -90,3 +90,10 @@ fn another_format_is_refused_by_number() {
     }
     assert!(decode::<Order>(&[MEMBERSHIP, VERSION, 1]).is_err());
 }
+
+#[test]
+fn fuzzed_messages_are_read_or_refused() {
+    crate::codec::fuzz::run(crate::codec::golden::read("membership-messages-v1").values(), |bytes| {
+        super::decode::<super::Order>(bytes).is_ok()
+    });
+}

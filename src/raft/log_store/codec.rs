@@ -5,7 +5,9 @@
 //! vote       format (1) | its complement (1) | term (8) | node (8) | granted by a quorum (1)
 //! payload    format (1) | kind (1) | length (4) | crc32c of the six bytes before (4) | body
 //! ```
-//! Integers are big-endian. raft-log frames each record with a type (4) and a CRC-32 (8), but knows no lengths: how long an
+//! In an encrypted directory the body is encrypted. Integers are big-endian.
+//!
+//! raft-log frames each record with a type (4) and a CRC-32 (8), but knows no lengths: how long an
 //! entry is stands only in its payload. Hence the checksum of its own over the head of the payload: without it one
 //! flipped bit in a length would look like a record that was cut off by a crash, and all that follows would be dropped.
 //! The head stays as it is in every future format, so that an old program can name a newer one.
@@ -19,6 +21,7 @@ use bytes::Bytes;
 use raft_log::codeq::{Decode, Encode};
 
 use super::flush::Flushed;
+use crate::encryption::{self, Keyring};
 use crate::raft::membership::of_v1;
 use crate::raft::types::{Entry, LeaderId, Payload, Vote};
 use crate::types::{LogIndex, LogPosition, MemberV1, NodeId, Term};
@@ -138,7 +141,7 @@ impl WalPayload {
                 (Kind::Membership, postcard::to_stdvec(&membership).map_err(io::Error::other)?.into())
             }
         };
-        if body.len() > ENTRY_BYTES_MAX {
+        if body.len() + encryption::OVERHEAD_BYTES > ENTRY_BYTES_MAX {
             let problem = format!("an entry of {} bytes is over the limit of {ENTRY_BYTES_MAX}", body.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
         }
@@ -162,6 +165,25 @@ impl WalPayload {
             }
         };
         Ok(Entry { log_id: position.into(), payload })
+    }
+
+    /// With its body encrypted for this position, where there are keys.
+    pub(super) fn encrypted(self, keyring: Option<&Keyring>, position: LogPosition) -> io::Result<Self> {
+        let Some(keyring) = keyring else { return Ok(self) };
+        Ok(Self { body: keyring.encrypt(&self.place(position)?, &self.body).into(), ..self })
+    }
+
+    /// The reverse of [`Self::encrypted`].
+    pub(super) fn decrypted(self, keyring: Option<&Keyring>, position: LogPosition) -> io::Result<Self> {
+        let Some(keyring) = keyring else { return Ok(self) };
+        let forged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("entry {position}: {error}"));
+        Ok(Self { body: keyring.decrypt(&self.place(position)?, &self.body).map_err(forged)?.into(), ..self })
+    }
+
+    fn place(&self, position: LogPosition) -> io::Result<Vec<u8>> {
+        let mut place = [&b"l"[..], &self.kind.tags()].concat();
+        position.encode(&mut place)?;
+        Ok(place)
     }
 
     fn head(&self) -> [u8; HEAD_BYTES] {
@@ -308,6 +330,18 @@ mod tests {
             let entry = WalPayload::decode(&bytes[..]).unwrap().decode_entry(position).unwrap();
             assert_eq!(entry, Entry { log_id: position.into(), payload });
         }
+    }
+
+    #[test]
+    fn an_encrypted_entry_opens_only_at_its_position_and_as_its_kind() {
+        let (keyring, here) = (Keyring::ephemeral(), LogPosition::default());
+        let keyring = Some(&keyring);
+        let plain = WalPayload::encode_entry(Payload::Normal(Bytes::from("batch").into())).unwrap();
+        let stored = plain.clone().encrypted(keyring, here).unwrap();
+        assert_eq!(stored.clone().decrypted(keyring, here).unwrap(), plain);
+        assert!(stored.clone().decrypted(keyring, LogPosition { index: LogIndex::new(1), ..here }).is_err());
+        assert!(WalPayload { kind: Kind::Blank, ..stored }.decrypted(keyring, here).is_err());
+        assert!(plain.decrypted(keyring, here).is_err());
     }
 
     #[test]

@@ -66,6 +66,7 @@ pub use scan::LostEnd;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 
+use crate::encryption;
 use crate::raft::types::Entry;
 use crate::types::{LogIndex, LogPosition, Term};
 use crate::watch;
@@ -303,6 +304,7 @@ impl LogStore {
         let inner = Inner {
             dir: dir.to_owned(),
             created: !exists,
+            keyring: encryption::keyring_of(dir),
             found_end,
             chunk_bytes: config.chunk_bytes,
             wal: RwLock::new(wal),

@@ -367,3 +367,17 @@ fn decode(bytes: &[u8]) -> io::Result<usize> {
     RaftLogRecord::<WalTypes>::decode(&mut rest)?;
     Ok(bytes.len() - rest.len())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzzed_chunks_are_read_or_refused() {
+        let chunk = include_bytes!("../../../tests/fixtures/raft-log-v2/r-00_000_000_000_000_000_000.wal");
+        crate::codec::fuzz::run([chunk], |bytes| {
+            let _ = scan(bytes);
+            decode(bytes).is_ok()
+        });
+    }
+}

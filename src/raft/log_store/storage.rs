@@ -110,7 +110,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let told = self.inner.told(Waiter::Entries(callback));
         let records: io::Result<Vec<_>> = entries
             .into_iter()
-            .map(|entry| Ok((LogPosition::from(entry.log_id), WalPayload::encode_entry(entry.payload)?)))
+            .map(|entry| {
+                let (position, payload) = (LogPosition::from(entry.log_id), WalPayload::encode_entry(entry.payload)?);
+                Ok((position, payload.encrypted(self.inner.keyring.as_deref(), position)?))
+            })
             .collect();
         let records = match records {
             Ok(records) => records,

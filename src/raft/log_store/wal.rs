@@ -21,6 +21,7 @@ use super::codec::RECORD_OVERHEAD_BYTES;
 use super::flush::{FlushContext, Flushed, Waiter};
 use super::journal::Journal;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
+use crate::encryption::Keyring;
 use crate::host;
 use crate::raft::types::Entry;
 use crate::types::LogPosition;
@@ -35,6 +36,8 @@ const CHECKPOINT_BYTES: u64 = 256;
 pub(super) struct Inner {
     pub(super) dir: PathBuf,
     pub(super) created: bool,
+    /// Where the directory is encrypted.
+    pub(super) keyring: Option<Arc<Keyring>>,
     /// Up to where it was on the disk when it was opened, in the stream of all chunks; 0 in memory.
     pub(super) found_end: u64,
     pub(super) chunk_bytes: u64,
@@ -142,7 +145,7 @@ impl Wal {
         }
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
+    fn read(&self, range: Range<u64>, bytes_max: u64, keyring: Option<&Keyring>) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         // raft-log wants start <= end.
@@ -151,7 +154,7 @@ impl Wal {
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(false);
             }
-            entries.push(payload.decode_entry(position)?);
+            entries.push(payload.decrypted(keyring, position)?.decode_entry(position)?);
             Ok(true)
         })?;
         Ok(entries)
@@ -186,11 +189,11 @@ impl Inner {
         if let Some(wal) = self.wal.try_read()
             && range.start >= wal.recent_from[0]
         {
-            return wal.read(range, bytes_max);
+            return wal.read(range, bytes_max, self.keyring.as_deref());
         }
         self.context.metrics.cold_reads.inc();
         let inner = Arc::clone(self);
-        blocking(move || inner.wal.read().read(range, bytes_max)).await
+        blocking(move || inner.wal.read().read(range, bytes_max, inner.keyring.as_deref())).await
     }
 
     /// Waits until everything written so far is on disk.

@@ -4,13 +4,13 @@
 //! kept, also over a restart of this node. What a power cut took of it is noticed at the end, by the file's SHA-256.
 //! Leaves out: verifying and installing the file (`server`).
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::TransferMetrics;
+use crate::encryption::DataFile;
 use crate::host::spawn_blocking;
 use crate::raft::messages::{SnapshotOffer, SnapshotPart};
 use crate::types::LogPosition;
@@ -50,7 +50,7 @@ pub(in crate::raft) struct Receiver {
 struct Incoming {
     offer: SnapshotOffer,
     path: PathBuf,
-    file: Arc<File>,
+    file: Arc<DataFile>,
     received: u64,
     synced: u64,
 }
@@ -108,13 +108,12 @@ impl Receiver {
         let open = move || {
             remove_others(&dir, &name)?;
             let path = dir.join(name);
-            let file = File::options().create(true).read(true).write(true).truncate(false).open(&path)?;
             // What was written of a part that a crash tore is as right as any other byte: it was checked before.
-            let mut received = file.metadata()?.len();
-            if received > file_bytes {
-                file.set_len(0)?;
-                received = 0;
+            let mut file = DataFile::resume(&path)?;
+            if file.size()? > file_bytes {
+                file = DataFile::create(&path)?;
             }
+            let received = file.size()?;
             Ok((path, file, received))
         };
         let (path, file, received) = off_the_runtime(open).await?;
@@ -145,8 +144,14 @@ impl Receiver {
             }
             Ok(sound)
         };
-        if !off_the_runtime(keep).await? {
-            return Err(ReceiveError::Checksum(offset));
+        match off_the_runtime(keep).await {
+            Ok(true) => {}
+            Ok(false) => return Err(ReceiveError::Checksum(offset)),
+            Err(error) => {
+                // The write may have torn an encrypted block: the next offer looks at what is there.
+                (self.current, self.swept) = (None, false);
+                return Err(error.into());
+            }
         }
         if is_next {
             current.received = end;
@@ -221,7 +226,7 @@ mod tests {
         }
         // And a part that was torn in the middle of its write.
         let path = dir.path().join(incoming_name(&offer(&bytes, 1)));
-        let file = File::options().append(true).open(path).unwrap();
+        let file = std::fs::File::options().append(true).open(path).unwrap();
         std::io::Write::write_all(&mut &file, &bytes[at..at + 500]).unwrap();
         let mut receiver = receiver(dir.path());
         assert_eq!(receiver.begin(offer(&bytes, 1)).await.unwrap(), at as u64 + 500);

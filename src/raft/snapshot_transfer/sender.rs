@@ -3,7 +3,6 @@
 //! Guarantees: as [`super`]; what is told of a file here, by a member or by the disk, never ends another transfer. Leaves
 //! out: the receiving side (`receiver`).
 
-use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use super::Outgoing;
 use super::holds::Hold;
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
+use crate::encryption::DataFile;
 use crate::host::spawn_blocking;
 use crate::raft::background;
 use crate::raft::messages::{Request, Response, SnapshotOffer, SnapshotPart};
@@ -121,7 +121,7 @@ struct Transfer<'a> {
     peer: &'a PeerClient,
     outgoing: &'a Outgoing,
     offer: SnapshotOffer,
-    file: Arc<File>,
+    file: Arc<DataFile>,
     /// Keeps the log that the member will need behind the file; from its first answer on.
     hold: Option<Hold>,
     /// How far the file was handed to a connection, whether it arrived or not.
@@ -148,7 +148,7 @@ impl<'a> Transfer<'a> {
         let opened = move || {
             // The digest of a file from an earlier life of this process takes reading all of it.
             let sha256 = handle.sha256().map_err(std::io::Error::other)?;
-            std::io::Result::Ok((sha256, File::open(handle.path())?))
+            std::io::Result::Ok((sha256, DataFile::open(handle.path())?))
         };
         let (sha256, file) = background::run("snapshot-open", opened).await??;
         Ok(Self {

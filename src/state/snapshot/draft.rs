@@ -8,8 +8,8 @@
 //! Guarantees: those of [`write()`](super::write()): a complete file that was synced and read back appears under its name, or
 //! none; every byte is covered by checksums that were made or checked here. Leaves out: which records are newer.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
+use std::fs;
+use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +23,7 @@ use super::format::{
 use super::tally::{RecordOrder, Tally};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
 use super::{SnapshotMeta, SnapshotSummary, WriteError, reader};
+use crate::encryption::DataFile;
 use crate::state::VersionedRecord;
 use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
 use crate::state::targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
@@ -61,8 +62,8 @@ impl Draft {
     /// # Errors
     /// The file can't be made.
     pub fn create(temporary: &Path) -> io::Result<Self> {
-        let mut file = File::create(temporary)?;
-        file.seek(SeekFrom::Start(HEADER_ROOM as u64))?;
+        let mut file = DataFile::create(temporary)?;
+        file.write_all(&vec![0; HEADER_ROOM])?;
         Ok(Self {
             temporary: Some(temporary.to_owned()),
             out: BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file)),

@@ -7,7 +7,7 @@
 //! reader hands out the last record only once the end of the file has been verified against everything before it; a
 //! flipped bit, a cut file, a foreign file and a newer format are told apart; no length in a file is believed beyond
 //! [`BLOCK_BYTES_MAX`] and [`HEADER_BYTES_MAX`]. Leaves out: which files are kept and when one is made (`raft`), how
-//! one travels (`raft`, `backup`), and encryption (`backup`). Reading back goes through the operating system: it proves
+//! one travels (`raft`, `backup`), and encryption (`encryption`, `backup`). Reading back goes through the operating system: it proves
 //! what was handed over and can be found again under the name, not what a lying disk keeps after a power cut.
 
 mod draft;

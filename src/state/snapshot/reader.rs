@@ -5,7 +5,6 @@
 //! out: putting records anywhere.
 
 use std::fmt;
-use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
@@ -21,6 +20,7 @@ use super::format::{
 use super::tally::{RecordOrder, Tally};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
+use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
 
 /// Bytes read from a file at once.
@@ -31,7 +31,7 @@ const READ_BUFFER_BYTES: usize = 1024 * 1024;
 /// The last record comes only once the footer has been verified, so whoever got `None` without an `Err` before has the
 /// whole, sound snapshot. After an `Err` there is only `None`. Keys and values share the memory of their block (256 KiB
 /// as a rule): copy what is to be kept alone for long.
-pub struct SnapshotReader<R = BufReader<File>> {
+pub struct SnapshotReader<R = BufReader<DataFile>> {
     source: Source<R>,
     meta: SnapshotMeta,
     decompressor: Decompressor<'static>,
@@ -66,8 +66,8 @@ impl SnapshotReader {
     /// # Errors
     /// [`SnapshotError`] if there is none, or it does not begin as a snapshot that this program reads.
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
-        let file = File::open(path)
-            .map_err(|source| SnapshotError::Io { action: format!("open the snapshot {}", path.display()), source })?;
+        let file = DataFile::open(path)
+            .map_err(|source| failed(format!("open the snapshot {}", path.display()), 0, source))?;
         Self::from_stream(BufReader::with_capacity(READ_BUFFER_BYTES, file))
     }
 }
@@ -348,6 +348,11 @@ pub fn inspect(path: &Path) -> Result<SnapshotMeta, SnapshotError> {
 fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordOrder, u32), SnapshotError> {
     let mut magic = Vec::new();
     source.read_up_to(&mut magic, MAGIC.len())?;
+    if magic == FILE_MAGIC {
+        let why =
+            "it is encrypted at rest; 'quorate recover --from' reads it where it lies, with --encryption-key-from";
+        return Err(source.failed(io::Error::other(why)));
+    }
     if !MAGIC.starts_with(&magic) {
         return Err(SnapshotError::NotASnapshot { found: magic });
     }
@@ -467,6 +472,34 @@ impl<R: Read> Source<R> {
     }
 
     fn failed(&self, source: io::Error) -> SnapshotError {
-        SnapshotError::Io { action: format!("read the snapshot at byte {}", self.at), source }
+        failed(format!("read the snapshot at byte {}", self.at), self.at, source)
+    }
+}
+
+fn failed(action: String, at_byte: u64, source: io::Error) -> SnapshotError {
+    match source.downcast::<NotAuthentic>() {
+        Ok(error) => SnapshotError::damaged(at_byte, error.to_string()),
+        Err(source) => SnapshotError::Io { action, source },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzzed_headers_and_blocks_with_right_checksums_are_read_or_refused() {
+        let header = &crate::codec::golden::read("snapshot-header-v5")["header"];
+        let mut block = Vec::new();
+        let sound =
+            SnapshotReader::from_stream(&include_bytes!("../../../tests/fixtures/snapshot-v2.snapshot")[..]).unwrap();
+        sound.for_each(|record| super::super::format::put_record(&mut block, &record.unwrap()));
+        crate::codec::fuzz::run([framed::open(HEADER_MAGIC, FORMAT_VERSION, header).unwrap().1, &block], |body| {
+            let frame = framed::seal(HEADER_MAGIC, FORMAT_VERSION, body);
+            let file = [&super::super::format::encode_preamble(frame.len() as u32)[..], &frame].concat();
+            let mut records = Records::new(Bytes::copy_from_slice(body));
+            while records.take().is_some() {}
+            SnapshotReader::from_stream(&file[..]).is_ok() | records.is_at_end()
+        });
     }
 }

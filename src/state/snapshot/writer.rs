@@ -21,6 +21,7 @@ use super::format::{
 use super::tally::{RecordOrder, Tally};
 use super::{SnapshotMeta, SnapshotSummary, WriteError, reader};
 use crate::codec::framed;
+use crate::encryption::DataFile;
 use crate::state::{Level, VersionedRecord};
 
 /// Bytes handed to the operating system at once.
@@ -72,7 +73,7 @@ fn write_temporary<E>(
     keys: u64,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<SnapshotSummary, WriteError<E>> {
-    let file = File::create(temporary).map_err(|source| failed("create", temporary, source))?;
+    let file = DataFile::create(temporary).map_err(|source| failed("create", temporary, source))?;
     let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file));
     let (written, out) = encode(out, meta, keys, records).map_err(|error| match error {
         WriteError::Io { source, .. } => failed("write", temporary, source),
@@ -268,13 +269,13 @@ pub(super) fn pack<'a>(
 
 /// A file that is synced while it grows.
 pub(super) struct SyncingFile {
-    pub(super) file: File,
+    pub(super) file: DataFile,
     /// Bytes since the last sync.
     unsynced: usize,
 }
 
 impl SyncingFile {
-    pub(super) fn new(file: File) -> Self {
+    pub(super) fn new(file: DataFile) -> Self {
         Self { file, unsynced: 0 }
     }
 }

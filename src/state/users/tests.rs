@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::codec::golden;
-use crate::state::{Batch, Command, Operation, Outcome, Reply, StateConfig, StateMachine, TxnOp, load};
+use crate::state::{
+    Batch, Command, Compare, CompareOperator, CompareTarget, Operation, Outcome, Reply, StateConfig, StateMachine,
+    TxnOp, load,
+};
 use crate::storage::MemoryEngine;
 use crate::types::{Key, LogIndex, LogPosition, NodeId, Selector, Term};
 
@@ -292,38 +295,54 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         granted[user].iter().any(|(has, prefix)| {
             let takes_in = match has {
                 Right::Admin => true,
-                Right::Read => right == Right::Read,
-                Right::Write => right == Right::Write,
-                Right::Watch | Right::Lock => false,
+                Right::Read => right == Right::Read || right == Right::Watch,
+                Right::Write => right == Right::Write || right == Right::Lock,
+                Right::Watch | Right::Lock => right == *has,
             };
             takes_in && key.starts_with(prefix.as_str())
         })
     };
     let (mut allowed, mut refused) = (0, 0);
-    for _ in 0..REQUESTS {
+    while allowed + refused < REQUESTS {
         let user = random.random_range(0..USERS);
         let (one, other) = (text(&mut random, 1), text(&mut random, 1));
-        let range = || crate::types::KeyRange::new(one.clone(), Some(other.clone().into())).ok().map(Selector::Range);
-        let get = |selector| TxnOp::Get { selector, limit: 1, keys_only: true };
-        // The operation, the right that it takes, and keys that it could tell of or change.
-        let (op, right, keys) = match random.random_range(0..5) {
-            0 => (get(selector(&one)), Right::Read, vec![one.clone()]),
-            1 => (put(&one, 0), Right::Write, vec![one.clone()]),
-            2 => (TxnOp::Delete { selector: selector(&one) }, Right::Write, vec![one.clone()]),
-            kind => {
-                let Some(range) = range() else { continue };
-                // Its first key, one right behind it, and the last ones before its end.
-                let (rest, last) = other.split_at(other.len() - 1);
-                let last = format!("{rest}{}~", char::from(last.as_bytes()[0] - 1));
-                let inside =
-                    [one.clone(), format!("{one}\0"), last].into_iter().filter(|key| *key >= one && *key < other);
-                let keys = inside.collect();
-                let op = if kind == 3 { get(range) } else { TxnOp::Delete { selector: range } };
-                (op, if kind == 3 { Right::Read } else { Right::Write }, keys)
-            }
+        // What it is about, and keys that it could tell of or change: the first, one right behind it, and the last ones.
+        let (rest, last) = other.split_at(other.len() - 1);
+        let last = format!("{rest}{}~", char::from(last.as_bytes()[0] - 1));
+        let end = random.random_bool(0.8).then(|| bytes::Bytes::from(other.clone()));
+        let Ok(range) = crate::types::KeyRange::new(one.clone(), end.clone()) else { continue };
+        let mut keys = vec![one.clone(), format!("{one}\0"), last, "~".into()];
+        keys.retain(|key| *key >= one && (end.is_none() || *key < other));
+        let (kind, key) = (random.random_range(0..7), Key::new(one.clone()).unwrap());
+        let (mut about, mut target) = (Selector::Range(range), CompareTarget::Version(0));
+        if kind < 2 || random.random() {
+            (about, keys) = (selector(&one), vec![one.clone()]);
+        } else {
+            target = CompareTarget::Every { end, target: Box::new(target) };
+        }
+        let principal = Principal::User(format!("u{user}"));
+        for right in [Right::Watch, Right::Lock] {
+            let is_allowed = users.check(&principal, right, (&about).into()).is_ok();
+            assert!(
+                !is_allowed || keys.iter().all(|key| may(user, right, key)),
+                "{right} {about:?} {:?}",
+                granted[user]
+            );
+        }
+        let of = |op| Txn { success: vec![op], ..Txn::default() };
+        let (read, write, both) = (&[Right::Read][..], &[Right::Write][..], &[Right::Read, Right::Write][..]);
+        let (mut txn, rights) = match kind {
+            0 => (of(put(&one, 0)), write),
+            1 => (of(TxnOp::Update { key, value: Some("v".into()), lease: None, previous: true }), both),
+            2 | 3 => (of(TxnOp::Get { selector: about, limit: 1, keys_only: kind == 2 }), read),
+            4 => (of(TxnOp::Delete { selector: about }), write),
+            5 => (of(TxnOp::Take { selector: about }), both),
+            _ => (
+                Txn { compares: vec![Compare { key, target, operator: CompareOperator::Equal }], ..Txn::default() },
+                read,
+            ),
         };
         // In whatever branch, and however deep.
-        let mut txn = Txn { success: vec![op], ..Txn::default() };
         for _ in 0..random.random_range(0..3) {
             let (inner, in_failure) = (TxnOp::Txn(Box::new(txn)), random.random());
             txn = if in_failure {
@@ -332,9 +351,8 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
                 Txn { success: vec![inner], ..Txn::default() }
             };
         }
-        let principal = Principal::User(format!("u{user}"));
         let is_allowed = users.check_txn(&principal, &txn, &NoClaims).is_ok();
-        let every = keys.iter().all(|key| may(user, right, key));
+        let every = keys.iter().all(|key| rights.iter().all(|right| may(user, *right, key)));
         assert!(every || !is_allowed, "{principal:?} {:?} {txn:?}", granted[user]);
         if is_allowed { allowed += 1 } else { refused += 1 }
     }

@@ -22,6 +22,7 @@ fn append(values: &dyn Values, numbers: std::ops::Range<usize>, len: usize) -> V
     let batch: Vec<(Owner, Bytes)> = numbers.clone().map(|number| (owner(number), value(number, len))).collect();
     let places = values.append(&batch).expect("append");
     assert_eq!(places.len(), batch.len());
+    assert!(places.iter().all(|at| (at.len - values.overhead_bytes()) as usize == len), "quotas count by this");
     numbers.zip(places).map(|(number, at)| (number, len, at)).collect()
 }
 

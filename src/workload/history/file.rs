@@ -1,4 +1,4 @@
-//! History files: JSON lines with a head and an end (docs/formats.md).
+//! History files: JSON lines with a head and an end (docs/history-file.md).
 //!
 //! Guarantees: a file that is cut, damaged, of another format or version, or that holds anything which is not described, is
 //! refused with the number of the line; a line is read no further than [`LINE_BYTES_MAX`], so that no file takes more memory

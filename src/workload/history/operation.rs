@@ -1,6 +1,6 @@
 //! What a history is made of: operations of clients, with what each was told and when.
 //!
-//! Guarantees: the same types stand in memory and, as JSON, in history files (docs/formats.md), where a field or variant that
+//! Guarantees: the same types stand in memory and, as JSON, in history files (docs/history-file.md), where a field or variant that
 //! is not known is refused; [`Operation::validate`] holds what the types allow and no history may hold. Leaves out: whether
 //! the answers are right (`judge`).
 

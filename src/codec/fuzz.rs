@@ -1,0 +1,85 @@
+//! Fuzzing for tests: a parser is given sound examples that were changed by chance. Such tests are called `fuzzed_…`, by which
+//! `scripts/fuzz` finds them.
+//!
+//! Guarantees: the same seed makes the same changes; what makes a parser panic is shown; a target that takes none of its examples, or
+//! refuses nothing, fails. Leaves out: guidance by coverage, which takes an instrumented build.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+/// Inputs of each target at least; `QUORATE_TEST_FUZZ_SECONDS` asks for more.
+const INPUTS_MIN: u64 = 1_000;
+
+/// What lengths, numbers and escapes break at.
+const EDGES: [&[u8]; 18] = [
+    b"\0",
+    b"\xff\xff\xff\xff",
+    b"\xff\xff\xff\x7f",
+    b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+    b"18446744073709551615",
+    b"9223372036854775807",
+    b"9007199254740991",
+    b"4294967295",
+    b"0",
+    b"-1",
+    b"1e999",
+    b"%",
+    b"\\",
+    b"\\ud800",
+    b"\"",
+    b"\r\n",
+    "\u{feff}".as_bytes(),
+    "é𝄞".as_bytes(),
+];
+
+fn setting(name: &str) -> u64 {
+    std::env::var(name).map_or(0, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+/// `parse` tells whether it has taken the bytes.
+pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut parse: impl FnMut(&[u8]) -> bool) {
+    let examples: Vec<Vec<u8>> = examples.into_iter().map(|example| example.as_ref().to_vec()).collect();
+    assert!(examples.iter().any(|example| parse(example)), "no example is taken");
+    let mut random = SmallRng::seed_from_u64(setting("QUORATE_TEST_FUZZ_SEED"));
+    let end = Instant::now() + Duration::from_secs(setting("QUORATE_TEST_FUZZ_SECONDS"));
+    let (mut inputs, mut taken) = (0, 0);
+    while inputs < INPUTS_MIN || Instant::now() < end {
+        let mut input = examples.choose(&mut random).expect("there are some").clone();
+        for _ in 0..*[1, 1, 2, 5].choose(&mut random).expect("there are some") {
+            change(&mut input, examples.choose(&mut random).expect("there are some"), &mut random);
+        }
+        let parsed = catch_unwind(AssertUnwindSafe(|| parse(&input)));
+        taken += u64::from(parsed.unwrap_or_else(|_| panic!("at b\"{}\"", input.escape_ascii())));
+        inputs += 1;
+    }
+    assert!(taken < inputs, "nothing is refused");
+    println!("{inputs} inputs, {taken} taken");
+}
+
+fn change(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
+    let mut span = |len: usize| {
+        let begin = random.random_range(0..=len);
+        begin..len.min(begin + random.random_range(1..=16))
+    };
+    let (here, there) = (span(input.len()), span(other.len()));
+    let (at, edge) = (here.start, EDGES.choose(random).expect("there are some").to_vec());
+    let (gone, new) = match random.random_range(0..9) {
+        0 => (at..at + 1, vec![input.get(at).unwrap_or(&0) ^ (1 << random.random_range(0..8))]),
+        1 => (at..at + 1, vec![random.random()]),
+        2 => (at..at + edge.len(), edge),
+        3 => (at..at + random.random_range(0..2), edge),
+        4 => {
+            let number = at + input[at..].iter().take_while(|byte| !byte.is_ascii_digit()).count();
+            (number..number + input[number..].iter().take_while(|byte| byte.is_ascii_digit()).count(), edge)
+        }
+        5 => (here, Vec::new()),
+        6 => (at..input.len(), Vec::new()),
+        7 => (here, other[there].to_vec()),
+        _ => (at..at, input[here].repeat(*[1, 2, 300].choose(random).expect("there are some"))),
+    };
+    input.splice(gone.start..gone.end.min(input.len()), new);
+}

@@ -1,0 +1,202 @@
+//! [`DataFile`]: a file that holds keys and values, encrypted where its directory is, and plain elsewhere.
+//!
+//! ```text
+//! "QENC" | version 1 (1) | zeros (3) | random id (16) | blocks of 64 KiB, the last one shorter, each encrypted by itself
+//! ```
+//!
+//! Guarantees: offsets and lengths are those of the plain bytes; a block opens only at its place in its file, and anything else is
+//! `InvalidData`. Leaves out: buffering, and noticing that whole blocks are missing at the end: the formats inside do.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{Keyring, NotAuthentic, OVERHEAD_BYTES, keyring_of};
+
+/// What an encrypted file begins with.
+pub const FILE_MAGIC: [u8; 8] = *b"QENC\x01\0\0\0";
+
+const HEAD_BYTES: usize = FILE_MAGIC.len() + 16;
+pub(super) const BLOCK_BYTES: u64 = 64 * 1024;
+const STORED_BYTES: u64 = BLOCK_BYTES + OVERHEAD_BYTES as u64;
+
+/// See the module.
+#[derive(Debug)]
+pub struct DataFile {
+    file: File,
+    blocks: Option<Blocks>,
+    /// Where `Read` and `Write` go on, if it is encrypted.
+    at: u64,
+}
+
+#[derive(Debug)]
+struct Blocks {
+    keyring: Arc<Keyring>,
+    head: [u8; HEAD_BYTES],
+    /// The length of the file on disk. Held while a block is read or written: a write of a part of one writes it all anew.
+    stored: Mutex<u64>,
+}
+
+impl DataFile {
+    /// Opens one to read.
+    ///
+    /// # Errors
+    /// What the system says; `InvalidData` if it should be encrypted and is not.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let blocks = keyring_of(path).map(|keyring| Blocks::open(&file, keyring)).transpose()?;
+        Ok(Self { file, blocks, at: 0 })
+    }
+
+    /// Makes an empty one, in place of what stands there.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
+        let blocks = keyring_of(path).map(|keyring| Blocks::begin(&file, keyring)).transpose()?;
+        Ok(Self { file, blocks, at: 0 })
+    }
+
+    /// Opens one whose writing was interrupted, or makes it. Of an encrypted one the whole blocks stay: the last may be torn.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn resume(path: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).truncate(false).read(true).write(true).open(path)?;
+        let Some(keyring) = keyring_of(path) else { return Ok(Self { file, blocks: None, at: 0 }) };
+        file.set_len(begin_of(file.metadata()?.len().saturating_sub(HEAD_BYTES as u64) / STORED_BYTES))?;
+        match Blocks::open(&file, keyring) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Self::create(path),
+            blocks => Ok(Self { file, blocks: Some(blocks?), at: 0 }),
+        }
+    }
+
+    /// How many bytes can be read from it.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn size(&self) -> io::Result<u64> {
+        match &self.blocks {
+            Some(blocks) => Ok(plain_bytes(*blocks.stored.lock())),
+            None => Ok(self.file.metadata()?.len()),
+        }
+    }
+
+    /// As [`File::sync_data`].
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    /// As [`File::sync_all`].
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+}
+
+/// Where a block begins on disk.
+fn begin_of(block: u64) -> u64 {
+    block.saturating_mul(STORED_BYTES).saturating_add(HEAD_BYTES as u64)
+}
+
+fn plain_bytes(stored: u64) -> u64 {
+    let body = stored.saturating_sub(HEAD_BYTES as u64);
+    body / STORED_BYTES * BLOCK_BYTES + (body % STORED_BYTES).saturating_sub(OVERHEAD_BYTES as u64)
+}
+
+impl Blocks {
+    fn begin(file: &File, keyring: Arc<Keyring>) -> io::Result<Self> {
+        let mut head: [u8; HEAD_BYTES] = rand::random();
+        head[..FILE_MAGIC.len()].copy_from_slice(&FILE_MAGIC);
+        file.write_all_at(&head, 0)?;
+        Ok(Self { keyring, head, stored: Mutex::new(begin_of(0)) })
+    }
+
+    fn open(file: &File, keyring: Arc<Keyring>) -> io::Result<Self> {
+        let (mut head, stored) = ([0; HEAD_BYTES], file.metadata()?.len());
+        if stored >= begin_of(0) {
+            file.read_exact_at(&mut head, 0)?;
+        }
+        if !head.starts_with(&FILE_MAGIC) {
+            return Err(NotAuthentic.into());
+        }
+        Ok(Self { keyring, head, stored: Mutex::new(stored) })
+    }
+
+    fn place(&self, block: u64) -> Vec<u8> {
+        [&self.head[..], &block.to_be_bytes()].concat()
+    }
+
+    /// Empty behind the end.
+    fn read(&self, file: &File, stored: u64, block: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; stored.saturating_sub(begin_of(block)).min(STORED_BYTES) as usize];
+        if bytes.is_empty() {
+            return Ok(bytes);
+        }
+        file.read_exact_at(&mut bytes, begin_of(block))?;
+        Ok(self.keyring.decrypt(&self.place(block), &bytes)?)
+    }
+}
+
+/// Each call goes up to the end of a block at most. An encrypted file has no holes.
+impl FileExt for DataFile {
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
+        let Some(blocks) = &self.blocks else { return self.file.read_at(out, offset) };
+        let stored = blocks.stored.lock();
+        let plain = blocks.read(&self.file, *stored, offset / BLOCK_BYTES)?;
+        plain.get((offset % BLOCK_BYTES) as usize..).unwrap_or_default().read(out)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        let Some(blocks) = self.blocks.as_ref().filter(|_| !bytes.is_empty()) else {
+            return self.file.write_at(bytes, offset);
+        };
+        let mut stored = blocks.stored.lock();
+        if offset > plain_bytes(*stored) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write behind the end of an encrypted file"));
+        }
+        let (block, begin) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let taken = bytes.len().min(BLOCK_BYTES as usize - begin);
+        let mut plain = blocks.read(&self.file, *stored, block)?;
+        let (over, behind) = bytes[..taken].split_at(taken.min(plain.len() - begin));
+        plain[begin..begin + over.len()].copy_from_slice(over);
+        plain.extend_from_slice(behind);
+        let encrypted = blocks.keyring.encrypt(&blocks.place(block), &plain);
+        self.file.write_all_at(&encrypted, begin_of(block))?;
+        *stored = (*stored).max(begin_of(block) + encrypted.len() as u64);
+        Ok(taken)
+    }
+}
+
+impl Read for DataFile {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        // A plain one may be a pipe, which has no offsets.
+        if self.blocks.is_none() {
+            return self.file.read(out);
+        }
+        self.read_at(out, self.at).inspect(|len| self.at += *len as u64)
+    }
+}
+
+impl Write for DataFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.blocks.is_none() {
+            return self.file.write(bytes);
+        }
+        self.write_at(bytes, self.at).inspect(|len| self.at += *len as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

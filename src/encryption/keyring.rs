@@ -1,0 +1,153 @@
+//! The data keys of a directory, kept in its file `keyring` under the operator's master key.
+//!
+//! ```text
+//! keyring: framed "QKEY" 1: fingerprint of the master key (8) | a message with all data keys, oldest first
+//! data:    number of the data key (4) | a message (`cipher`)
+//! ```
+//!
+//! Guarantees: a data key is on disk before anything is encrypted with it, and is never dropped; with another master key comes
+//! another data key, so that the old master key and a copy of the old file open nothing that is written later. Leaves out: when
+//! that is (`rotation`), and the lock of the directory, which whoever writes holds.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs, io};
+
+use arc_swap::ArcSwap;
+
+use super::cipher::{Key, MESSAGE_OVERHEAD_BYTES, NotAuthentic};
+use super::source::MasterKeys;
+use crate::codec::framed::{self, FrameError};
+use crate::host;
+
+/// The name of the file.
+pub const KEYRING: &str = "keyring";
+
+/// What encrypting adds, in bytes.
+pub const OVERHEAD_BYTES: usize = size_of::<u32>() + MESSAGE_OVERHEAD_BYTES;
+
+const MAGIC: [u8; 4] = *b"QKEY";
+const VERSION: u8 = 1;
+
+/// Why a keyring can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyringError {
+    /// The operating system refused.
+    #[error("can't {0} {1}: {2}")]
+    Io(&'static str, PathBuf, #[source] io::Error),
+    /// It is damaged, or of a newer program.
+    #[error("{0}: {1}")]
+    Frame(PathBuf, #[source] FrameError),
+    /// None of the master keys is its own.
+    #[error("{path} needs the key with the fingerprint {needed}; --encryption-key-from gives {given}")]
+    WrongKey {
+        /// The file.
+        path: PathBuf,
+        /// The fingerprint of its key.
+        needed: String,
+        /// Those of the keys at hand.
+        given: String,
+    },
+}
+
+/// See the module.
+pub struct Keyring(ArcSwap<Keys>);
+
+struct Keys {
+    /// The fingerprint of the master key.
+    master: [u8; 8],
+    /// Never empty; the last one encrypts.
+    data: Vec<Key>,
+}
+
+impl fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Keyring").field(&self.fingerprint()).finish()
+    }
+}
+
+impl Keyring {
+    /// One that is kept nowhere: for a folder that is worth nothing once this process has ended.
+    #[must_use]
+    pub fn ephemeral() -> Self {
+        Self(ArcSwap::from_pointee(Keys { master: [0; 8], data: vec![Key::random()] }))
+    }
+
+    /// Makes that of a directory which has none; on return it is on disk.
+    ///
+    /// # Errors
+    /// [`KeyringError::Io`].
+    pub fn create(dir: &Path, masters: &MasterKeys) -> Result<Self, KeyringError> {
+        write(dir, masters.first(), vec![Key::random()]).map(|keys| Self(ArcSwap::from_pointee(keys)))
+    }
+
+    /// Reads that of a directory, and changes nothing.
+    ///
+    /// # Errors
+    /// [`KeyringError`].
+    pub fn open(dir: &Path, masters: &MasterKeys) -> Result<Self, KeyringError> {
+        let path = dir.join(KEYRING);
+        let bytes = fs::read(&path).map_err(|source| KeyringError::Io("read", path.clone(), source))?;
+        let malformed = |source| KeyringError::Frame(path.clone(), source);
+        let (_, body) = framed::open(MAGIC, VERSION, &bytes).map_err(malformed)?;
+        let (&master, message) = body.split_first_chunk().ok_or_else(|| malformed(FrameError::Body))?;
+        let plain = find(dir, masters, master)?.decrypt(&MAGIC, message).map_err(|_| malformed(FrameError::Body))?;
+        let (data @ [_, ..], []) = plain.as_chunks() else { return Err(malformed(FrameError::Body)) };
+        Ok(Self(ArcSwap::from_pointee(Keys { master, data: data.iter().copied().map(Key::new).collect() })))
+    }
+
+    /// Puts it under the first of the master keys, unless it is; tells whether that was done. Its own must be among them: a file
+    /// that was overwritten by accident must not become the only way to the data.
+    pub(super) fn rotate(&self, dir: &Path, masters: &MasterKeys) -> Result<bool, KeyringError> {
+        let keys = self.0.load_full();
+        if masters.first().fingerprint() == keys.master {
+            return Ok(false);
+        }
+        find(dir, masters, keys.master)?;
+        let data = keys.data.iter().cloned().chain([Key::random()]).collect();
+        self.0.store(Arc::new(write(dir, masters.first(), data)?));
+        Ok(true)
+    }
+
+    /// That of the master key, in hexadecimal.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        hex::encode(self.0.load().master)
+    }
+
+    /// Encrypts bytes for a place; they open for no other.
+    #[must_use]
+    pub fn encrypt(&self, place: &[u8], plain: &[u8]) -> Vec<u8> {
+        let keys = self.0.load();
+        let newest = keys.data.len() - 1;
+        let mut out = Vec::with_capacity(plain.len() + OVERHEAD_BYTES);
+        out.extend_from_slice(&(newest as u32).to_be_bytes());
+        keys.data[newest].encrypt(place, plain, &mut out);
+        out
+    }
+
+    /// The bytes that were encrypted for this place.
+    ///
+    /// # Errors
+    /// [`NotAuthentic`].
+    pub fn decrypt(&self, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
+        let (number, message) = stored.split_first_chunk().ok_or(NotAuthentic)?;
+        self.0.load().data.get(u32::from_be_bytes(*number) as usize).ok_or(NotAuthentic)?.decrypt(place, message)
+    }
+}
+
+fn find<'a>(dir: &Path, masters: &'a MasterKeys, needed: [u8; 8]) -> Result<&'a Key, KeyringError> {
+    masters.all().iter().find(|key| key.fingerprint() == needed).ok_or_else(|| KeyringError::WrongKey {
+        path: dir.join(KEYRING),
+        needed: hex::encode(needed),
+        given: format!("{masters:?}"),
+    })
+}
+
+fn write(dir: &Path, master: &Key, data: Vec<Key>) -> Result<Keys, KeyringError> {
+    let mut body = master.fingerprint().to_vec();
+    master.encrypt(&MAGIC, &data.iter().flat_map(|key| key.bytes).collect::<Vec<_>>(), &mut body);
+    host::replace_file(dir, KEYRING, &framed::seal(MAGIC, VERSION, &body))
+        .map_err(|source| KeyringError::Io("write", dir.join(KEYRING), source))?;
+    Ok(Keys { master: master.fingerprint(), data })
+}

@@ -1,0 +1,63 @@
+//! Encryption at rest. It is a property of a directory: once that is unlocked, the log, the engines and every [`DataFile`] below it
+//! are encrypted with its [`Keyring`], whoever opens them, and nothing is taken there that is not.
+//!
+//! Guarantees: a directory stays unlocked until the process ends, so that no thread that outlives a node writes in the clear. Leaves
+//! out: which directories may be encrypted (`node`), and archives (`backup`).
+
+mod cipher;
+mod file;
+mod keyring;
+mod rotation;
+mod source;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+pub use cipher::NotAuthentic;
+pub use file::{DataFile, FILE_MAGIC};
+pub use keyring::{KEYRING, Keyring, KeyringError, OVERHEAD_BYTES};
+pub use rotation::Rotation;
+pub use source::{KeyError, KeySource, MasterKeys};
+
+static UNLOCKED: RwLock<BTreeMap<PathBuf, Arc<Keyring>>> = RwLock::new(BTreeMap::new());
+
+/// Has all below a directory encrypted with these keys from now on.
+pub fn unlock(dir: &Path, keyring: Keyring) -> Arc<Keyring> {
+    let keyring = Arc::new(keyring);
+    UNLOCKED.write().insert(absolute(dir), Arc::clone(&keyring));
+    keyring
+}
+
+/// The keys of the nearest unlocked directory that a path lies in; `None` where nothing is encrypted.
+#[must_use]
+pub fn keyring_of(path: &Path) -> Option<Arc<Keyring>> {
+    let unlocked = UNLOCKED.read();
+    if unlocked.is_empty() {
+        return None;
+    }
+    absolute(path).ancestors().find_map(|dir| unlocked.get(dir)).cloned()
+}
+
+/// The nearest directory with a keyring that a path lies in, unlocked or not.
+#[must_use]
+pub fn directory_of(path: &Path) -> Option<PathBuf> {
+    absolute(path).ancestors().find(|dir| dir.join(KEYRING).is_file()).map(Path::to_owned)
+}
+
+/// By its words alone: a folder that is a link to another disk belongs to the directory that has the link.
+fn absolute(path: &Path) -> PathBuf {
+    let mut whole = PathBuf::new();
+    for part in std::path::absolute(path).as_deref().unwrap_or(path).components() {
+        if part == Component::ParentDir {
+            whole.pop();
+        } else {
+            whole.push(part);
+        }
+    }
+    whole
+}

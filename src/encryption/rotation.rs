@@ -1,0 +1,90 @@
+//! Follows the source of the master keys while a node serves, and brings a new first key into force.
+//!
+//! Guarantees: a source that fails, or lacks the key in force, changes nothing and is told: the next start would fail. Leaves out:
+//! what a rotation is (`keyring`).
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio_util::sync::CancellationToken;
+
+use super::{KeySource, Keyring, MasterKeys};
+use crate::host;
+
+/// How often a file is read, and a command run.
+const FILE_EVERY: Duration = Duration::from_secs(2);
+const COMMAND_EVERY: Duration = Duration::from_secs(60);
+
+/// See the module.
+#[derive(Debug)]
+pub struct Rotation {
+    dir: PathBuf,
+    keyring: Arc<Keyring>,
+    source: KeySource,
+    /// What the source gave when the directory was unlocked.
+    first: Option<MasterKeys>,
+    available: Family<[(&'static str, String); 1], Gauge>,
+}
+
+impl Rotation {
+    /// For a directory that was unlocked with these keys of this source.
+    #[must_use]
+    pub fn new(dir: PathBuf, keyring: Arc<Keyring>, source: KeySource, masters: MasterKeys) -> Self {
+        Self { dir, keyring, source, first: Some(masters), available: Family::default() }
+    }
+
+    /// Makes its figure known.
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "Whether the master key that is in force could be read when that was tried last";
+        registry.register("encryption_key_available", help, self.available.clone());
+    }
+
+    /// Runs until it is stopped. The caller holds the lock of the directory for as long.
+    pub async fn follow(mut self, stop: CancellationToken) {
+        let every = match &self.source {
+            // A pipe gives its key once.
+            KeySource::File(path) => path.is_file().then_some(FILE_EVERY),
+            KeySource::Command(_) => Some(COMMAND_EVERY),
+            KeySource::Variable(_) => None,
+        };
+        let mut told = None;
+        loop {
+            let looked = self.look(&stop).await.map_err(|error| error.to_string());
+            let fingerprint = self.keyring.fingerprint();
+            match &looked {
+                Ok(true) => {
+                    self.available.clear();
+                    tracing::info!(fingerprint, "a new encryption key is in force; earlier ones may be removed");
+                }
+                Err(error) if told.as_ref() != Some(error) => {
+                    tracing::warn!(
+                        error,
+                        fingerprint,
+                        "the encryption key stays in force, and the next start needs it"
+                    );
+                }
+                Ok(false) | Err(_) => {}
+            }
+            self.available.get_or_create(&[("fingerprint", fingerprint)]).set(looked.is_ok().into());
+            told = looked.err();
+            let Some(every) = every else { return };
+            if stop.run_until_cancelled(tokio::time::sleep(every)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Whether another key has come into force. A stop waits for no command, but for the keyring to be written.
+    async fn look(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
+        let (first, source) = (self.first.take(), self.source.clone());
+        let reading = host::spawn_blocking(move || first.map_or_else(|| source.read(), Ok));
+        let Some(read) = stop.run_until_cancelled(reading).await else { return Ok(false) };
+        let (masters, keyring, dir) = (read??, Arc::clone(&self.keyring), self.dir.clone());
+        Ok(host::spawn_blocking(move || keyring.rotate(&dir, &masters)).await??)
+    }
+}

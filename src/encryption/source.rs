@@ -1,0 +1,159 @@
+//! Where the operator's master keys come from: a file, a variable of the environment, or a command.
+//!
+//! Guarantees: no error shows a key, a line that may be one, or a command, which may hold a token; reading is bounded in size, and
+//! a command in time. Leaves out: what is done with keys (`keyring`).
+
+use std::io::{self, Read};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fmt, fs, thread};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::cipher::Key;
+use crate::codec::text;
+
+/// The most that is read, in bytes.
+const TEXT_BYTES_MAX: u64 = 64 * 1024;
+
+/// How long a command may take.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+const WHAT_A_KEY_IS: &str = "a key is 32 random bytes in hexadecimal or base64, as 'openssl rand -hex 32' prints them";
+
+/// See the module.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeySource {
+    /// What stands in this file.
+    File(PathBuf),
+    /// The value of this variable.
+    Variable(String),
+    /// What this line of the shell prints.
+    Command(String),
+}
+
+/// Why there are no keys.
+#[derive(Debug, thiserror::Error)]
+#[error("--encryption-key-from: {0}")]
+pub struct KeyError(String);
+
+/// At least one key: the first is to be in force, the others are earlier ones.
+pub struct MasterKeys(Vec<Key>);
+
+impl KeySource {
+    /// Reads the keys; blocks for as long as that takes.
+    ///
+    /// # Errors
+    /// [`KeyError`], with the line.
+    pub fn read(&self) -> Result<MasterKeys, KeyError> {
+        let is_key = |name: &str| MasterKeys::parse(name.as_bytes()).is_ok();
+        let in_place = || KeyError("that is a key itself; it must be FILE, env:NAME or command:LINE".into());
+        let (what, read) = match self {
+            Self::File(path) if !path.exists() && is_key(&path.to_string_lossy()) => return Err(in_place()),
+            Self::Variable(name) if is_key(name) && variable(name).is_err() => return Err(in_place()),
+            Self::File(path) => (path.display().to_string(), fs::File::open(path).and_then(bounded)),
+            Self::Variable(name) => (format!("the variable {name}"), variable(name)),
+            Self::Command(line) => ("the command".to_owned(), output(line, COMMAND_TIMEOUT)),
+        };
+        let keys = read.map_err(|error| error.to_string()).and_then(|bytes| MasterKeys::parse(&bytes));
+        keys.map_err(|why| KeyError(format!("{what}: {why}")))
+    }
+
+    /// As [`Self::read`], for a directory: a key that lies in it protects nothing.
+    ///
+    /// # Errors
+    /// [`KeyError`].
+    pub fn read_for(&self, dir: &Path) -> Result<MasterKeys, KeyError> {
+        if let Self::File(path) = self
+            && let (Ok(file), Ok(dir)) = (path.canonicalize(), dir.canonicalize())
+            && file.starts_with(dir)
+        {
+            return Err(KeyError(format!("{} lies in the data directory; keep it on another disk", path.display())));
+        }
+        self.read()
+    }
+}
+
+impl MasterKeys {
+    /// Keys with line ends, spaces or commas between them; `#` begins a comment.
+    ///
+    /// # Errors
+    /// What is wrong, and in which line.
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let text = text::read_in_part(bytes).replace("\r\n", "\n");
+        let is_between = |sign: char| sign.is_whitespace() || ",\"'\u{feff}".contains(sign);
+        let mut keys = Vec::new();
+        for (at, line) in text.split(['\n', '\r']).enumerate() {
+            let words = line.split('#').next().unwrap_or_default().split(is_between);
+            for word in words.filter(|word| !word.is_empty()) {
+                keys.push(key(word).ok_or_else(|| format!("line {} is no key; {WHAT_A_KEY_IS}", at + 1))?);
+            }
+        }
+        if keys.is_empty() {
+            return Err(format!("there is no key; {WHAT_A_KEY_IS}"));
+        }
+        Ok(Self(keys))
+    }
+
+    pub(super) fn first(&self) -> &Key {
+        &self.0[0]
+    }
+
+    pub(super) fn all(&self) -> &[Key] {
+        &self.0
+    }
+}
+
+/// Their fingerprints.
+impl fmt::Debug for MasterKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(|key| hex::encode(key.fingerprint())).collect::<Vec<_>>().join(", "))
+    }
+}
+
+fn key(word: &str) -> Option<Key> {
+    // A key in hexadecimal that was cut off is base64, too.
+    let bytes = if word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        hex::decode(word).ok()
+    } else {
+        [STANDARD_NO_PAD, URL_SAFE_NO_PAD].iter().find_map(|form| form.decode(word.trim_end_matches('=')).ok())
+    };
+    bytes?.try_into().ok().map(Key::new)
+}
+
+#[expect(clippy::disallowed_methods, reason = "a setting names the variable")]
+fn variable(name: &str) -> io::Result<Vec<u8>> {
+    std::env::var_os(name).map(|value| value.into_encoded_bytes()).ok_or_else(|| io::Error::other("it is not set"))
+}
+
+fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > TEXT_BYTES_MAX {
+        return Err(io::Error::other(format!("it gives more than {TEXT_BYTES_MAX} bytes; {WHAT_A_KEY_IS}")));
+    }
+    Ok(bytes)
+}
+
+/// What a command prints. One that takes too long is killed, with all that it has started.
+pub(super) fn output(line: &str, timeout: Duration) -> io::Result<Vec<u8>> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
+    let mut child = shell.spawn()?;
+    let (group, (tell, told)) = (Pid::from_child(&child), mpsc::sync_channel(1));
+    let wait = move || tell.send((child.stdout.take().map_or(Ok(Vec::new()), bounded), child.wait())).ok();
+    thread::Builder::new().name("key-command".into()).spawn(wait)?;
+    let Ok((printed, status)) = told.recv_timeout(timeout) else {
+        // Fails only where it has ended by now.
+        let _ = kill_process_group(group, Signal::KILL);
+        return Err(io::Error::other(format!("it has not ended within {timeout:?}")));
+    };
+    match (printed?, status?) {
+        (printed, status) if status.success() => Ok(printed),
+        (_, status) => Err(io::Error::other(format!("it has ended with {status}; run it by hand to see why"))),
+    }
+}

@@ -1,0 +1,54 @@
+//! The secret by which a cluster is looked after until it has users: so that no stranger makes the first administrator.
+//!
+//! Guarantees: only its digest is kept, and compared in constant time; once users are asked for it opens nothing. Leaves out: which
+//! requests are administration (each door knows).
+
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
+
+use super::{Credentials, Service};
+use crate::codec::text;
+use crate::types::InvalidValue;
+
+/// How many characters it has: too many to be guessed, and few enough for a header.
+const CHARS: std::ops::RangeInclusive<usize> = 32..=256;
+
+/// See the module.
+#[derive(Debug, Clone)]
+pub struct SetupSecret([u8; 32]);
+
+impl SetupSecret {
+    /// Reads it from a file.
+    ///
+    /// # Errors
+    /// What is wrong with the file; nothing of what is in it.
+    pub fn read(path: &Path) -> Result<Self, InvalidValue> {
+        let wrong = |why: String| InvalidValue::new(format!("--setup-secret-file {}: {why}", path.display()));
+        let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
+        let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
+        let secret = text.trim();
+        if !CHARS.contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let (least, most) = CHARS.into_inner();
+            return Err(wrong(format!(
+                "it must be one word of {least} to {most} characters, as of 'openssl rand -hex 32'"
+            )));
+        }
+        Ok(Self(Sha256::digest(secret).into()))
+    }
+}
+
+impl Service {
+    /// From now on administration takes this secret, for as long as users are not asked for.
+    pub(crate) fn set_up_by(&self, secret: SetupSecret) {
+        let _ = self.setup.set(secret);
+    }
+
+    /// Whether somebody may look after a cluster that asks for no users.
+    pub(crate) fn may_set_up(&self, shown: &Credentials) -> bool {
+        self.setup.get().is_none_or(|SetupSecret(digest)| {
+            matches!(shown, Credentials::Token(text) if bool::from(Sha256::digest(text).as_slice().ct_eq(digest)))
+        })
+    }
+}

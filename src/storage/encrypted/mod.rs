@@ -1,0 +1,375 @@
+//! [`EncryptedEngine`]: sled with nothing readable in it, keys included.
+//!
+//! sled sorts by keys, so it can't be given encrypted ones. Here rows are sorted into pages, which sled keeps encrypted under
+//! numbers; which keys belong to which page is told by its *fence*, the least of them. All fences are in memory.
+//!
+//! | key in sled | value, encrypted, in pieces of which the last is shorter |
+//! |---|---|
+//! | `"f" number (8) piece (4)` | the fence of a page; the first page has the empty one |
+//! | `"p" number (8) piece (4)` | the page (`page`) |
+//!
+//! Guarantees what [`Engine`] asks for: a batch may be several of sled's, but no flush comes between them, and sled makes all between
+//! two flushes durable as one. A page opens only under its number and between its fences, so one that was changed, moved or removed is
+//! [`Error::Damaged`]. Leaves out: noticing an earlier version of the same page.
+
+mod page;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::ops::RangeBounds;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use quick_cache::sync::Cache;
+
+use self::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN, Rows};
+use super::engine::{self, BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
+use super::sled::{SledConfig, SledEngine};
+use super::values::{Location, Owner, Values};
+use crate::encryption::{self, Keyring, OVERHEAD_BYTES};
+
+const FENCE: u8 = b'f';
+const PAGE: u8 = b'p';
+
+/// So that no leaf of sled has the size at which it is cut (see there).
+const PIECE_BYTES: usize = 960;
+
+/// The part of the memory for reading that holds decrypted pages, as a divisor.
+const CACHE_PART: usize = 2;
+
+/// Opens sled in a folder: encrypted, if that lies in a directory that is.
+///
+/// # Errors
+/// As [`SledEngine::open`].
+pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> {
+    Ok(match encryption::keyring_of(path) {
+        Some(keyring) => Box::new(EncryptedEngine::open(path, config, keyring)?),
+        None => Box::new(SledEngine::open(path, config)?),
+    })
+}
+
+/// See the module.
+pub struct EncryptedEngine {
+    sled: SledEngine,
+    keyring: Arc<Keyring>,
+    /// Held shared while a page is read, and alone only for a moment: never while sled writes.
+    index: RwLock<Index>,
+    /// Decrypted pages by number.
+    cache: Cache<u64, Bytes>,
+    /// The number of the next page. Held over a whole commit and a whole flush.
+    writer: Mutex<u64>,
+}
+
+#[derive(Default)]
+struct Index {
+    /// Numbers by fence.
+    pages: BTreeMap<Bytes, u64>,
+    /// The pages of the commit that is under way: sled may have half of each.
+    unwritten: BTreeMap<u64, Bytes>,
+}
+
+/// A page as it was found. In a store that was never written to, one without a number stands for all keys.
+#[derive(Default)]
+struct Found {
+    number: Option<u64>,
+    fence: Bytes,
+    /// The fence of the next.
+    end: Option<Bytes>,
+    page: Bytes,
+}
+
+/// What a batch comes to.
+#[derive(Default)]
+struct Plan {
+    writes: Vec<Write>,
+    /// Fence and number of each page that changes, and what it holds unless it goes.
+    pages: Vec<(Bytes, u64, Option<Bytes>)>,
+}
+
+fn piece_key(kind: u8, number: u64, piece: usize) -> Vec<u8> {
+    [&[kind][..], &number.to_be_bytes(), &(piece as u32).to_be_bytes()].concat()
+}
+
+fn pieces_of(plain: &[u8]) -> usize {
+    (plain.len() + OVERHEAD_BYTES) / PIECE_BYTES + 1
+}
+
+/// What a page is encrypted for. No end is empty, so that stands for none.
+fn page_place(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
+    [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
+}
+
+impl Found {
+    fn with_rows(self) -> (Self, Rows) {
+        let rows = page::rows(&self.page).map(|(key, value)| (self.page.slice_ref(key), self.page.slice_ref(value)));
+        let rows = rows.collect();
+        (self, rows)
+    }
+}
+
+impl Plan {
+    fn put(&mut self, kind: u8, number: u64, stored: Vec<u8>) {
+        let stored = Bytes::from(stored);
+        for (piece, begin) in (0..=stored.len()).step_by(PIECE_BYTES).enumerate() {
+            let value = stored.slice(begin..stored.len().min(begin + PIECE_BYTES));
+            self.writes.push(Write::Put(piece_key(kind, number, piece).into(), value));
+        }
+    }
+
+    fn delete(&mut self, kind: u8, number: u64, pieces: std::ops::Range<usize>) {
+        self.writes.extend(pieces.map(|piece| Write::Delete(piece_key(kind, number, piece).into())));
+    }
+}
+
+impl EncryptedEngine {
+    /// Opens the folder, creating it if it is missing, and reads all fences.
+    ///
+    /// # Errors
+    /// As [`SledEngine::open`].
+    pub fn open(path: &Path, config: &SledConfig, keyring: Arc<Keyring>) -> Result<Self, Error> {
+        let own_bytes = config.cache_bytes / CACHE_PART;
+        let sled =
+            SledEngine::open(path, &SledConfig { cache_bytes: config.cache_bytes - own_bytes, ..config.clone() })?;
+        let cache = Cache::new((own_bytes / PAGE_BYTES_MAX).max(1));
+        let mut engine = Self { sled, keyring, index: RwLock::default(), cache, writer: Mutex::default() };
+        let pages = engine.fences()?;
+        *engine.writer.get_mut() = pages.values().max().map_or(0, |last| last + 1);
+        engine.index.get_mut().pages = pages;
+        Ok(engine)
+    }
+
+    fn fences(&self) -> Result<BTreeMap<Bytes, u64>, Error> {
+        let rows = |start: &[u8], end, limit| {
+            self.sled.scan(Scan { start: Excluded(start), end, order: Order::Ascending, limit, bytes_max: usize::MAX })
+        };
+        let (mut pages, mut behind) = (BTreeMap::new(), Bytes::from_static(&[FENCE]));
+        loop {
+            let found = rows(&behind, Excluded(&[FENCE + 1][..]), BATCH_OPERATIONS_MAX)?;
+            let Some((last, _)) = found.last() else { break };
+            behind = last.clone();
+            for (key, _) in &found {
+                if let Some((number, [0, 0, 0, 0])) = key[1..].split_first_chunk() {
+                    let number = u64::from_be_bytes(*number);
+                    pages.insert(Bytes::copy_from_slice(&self.decrypted(FENCE, number, key)?), number);
+                }
+            }
+        }
+        if !pages.contains_key(&b""[..]) && !rows(&[], Unbounded, 1)?.is_empty() {
+            return Err(Error::Damaged("the store is not encrypted, or has lost its first page".into()));
+        }
+        Ok(pages)
+    }
+
+    fn decrypted(&self, kind: u8, number: u64, place: &[u8]) -> Result<Bytes, Error> {
+        let mut stored = Vec::with_capacity(PAGE_BYTES_MAX + OVERHEAD_BYTES);
+        for piece in 0.. {
+            let piece = self.sled.get(&piece_key(kind, number, piece))?.unwrap_or_default();
+            stored.extend_from_slice(&piece);
+            if piece.len() < PIECE_BYTES {
+                break;
+            }
+        }
+        let plain = self.keyring.decrypt(place, &stored);
+        plain.map(Bytes::from).map_err(|error| Error::Damaged(format!("page {number} of the store: {error}")))
+    }
+
+    /// The last page whose fence is within a bound.
+    fn find(&self, upto: Bound<&[u8]>) -> Result<Found, Error> {
+        let index = self.index.read();
+        let Some((fence, &number)) = index.pages.range::<[u8], _>((Unbounded, upto)).next_back() else {
+            return Ok(Found::default());
+        };
+        let end = index.pages.range::<[u8], _>((Excluded(&fence[..]), Unbounded)).next().map(|(end, _)| end);
+        let page = match index.unwritten.get(&number).cloned().or_else(|| self.cache.get(&number)) {
+            Some(page) => page,
+            None => {
+                let page = self.decrypted(PAGE, number, &page_place(number, fence, end))?;
+                self.cache.insert(number, page.clone());
+                page
+            }
+        };
+        Ok(Found { number: Some(number), fence: fence.clone(), end: end.cloned(), page })
+    }
+
+    /// The pages that a batch changes, in order, with their rows behind it.
+    fn changed(&self, batch: Batch) -> Result<Vec<(Found, Rows)>, Error> {
+        let last = batch.into_iter().map(|write| match write {
+            Write::Put(key, value) => (key, Some(value)),
+            Write::Delete(key) => (key, None),
+        });
+        let mut writes: Vec<_> = last.collect();
+        // Stable, so that the last write of a key wins.
+        writes.sort_by(|one, other| one.0.cmp(&other.0));
+        let (mut writes, mut changed) = (writes.into_iter().peekable(), Vec::new());
+        while let Some((first, _)) = writes.peek() {
+            let (found, mut rows) = self.find(Included(first))?.with_rows();
+            while let Some((key, value)) = writes.next_if(|(key, _)| found.end.as_ref().is_none_or(|end| key < end)) {
+                match value {
+                    Some(value) => rows.insert(key, value),
+                    None => rows.remove(&key),
+                };
+            }
+            changed.push((found, rows));
+        }
+        Ok(changed)
+    }
+
+    fn plan(&self, batch: Batch, next: &mut u64) -> Result<Plan, Error> {
+        let (mut changed, mut plan) = (self.changed(batch)?, Plan::default());
+        while let Some((found, mut rows)) = changed.pop() {
+            let is_small = !found.fence.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
+            let Some(number) = found.number.filter(|_| is_small) else {
+                self.rewrite(&found, &rows, next, &mut plan);
+                continue;
+            };
+            let (before, mut joined) = match changed.pop_if(|(before, _)| before.end.as_ref() == Some(&found.fence)) {
+                Some(before) => before,
+                None => self.find(Excluded(&found.fence))?.with_rows(),
+            };
+            joined.append(&mut rows);
+            changed.push((Found { end: found.end, ..before }, joined));
+            plan.delete(FENCE, number, 0..pieces_of(&found.fence));
+            plan.delete(PAGE, number, 0..pieces_of(&found.page));
+            plan.pages.push((found.fence, number, None));
+        }
+        Ok(plan)
+    }
+
+    /// Puts rows in the place of a page, in as many pages as they take.
+    fn rewrite(&self, found: &Found, rows: &Rows, next: &mut u64, plan: &mut Plan) {
+        let (mut pages, mut own) = (page::cut(found.fence.clone(), rows).into_iter().peekable(), found.number);
+        while let Some((fence, page)) = pages.next() {
+            let number = if let Some(number) = own.take() {
+                plan.delete(PAGE, number, pieces_of(&page)..pieces_of(&found.page));
+                number
+            } else {
+                plan.put(FENCE, *next, self.keyring.encrypt(&piece_key(FENCE, *next, 0), &fence));
+                std::mem::replace(next, *next + 1)
+            };
+            let end = pages.peek().map(|(fence, _)| fence).or(found.end.as_ref());
+            plan.put(PAGE, number, self.keyring.encrypt(&page_place(number, &fence, end), &page));
+            plan.pages.push((fence, number, Some(page)));
+        }
+    }
+
+    /// Has readers see the pages of a commit, all at once.
+    fn publish(&self, pages: Vec<(Bytes, u64, Option<Bytes>)>) {
+        let mut index = self.index.write();
+        for (fence, number, page) in pages {
+            if let Some(page) = page {
+                index.pages.insert(fence, number);
+                index.unwritten.insert(number, page.clone());
+                self.cache.insert(number, page);
+            } else {
+                index.pages.remove(&fence);
+                self.cache.remove(&number);
+            }
+        }
+    }
+
+    fn value_files(&self) -> &dyn Values {
+        self.sled.values().expect("sled has files of values")
+    }
+}
+
+impl Engine for EncryptedEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let Found { page, .. } = self.find(Included(key))?;
+        // A copy, since whoever keeps a value would keep its page.
+        Ok(page::rows(&page).find(|row| row.0 == key).map(|(_, value)| Bytes::copy_from_slice(value)))
+    }
+
+    fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let (mut pairs, mut bytes) = (Vec::new(), 0_usize);
+        // What is left of the range: pages may be cut and joined between two that are read.
+        let (mut start, mut end) = (scan.start.map(Bytes::copy_from_slice), scan.end.map(Bytes::copy_from_slice));
+        loop {
+            let left = (start.as_ref().map(|key| &key[..]), end.as_ref().map(|key| &key[..]));
+            if scan.limit == 0 || engine::is_empty_range(left.0, left.1) {
+                return Ok(pairs);
+            }
+            let found = self.find(match (scan.order, left.0) {
+                (Order::Ascending, Included(key) | Excluded(key)) => Included(key),
+                (Order::Ascending, Unbounded) => Included(&[]),
+                (Order::Descending, _) => left.1,
+            })?;
+            let mut rows: Vec<_> =
+                page::rows(&found.page).filter(|row| RangeBounds::<[u8]>::contains(&left, row.0)).collect();
+            if scan.order == Order::Descending {
+                rows.reverse();
+            }
+            for (key, value) in rows {
+                bytes = bytes.saturating_add(key.len() + value.len());
+                pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                if pairs.len() == scan.limit || bytes > scan.bytes_max {
+                    return Ok(pairs);
+                }
+            }
+            match (scan.order, found.end) {
+                (Order::Ascending, Some(next)) => start = Included(next),
+                (Order::Descending, _) if !found.fence.is_empty() => end = Excluded(found.fence),
+                _ => return Ok(pairs),
+            }
+        }
+    }
+
+    fn commit(&self, batch: Batch) -> Result<(), Error> {
+        engine::check_batch(&batch)?;
+        let mut next = self.writer.lock();
+        let Plan { writes, pages } = self.plan(batch, &mut next)?;
+        self.publish(pages);
+        // A failure breaks sled for good, so that the batches before it are never flushed.
+        writes.chunks(BATCH_OPERATIONS_MAX).try_for_each(|writes| self.sled.commit(writes.to_vec()))?;
+        self.index.write().unwritten.clear();
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<(), Error> {
+        let _writer = self.writer.lock();
+        self.sled.flush()
+    }
+
+    fn size_on_disk(&self) -> Result<u64, Error> {
+        self.sled.size_on_disk()
+    }
+
+    fn values(&self) -> Option<&dyn Values> {
+        Some(self)
+    }
+}
+
+fn value_place(owner: &Owner) -> Vec<u8> {
+    [b"v", &owner[..]].concat()
+}
+
+impl Values for EncryptedEngine {
+    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error> {
+        let encrypt =
+            |(owner, value): &(Owner, Bytes)| (*owner, self.keyring.encrypt(&value_place(owner), value).into());
+        self.value_files().append(&values.iter().map(encrypt).collect::<Vec<_>>())
+    }
+
+    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
+        let Some(stored) = self.value_files().read(owner, at)? else { return Ok(None) };
+        let damaged = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));
+        Ok(Some(self.keyring.decrypt(&value_place(owner), &stored).map_err(damaged)?.into()))
+    }
+
+    fn overhead_bytes(&self) -> u32 {
+        OVERHEAD_BYTES as u32
+    }
+
+    fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
+        self.value_files().files()
+    }
+
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error> {
+        self.value_files().list(file, from, limit)
+    }
+
+    fn remove(&self, file: u64) -> Result<(), Error> {
+        self.value_files().remove(file)
+    }
+}

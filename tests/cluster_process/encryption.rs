@@ -1,0 +1,206 @@
+//! Encryption at rest: no file tells a key or a value, whichever way data came there, and a missing key costs no data.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::archive::Archived;
+use crate::catch_up::{counter, put};
+use crate::crashes::WRITERS;
+use crate::load::Load;
+use crate::membership::order;
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
+use crate::recovering::{recover, says};
+use crate::returning::returned;
+
+const FLAG: &str = "--encryption-key-from";
+
+/// In names and values. It has nothing that compression would shorten.
+const SECRET: &str = "Zq7xW2pKv9Lm";
+
+fn key(byte: u8) -> String {
+    hex::encode([byte; 32])
+}
+
+/// For the flag.
+pub(crate) fn source(byte: u8) -> String {
+    format!("command:echo {}", key(byte))
+}
+
+fn encrypt(node: &mut Member, source: &str) {
+    node.settings.flags.extend([FLAG.to_owned(), source.to_owned()]);
+}
+
+/// The folders of a directory in which the secret can be read.
+fn readable(dir: &Path) -> Vec<String> {
+    let found = Command::new("grep").args(["-rlsF", SECRET, "."]).current_dir(dir).output().unwrap();
+    let found = String::from_utf8(found.stdout).unwrap();
+    let folders: std::collections::BTreeSet<_> = found.lines().filter_map(|path| path.split('/').nth(1)).collect();
+    folders.into_iter().map(str::to_owned).collect()
+}
+
+fn assert_private(dir: &Path) {
+    assert_eq!(readable(dir), [""; 0]);
+    for file in files(dir) {
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{}", file.display());
+    }
+}
+
+async fn get(node: &Member, path: &str) -> bytes::Bytes {
+    let answer = http().get(node.url(path)).timeout(PATIENCE).send().await.unwrap();
+    answer.error_for_status().unwrap().bytes().await.unwrap()
+}
+
+/// A value that stands in its record, and one that stands in a file.
+async fn put_secrets(node: &Member) {
+    for times in [1, 1_000] {
+        put(node, &format!("s/{SECRET}/{times}"), SECRET.repeat(times).into()).await;
+    }
+}
+
+async fn assert_secrets(node: &Member) {
+    for times in [1, 1_000] {
+        assert_eq!(get(node, &format!("/v1/kv/s/{SECRET}/{times}")).await, SECRET.repeat(times));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_value() {
+    let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
+    order(&cluster.nodes[0], "PUT", "/v1/quotas/s/", r#"{"limit_bytes":100000}"#).await;
+    put_secrets(&cluster.nodes[0]).await;
+    let (written, deadline) = (cluster.converged().await.applied_index, Instant::now() + PATIENCE);
+    for node in &cluster.nodes {
+        while node.status().await.unwrap().purged_index < written {
+            assert!(Instant::now() < deadline, "the log is not purged");
+            put(node, "filler", SECRET.repeat(5_000).into()).await;
+            sleep(POLL).await;
+        }
+    }
+    put(&cluster.nodes[0], "filler", SECRET.into()).await;
+    for at in 0..3 {
+        cluster.converged().await;
+        let node = &mut cluster.nodes[at];
+        let old = node.status().await.unwrap().id;
+        node.terminate().await;
+        assert!(readable(&node.dir).contains(&"state".to_owned()), "the search finds nothing in the clear");
+        encrypt(node, &source(at as u8));
+        let (code, said) = node.refusal().await;
+        assert!(code == Some(2) && said.contains("encryption begins in an empty directory"), "{said}");
+        fs::remove_dir_all(&node.dir).unwrap();
+        node.start();
+        returned(&cluster, at, old).await;
+        cluster.ready().await;
+        assert!(counter(&cluster.nodes[at], "catchup_received_bytes").await > 0);
+        // What a value in a file frees must not depend on whether a member encrypts it.
+        put_secrets(&cluster.nodes[at]).await;
+        let quota: Value = serde_json::from_slice(&get(&cluster.nodes[at], "/v1/quotas/s/").await).unwrap();
+        assert_eq!(quota["used_bytes"], 16 + 12 + 19 + 12_000);
+    }
+    let saved = get(&cluster.nodes[0], "/v1/snapshot").await;
+    assert_eq!(quorate::state::snapshot::verify_stream(&saved[..]).unwrap().keys, 3);
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    cluster.nodes.iter().for_each(|node| assert_private(&node.dir));
+    fs::remove_dir_all(cluster.nodes[0].dir.join("state")).unwrap();
+    cluster.start_all().await;
+    cluster.converged().await;
+    for node in &cluster.nodes {
+        assert_secrets(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing() {
+    let mut cluster = Cluster::prepare(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
+    let file = cluster.dir.path().join("key");
+    fs::write(&file, key(1)).unwrap();
+    cluster.nodes.iter_mut().for_each(|node| encrypt(node, file.to_str().unwrap()));
+    cluster.start_all().await;
+    let mut load = Load::start(&cluster.endpoints(), WRITERS);
+    for (keys, told) in [(key(2), "the next start needs it"), (format!("{}\n{}", key(2), key(1)), "new encryption key")]
+    {
+        fs::write(&file, keys).unwrap();
+        for node in &cluster.nodes {
+            says(node, told).await;
+        }
+        load.acknowledged(50).await;
+    }
+    let metrics = String::from_utf8(get(&cluster.nodes[0], "/metrics").await.into()).unwrap();
+    assert!(metrics.contains("quorate_encryption_key_available{fingerprint=\"75877bb41d393b5f\"} 1\n"), "{metrics}");
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    let told = load.stop().await;
+
+    let node = &mut cluster.nodes[0];
+    assert!(!node.said().contains(&key(1)) && !node.said().contains(&key(2)));
+    let contents = |dir: &Path| files(dir).into_iter().map(|file| (fs::read(&file).unwrap(), file)).collect::<Vec<_>>();
+    let (before, keyring, aside) = (contents(&node.dir), node.dir.join("keyring"), file.with_file_name("aside"));
+    for (has_keyring, flags, expected) in [
+        (true, &[][..], "is encrypted; give its key"),
+        (true, &[FLAG, &source(1)], "needs the key with the fingerprint 75877bb41d393b5f"),
+        (true, &[FLAG, keyring.to_str().unwrap()], "lies in the data directory"),
+        (false, &[], "is encrypted; give its key"),
+        (false, &[FLAG, &source(2)], "holds data and no keyring"),
+    ] {
+        let place = if has_keyring { &keyring } else { &aside };
+        fs::rename(&keyring, place).unwrap();
+        node.settings = Settings::flags(flags);
+        let (code, said) = node.refusal().await;
+        fs::rename(place, &keyring).unwrap();
+        assert!(code == Some(2) && said.contains(expected), "{flags:?}: {code:?} {said}");
+        assert!(contents(&node.dir) == before, "{flags:?}");
+    }
+    node.settings = Settings { env: vec![("DATA_KEY".into(), key(2))], ..Settings::flags(&[FLAG, "env:DATA_KEY"]) };
+    fs::write(&file, key(2)).unwrap();
+    cluster.start_all().await;
+    cluster.converged().await;
+    told.check(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_archive() {
+    let mut archived = Archived::start("", &[FLAG, &source(1)]).await;
+    put_secrets(&archived.cluster.nodes[0]).await;
+    archived.archived(archived.cluster.converged().await.applied_index.unwrap()).await;
+    get(&archived.cluster.nodes[0], "/v1/snapshot").await;
+    archived.cluster.nodes.iter_mut().for_each(Member::kill);
+    let survivor = archived.cluster.nodes.swap_remove(0);
+    let (code, said) = recover(&survivor, &[]).unwrap_err();
+    assert!(code == Some(2) && said.contains("is encrypted"), "{said}");
+    let snapshot = recover(&survivor, &[FLAG, &source(1)]).unwrap()["snapshot"].as_str().unwrap().to_owned();
+    let mut nodes = Vec::new();
+    // An archive owes nothing to the key of the nodes.
+    for (from, byte) in [(snapshot, 1), (archived.url(), 2)] {
+        let mut node = survivor.beside(&format!("restored{byte}"));
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        restore.args(["restore", "--yes", "--from", &from, FLAG, &source(byte), "--name", "n1"]);
+        let done = restore.args(["--peer-addr", &node.peer_addr, "--data-dir"]).arg(&node.dir).output().unwrap();
+        assert!(done.status.success(), "{done:?}");
+        node.settings = Settings::flags(&[FLAG, &source(byte)]);
+        nodes.push(node);
+    }
+    recover(&survivor, &[FLAG, &source(1), "--as-new-cluster", "--yes"]).unwrap();
+    for mut node in nodes.into_iter().chain([survivor]) {
+        assert_private(&node.dir);
+        node.initial_cluster = None;
+        node.start();
+        node.ready().await;
+        assert_secrets(&node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_directory_of_the_first_format_opens_whole() {
+    let addresses = [address()];
+    let mut cluster = Cluster::prepare_behind(&Settings::flags(&[FLAG, &source(1)]), &addresses, &addresses).await;
+    let fixture = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/encrypted-node-v1.tar.gz");
+    assert!(Command::new("tar").arg("-xzf").arg(fixture).current_dir(cluster.dir.path()).status().unwrap().success());
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    assert_secrets(node).await;
+    assert_eq!(get(node, "/v1/kv/logged").await, "behind the snapshot");
+    assert!(!node.said().contains("rebuilding") && !node.said().contains("passing over"), "{}", node.said());
+}

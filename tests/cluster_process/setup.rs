@@ -1,0 +1,66 @@
+//! A cluster before it has users: it says that it is open, and whoever lacks its setup secret makes no administrator.
+
+use std::process::Command;
+
+use crate::process::{Cluster, Member, Settings, address};
+use crate::recovering::says;
+
+/// Exit code, standard output and standard error of a command.
+fn quorate(node: &Member, token: &str, words: &str) -> (Option<i32>, String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(words.split(' ')).env("QUORATE_ENDPOINT", node.url("")).env("QUORATE_TOKEN", token);
+    let done = command.output().unwrap();
+    (done.status.code(), String::from_utf8(done.stdout).unwrap(), String::from_utf8(done.stderr).unwrap())
+}
+
+async fn alone(flags: &[&str]) -> Cluster {
+    let addresses = [address()];
+    Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_who_has_the_setup_secret_makes_the_first_administrator_and_then_it_opens_nothing() {
+    let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
+    let mut cluster = alone(&["--setup-secret-file", file.path().to_str().unwrap()]).await;
+    std::fs::write(&file, "hunter2").unwrap();
+    let (code, said) = cluster.nodes[0].refusal().await;
+    assert!(code == Some(2) && said.contains("32 to 256 characters") && !said.contains("hunter2"), "{said}");
+    std::fs::write(&file, format!("\u{feff}{secret}\r\n")).unwrap();
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    assert_eq!(quorate(node, "", "put a 1").0, Some(0), "programs are served as before");
+    assert_eq!(quorate(node, &secret, "auth user set ada --role admin").0, Some(0));
+    for words in ["auth enable", "auth user set eve --role admin", "auth token create --user ada", "compact 1"] {
+        for token in ["", &secret[1..]] {
+            let (code, _, said) = quorate(node, token, words);
+            assert!(code == Some(1) && said.contains("setup secret"), "{words}: {code:?} {said}");
+        }
+    }
+    let (code, root, said) = quorate(node, &secret, "auth enable");
+    assert_eq!(code, Some(0), "{said}");
+    assert_eq!([&secret, &root].map(|token| quorate(node, token, "auth user list").0), [Some(1), Some(0)]);
+    let (code, _, said) = quorate(node, "", &format!("auth status --token {}", root.trim()));
+    assert!(code == Some(2) && said.contains("list of processes"), "{said}");
+    assert!(!node.said().contains(&secret));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
+    let mut cluster = alone(&["--advertise-client-url", "http://n1.invalid:7480"]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    says(node, "open_access").await;
+    for words in ["status", "alarms"] {
+        let (_, out, said) = quorate(node, "", words);
+        assert!(format!("{out}{said}").contains("may read and change everything"), "{words}: {out}{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_can_not_know_of_users_yet_keeps_its_audit_log_to_itself() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let node = &mut cluster.nodes[0];
+    node.start();
+    says(node, "starting").await;
+    assert_eq!(node.http().get(node.url("/v1/audit")).send().await.unwrap().status(), 503);
+}

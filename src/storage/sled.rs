@@ -84,7 +84,7 @@ const ZSTD_LEVEL: i32 = -3;
 /// Memory that a leaf takes besides its keys and values: its fixed array of pairs and the index around it, in bytes.
 const LEAF_FIXED_BYTES: u64 = 16 * LEAF_FANOUT as u64 + 512;
 
-/// How many bytes of keys and values in memory stand behind one compressed byte on disk, as an estimate.
+/// How many bytes of keys and values in memory stand behind one compressed byte on disk at least, as an estimate.
 const EXPANSION: u64 = 3;
 
 /// The timed flush in milliseconds: so long that it never comes (see above). About 292 million years.
@@ -164,6 +164,8 @@ impl Handles {
 struct Flushed {
     leaves: u64,
     compressed_bytes: u64,
+    /// Of the keys and values that were put: values that repeat themselves take far more memory than disk.
+    plain_bytes: u64,
 }
 
 impl Flushed {
@@ -175,7 +177,8 @@ impl Flushed {
     /// Memory of so many compressed bytes, as an estimate with the mean leaf of the flushes.
     fn memory_bytes(&self, compressed_bytes: u64) -> u64 {
         let mean = (self.compressed_bytes / self.leaves.max(1)).max(1);
-        compressed_bytes / mean * LEAF_FIXED_BYTES + compressed_bytes * EXPANSION
+        let expansion = (self.plain_bytes / self.compressed_bytes.max(1)).max(EXPANSION);
+        (compressed_bytes / mean * LEAF_FIXED_BYTES).saturating_add(compressed_bytes.saturating_mul(expansion))
     }
 }
 
@@ -617,7 +620,12 @@ impl Engine for SledEngine {
 
     fn commit(&self, batch: Batch) -> Result<(), Error> {
         engine::check_batch(&batch)?;
-        let _writer = self.writer.lock();
+        let mut flushed = self.writer.lock();
+        for write in &batch {
+            if let Write::Put(key, value) = write {
+                flushed.plain_bytes += (key.len() + value.len()) as u64;
+            }
+        }
         self.short_call("commit a batch to", |db| apply(db, &batch))
     }
 

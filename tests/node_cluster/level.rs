@@ -91,7 +91,7 @@ async fn refusal(node: &TestNode) -> String {
 async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     let dir = tempfile::tempdir().unwrap();
     let unread = Unread::default();
-    let ([n1, n2, n3], first) = mixed(dir.path(), &unread).await;
+    let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &unread)).await;
     let revision = put(&n1.node, "k", "1").await.unwrap();
 
     let why = refusal(&n1).await;
@@ -135,7 +135,7 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
 #[tokio::test]
 async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
     let dir = tempfile::tempdir().unwrap();
-    let ([n1, n2, n3], first) = mixed(dir.path(), &Unread::default()).await;
+    let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
     // Asked at once, when they may not have heard yet who the members are.
     for node in [&n2, &n1] {
         let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap_err();

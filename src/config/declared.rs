@@ -13,17 +13,12 @@ use crate::backup::settings::TargetSettings;
 use crate::node::Declare;
 
 /// Options of stores that hold no secret, and name neither a host nor a file, without the name of the cloud in front.
-const OPTIONS_OPEN: [&str; 23] = [
-    "account_name",
+const OPTIONS_OPEN: [&str; 15] = [
     "allow_http",
-    "authority_id",
     "checksum_algorithm",
-    "client_id",
-    "default_region",
     "disable_bulk_delete",
     "disable_tagging",
     "imdsv1_fallback",
-    "region",
     "request_payer",
     "role_session_name",
     "s3_express",
@@ -31,15 +26,12 @@ const OPTIONS_OPEN: [&str; 23] = [
     "skip_signature",
     "sse_bucket_key_enabled",
     "sse_kms_key_id",
-    "storage_account",
-    "storage_account_name",
-    "tenant_id",
     "unsigned_payload",
     "use_fabric_endpoint",
     "virtual_hosted_style_request",
 ];
 
-/// Those of them that become a part of the name of a host, or of an address there.
+/// More of them, which become a part of the name of a host, or of an address there.
 const OPTIONS_IN_ADDRESS: [&str; 8] = [
     "account_name",
     "authority_id",
@@ -154,13 +146,15 @@ fn check_bucket(url: &str) -> Result<(), String> {
 fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), String> {
     let name = plain(option);
     let by_node = OPTIONS_BY_NODE.contains(&name.as_str());
-    if !by_node && !OPTIONS_OPEN.contains(&name.as_str()) {
+    let mut open = [&OPTIONS_OPEN[..], &OPTIONS_IN_ADDRESS].concat();
+    open.sort_unstable();
+    if !by_node && !open.contains(&name.as_str()) {
         return Err(format!(
             "the option {option} may hold a secret, or is not known to hold none, and what is declared stands on the disks of \
              all members; let the nodes have credentials in their environment (AWS_…) or an instance role, or give a \
              reference: credentials_file (a path on each node) or credentials_env (options by the name of a variable in each \
              node's environment). Options that are allowed: {}",
-            OPTIONS_OPEN.join(", ")
+            open.join(", ")
         ));
     }
     if value.contains("://") && value.contains(['@', '?']) {

@@ -38,7 +38,7 @@ use crate::raft::{Engines, LogConfig, RaftConfig, Raise, Timers};
 use crate::server::{Server, ServerConfig};
 use crate::service::NewToken;
 use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
-use crate::types::{ClusterId, Key, KeyRange, LogIndex, Member, WallTime};
+use crate::types::{Key, KeyRange, LogIndex, Member};
 
 /// Keys that are read one by one at most.
 const SAMPLE_MAX: u32 = 1_000;
@@ -81,14 +81,6 @@ struct Drilled {
     reached: Reached,
 }
 
-/// How long the parts took.
-struct Times {
-    fetch: Duration,
-    build: Duration,
-    serve: Duration,
-    read: Duration,
-}
-
 impl Drill {
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         if self.by_node.is_some() {
@@ -102,13 +94,22 @@ impl Drill {
     async fn once(&self, global: &Global) -> Result<(), Failure> {
         let (repository, cluster) = self.check.open().await?;
         let (begun_at, begun) = (clock::wall(), clock::now());
+        let author = self.by_node.as_deref().unwrap_or(AUTHOR);
+        let proof = |passed, manifest| Proof {
+            manifest,
+            ..Proof::new(ProofKind::Drill, author, passed, begun_at, clock::wall())
+        };
+        let failed = async |error: Failure, doing: &str, manifest| {
+            // Any other failure says nothing about the archive, but about this machine or the store.
+            if matches!(error, Failure::Line(Exit::Integrity, _)) {
+                let proof = Proof { findings: vec![format!("{doing}: {error}")], ..proof(false, manifest) };
+                self.check.keep(&repository, cluster, &proof).await;
+            }
+            Err(error)
+        };
         let catalogue = match archive::read(&repository, cluster).await {
             Ok(catalogue) => catalogue,
-            Err(error) => {
-                let proof = self.failed(&error, "reading the manifests", begun_at);
-                self.keep(&repository, cluster, proof).await;
-                return Err(error);
-            }
+            Err(error) => return failed(error, "reading the manifests", None).await,
         };
         let target = match self.point.target() {
             Target::Latest => any_point(&catalogue),
@@ -116,50 +117,21 @@ impl Drill {
         };
         let plan = plan::plan(&catalogue, target).map_err(|error| archive::plan_failure(&error))?;
         let identities = self.check.keys.for_plan(&plan)?;
-        let drilled = self.drill(&repository, &plan, &identities).await;
-        let proof = match &drilled {
-            Ok(told) => Some(self.proof_of(&plan, told, begun_at)),
-            Err(error) => self.failed(error, &format!("restoring {}", plan.target), begun_at),
-        };
         let manifest = catalogue.head().map(|head| head.seq);
-        self.keep(&repository, cluster, proof.map(|proof| Proof { manifest, ..proof })).await;
-        let mut told = drilled?.told;
-        told.push(("total_ms", json!(millis(begun.elapsed()))));
-        facts::tell(global, told)
-    }
-
-    /// Keeps a proof beside the archive, if there is one.
-    async fn keep(&self, repository: &Repository, cluster: ClusterId, proof: Option<Proof>) {
-        if let Some(proof) = proof {
-            self.check.keep(repository, cluster, &proof).await;
-        }
-    }
-
-    /// Who it was.
-    fn author(&self) -> &str {
-        self.by_node.as_deref().unwrap_or(AUTHOR)
-    }
-
-    /// What is kept of a drill that failed: nothing if it says nothing about the archive, but about this machine or the store.
-    fn failed(&self, error: &Failure, doing: &str, begun_at: WallTime) -> Option<Proof> {
-        matches!(error, Failure::Line(Exit::Integrity, _)).then(|| Proof {
-            findings: vec![format!("{doing}: {error}")],
-            ..Proof::new(ProofKind::Drill, self.author(), false, begun_at, clock::wall())
-        })
-    }
-
-    /// What is kept beside the archive of a drill that went well.
-    fn proof_of(&self, plan: &Plan, drilled: &Drilled, begun_at: WallTime) -> Proof {
-        let Reached { position, revision, hash, .. } = drilled.reached;
-        let figures = drilled.told.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_u64()?)));
-        let mut proof = Proof {
-            reached: Some(position.into()),
-            state: Some(StateMark { revision, hash }.into()),
-            figures: figures.collect(),
-            ..Proof::new(ProofKind::Drill, self.author(), true, begun_at, clock::wall())
+        let Drilled { mut told, reached } = match self.drill(&repository, &plan, &identities).await {
+            Ok(drilled) => drilled,
+            Err(error) => return failed(error, &format!("restoring {}", plan.target), manifest).await,
         };
-        proof.figures.insert("plain_bytes".to_owned(), plan.plain_bytes());
-        proof
+        let figures = told.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_u64()?)));
+        let passed = Proof {
+            reached: Some(reached.position.into()),
+            state: Some(StateMark { revision: reached.revision, hash: reached.hash }.into()),
+            figures: figures.chain([("plain_bytes".to_owned(), plan.plain_bytes())]).collect(),
+            ..proof(true, manifest)
+        };
+        self.check.keep(&repository, cluster, &passed).await;
+        told.push(("total_ms", json!(begun.elapsed().as_millis())));
+        facts::tell(global, told)
     }
 
     async fn drill(&self, repository: &Repository, plan: &Plan, identities: &Identities) -> Result<Drilled, Failure> {
@@ -173,21 +145,37 @@ impl Drill {
         };
         let begun = clock::now();
         let staged = fetch(repository, plan, identities, &emptied.stage()).await?;
-        let fetch = begun.elapsed();
+        let fetched_at = clock::now();
         let member = Member { name: NAME.to_owned(), peer_addr: "127.0.0.1:1".to_owned(), ..Member::default() };
         let raise = Raise::To(plan.revision_unseen(clock::wall()));
         let restored = emptied.restore_within(memory, staged, plan.target, member.clone(), raise, |_| {}).await;
         let restored = restored.map_err(restore_failure)?;
-        let build = begun.elapsed() - fetch;
+        let built_at = clock::now();
         let server = Server::open(config(data_dir, member, by_node)).await;
         let server =
             server.map_err(|error| Failure::unavailable(format!("what was restored can't be started: {error}")))?;
         let asked = ask(&server, &restored).await;
         server.stop().await;
         let (served_at, read_keys) = asked?;
-        let serve = served_at - begun - fetch - build;
-        let times = Times { fetch, build, serve, read: served_at.elapsed() };
-        Ok(Drilled { told: facts_of(plan, &restored, read_keys, &times), reached: restored.reached })
+        let reached = restored.reached;
+        let told = vec![
+            ("cluster", json!(cluster_name(plan.cluster))),
+            ("target", json!(plan.target.to_string())),
+            ("full", json!(plan.full.name)),
+            ("log_objects", json!(plan.segments.len())),
+            ("bytes", json!(plan.bytes())),
+            ("index", json!(reached.position.index.get())),
+            ("revision", json!(reached.revision.get())),
+            ("state_hash", json!(format!("{:032x}", reached.hash))),
+            ("states_compared", json!(reached.compared)),
+            ("keys", json!(restored.made.keys)),
+            ("keys_read", json!(read_keys)),
+            ("fetch_ms", json!((fetched_at - begun).as_millis())),
+            ("build_ms", json!((built_at - fetched_at).as_millis())),
+            ("serve_ms", json!((served_at - built_at).as_millis())),
+            ("read_ms", json!(served_at.elapsed().as_millis())),
+        ];
+        Ok(Drilled { told, reached })
     }
 }
 
@@ -291,29 +279,4 @@ async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), F
         return Err(wrong(format!("gives revision {} a second time", written.mod_revision)));
     }
     Ok((served_at, page.items.len()))
-}
-
-fn facts_of(plan: &Plan, restored: &Restored, read_keys: usize, times: &Times) -> Vec<Fact> {
-    let reached = &restored.reached;
-    vec![
-        ("cluster", json!(cluster_name(plan.cluster))),
-        ("target", json!(plan.target.to_string())),
-        ("full", json!(plan.full.name)),
-        ("log_objects", json!(plan.segments.len())),
-        ("bytes", json!(plan.bytes())),
-        ("index", json!(reached.position.index.get())),
-        ("revision", json!(reached.revision.get())),
-        ("state_hash", json!(format!("{:032x}", reached.hash))),
-        ("states_compared", json!(reached.compared)),
-        ("keys", json!(restored.made.keys)),
-        ("keys_read", json!(read_keys)),
-        ("fetch_ms", json!(millis(times.fetch))),
-        ("build_ms", json!(millis(times.build))),
-        ("serve_ms", json!(millis(times.serve))),
-        ("read_ms", json!(millis(times.read))),
-    ]
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -8,7 +8,6 @@
 //! (`state`), and of two for one store the place whose name comes first is archived to, by every node, and the other one is told
 //! as idle; no secret is in a declaration. Leaves out: how a block is read ([`Declare`] is given by `config`).
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +42,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 const SEEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads a block, as it would stand in the configuration, from JSON.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Declare {
     /// Does so: the block, and [`Self::allow`].
     pub read: fn(&str, &[String]) -> Result<TargetSettings, String>,
@@ -64,12 +63,6 @@ impl Default for Declare {
             read: |_, _| Err("this node takes no places for backups but those of its configuration".to_owned()),
             allow: Vec::new(),
         }
-    }
-}
-
-impl fmt::Debug for Declare {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Declare").field("allow", &self.allow).finish_non_exhaustive()
     }
 }
 
@@ -158,15 +151,18 @@ impl Declaration {
 }
 
 /// Why a declared place is none for this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Why {
-    /// It was declared in another cluster.
+    #[error(
+        "it was declared in the cluster {0}, which this one was restored or recovered from, and which may still live; nobody \
+         archives there"
+    )]
     Suspended(String),
-    /// This node can't read it.
+    #[error("this node does not archive there: {0}")]
     Unreadable(String),
-    /// The configuration of this node has a place of this name, or for this store.
+    #[error("the configuration of this node has the place {0} by this name or for this store, which counts")]
     Shadowed(String),
-    /// Another declared place is for the same store.
+    #[error("it was declared at the same time as the place {0} for the same store, and that one counts")]
     SameStore(String),
 }
 
@@ -175,31 +171,6 @@ pub(super) enum Why {
 pub(super) struct Idle {
     pub(super) why: Why,
     told: Box<PlaceStatus>,
-}
-
-impl fmt::Display for Why {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Suspended(cluster) => write!(
-                f,
-                "it was declared in the cluster {cluster}, which this one was restored or recovered from, and which may still \
-                 live; nobody archives there"
-            ),
-            Self::Unreadable(why) => write!(f, "this node does not archive there: {why}"),
-            Self::Shadowed(other) => {
-                write!(
-                    f,
-                    "the configuration of this node has the place {other} by this name or for this store, which counts"
-                )
-            }
-            Self::SameStore(other) => {
-                write!(
-                    f,
-                    "it was declared at the same time as the place {other} for the same store, and that one counts"
-                )
-            }
-        }
-    }
 }
 
 impl Archiving {
@@ -214,19 +185,11 @@ impl Archiving {
         let mut places = self.0.configured.clone();
         let mut idle = std::collections::BTreeMap::new();
         for (name, declaration) in targets.iter() {
-            let earlier = &places[self.0.configured.len()..];
-            let is_same = |place: &&Arc<Place>| {
-                place.declared.as_ref() == Some(declaration)
-                    && !earlier.iter().any(|other| other.is_at(&place.settings.url))
-            };
-            if let Some(same) = before.iter().find(is_same) {
-                places.push(Arc::clone(same));
-                continue;
-            }
-            match self.read(name, declaration, earlier) {
+            match self.read(name, declaration, &places[self.0.configured.len()..]) {
                 Ok(settings) => {
-                    let exposure = self.0.exposure.of(name);
-                    places.push(Arc::new(Place::declared(settings, exposure, declaration.clone())));
+                    let same = before.iter().find(|place| place.declared.as_ref() == Some(declaration));
+                    let new = || Arc::new(Place::declared(settings, self.0.exposure.of(name), declaration.clone()));
+                    places.push(same.map_or_else(new, Arc::clone));
                 }
                 Err(one) => {
                     idle.insert(name.to_owned(), one);
@@ -387,22 +350,15 @@ fn warnings(settings: &TargetSettings, probed: Option<&Tried>) -> Vec<String> {
 /// Lays a patch over an object: RFC 7396.
 fn merge(object: &mut Map<String, Value>, patch: Map<String, Value>) {
     for (name, value) in patch {
-        match value {
-            Value::Null => {
-                object.remove(&name);
+        match (value, object.get_mut(&name)) {
+            (Value::Null, _) => drop(object.remove(&name)),
+            (Value::Object(inner), Some(Value::Object(below))) => merge(below, inner),
+            (Value::Object(inner), _) => {
+                let mut below = Map::new();
+                merge(&mut below, inner);
+                object.insert(name, Value::Object(below));
             }
-            Value::Object(inner) => {
-                let place = object.entry(name).or_insert_with(|| Value::Object(Map::new()));
-                if !place.is_object() {
-                    *place = Value::Object(Map::new());
-                }
-                if let Value::Object(below) = place {
-                    merge(below, inner);
-                }
-            }
-            value => {
-                object.insert(name, value);
-            }
+            (value, _) => drop(object.insert(name, value)),
         }
     }
 }
@@ -422,9 +378,7 @@ impl Node {
         // What others have in their configuration, and whether they know of declarations at all.
         let silent = gossip::ask_all(archiving).await;
         // What was declared through another node a moment ago.
-        if let Ok(raft) = self.raft() {
-            raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
-        }
+        archiving.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
         let (command, declaration) = archiving.command(change)?;
         let mut changed = BackupChanged {
             name: command.name().to_owned(),
@@ -435,16 +389,12 @@ impl Node {
         if let Some(json) = &changed.declared {
             let settings = archiving.0.declare.settings(json).map_err(BackupError::Invalid)?;
             archiving.check_others(&settings)?;
-            let probed = match attempt(&archiving.0.stores, &settings, deadline).await {
-                Ok(probed) => Some(probed),
-                Err(why) if options.force => {
-                    changed.warnings.push(format!("it can't be used by this node at present: {why}"));
-                    None
-                }
-                Err(why) => return Err(BackupError::Unusable(why)),
-            };
-            changed.warnings.extend(warnings(&settings, probed.as_ref()));
-            changed.tried = probed;
+            match attempt(&archiving.0.stores, &settings, deadline).await {
+                Ok(tried) => changed.tried = Some(tried),
+                Err(why) if !options.force => return Err(BackupError::Unusable(why)),
+                Err(why) => changed.warnings.push(format!("it can't be used by this node at present: {why}")),
+            }
+            changed.warnings.extend(warnings(&settings, changed.tried.as_ref()));
         }
         if !silent.is_empty() && !options.force {
             let names: Vec<String> = silent.iter().map(|id| self.member(*id).name).collect();
@@ -457,9 +407,7 @@ impl Node {
         if !options.dry_run {
             self.change_targets(command, deadline).await?;
             // Who asks this node next shall see it.
-            if let Ok(raft) = self.raft() {
-                let _ = raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
-            }
+            let _ = archiving.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
             archiving.adopt();
             if let Some(Idle { why: why @ Why::SameStore(_), .. }) = archiving.0.idle.lock().get(&changed.name) {
                 changed.warnings.push(format!("{why}; remove this one"));

@@ -8,10 +8,11 @@
 //! what was due while no node ran, which waits for the next time.
 
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -41,9 +42,6 @@ const WAIT_EVERY: Duration = Duration::from_millis(250);
 /// So much of what a process says of its failure is told, in bytes.
 const WORDS_BYTES_MAX: u64 = 2_048;
 
-/// What a process is told at its start takes so many bytes at most: less than a pipe holds, so that nobody waits for it.
-const ORDER_BYTES_MAX: usize = 60 * 1024;
-
 /// The folder of drills, beside that of verifications.
 const FOLDER: &str = "drill";
 
@@ -63,25 +61,13 @@ pub struct DrillOrder {
 }
 
 impl DrillOrder {
-    fn encode(&self) -> Result<Vec<u8>, String> {
-        let bytes = serde_json::to_vec(self).map_err(|_| "the settings of the store can't be told".to_owned())?;
-        match bytes.len() <= ORDER_BYTES_MAX {
-            true => Ok(bytes),
-            false => {
-                Err(format!("the settings of the store take {} bytes; {ORDER_BYTES_MAX} are the most", bytes.len()))
-            }
-        }
-    }
-
     /// Reads one.
     ///
     /// # Errors
     /// That it is none, without anything that it may hold.
     pub fn read(input: impl io::Read) -> Result<Self, String> {
-        let mut bytes = Vec::new();
-        let read = input.take(ORDER_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-        let order = read.ok().and_then(|_| serde_json::from_slice(&bytes).ok());
-        order.ok_or_else(|| "standard input does not hold what a node tells a drill; leave out --by-node".to_owned())
+        serde_json::from_reader(input)
+            .map_err(|_| "standard input does not hold what a node tells a drill; leave out --by-node".to_owned())
     }
 }
 
@@ -155,155 +141,91 @@ fn pause(schedule: &Schedule, last: WallTime, now: WallTime) -> Duration {
 /// # Errors
 /// Why it says nothing about the archive.
 async fn drill(settings: &TargetSettings, author: &Author, turn: OwnedSemaphorePermit) -> Result<(), String> {
-    let folder = folder(author);
     let options = place::options(settings).await?;
-    std::fs::create_dir_all(&folder).map_err(|error| format!("can't make {}: {error}", folder.display()))?;
-    let mut running = Running(Some(Left { child: None, folder: folder.clone(), _turn: turn }));
-    let begun = begin(settings, options, author, &folder);
-    let ended = match begun {
-        Ok((child, words)) => ended(running.holds(child), words).await,
-        Err(error) => Err(error),
-    };
-    running.clear().await;
-    ended
+    let order = DrillOrder { options, bandwidth: settings.bandwidth, parent: std::process::id() };
+    let command = command(settings, author).map_err(|error| format!("this program is not to be found: {error}"))?;
+    let made = tokio::time::timeout(TIME_MAX, supervise(command, order, folder(author), turn)).await;
+    made.map_err(|_| format!("it was not finished within {}", humantime::format_duration(TIME_MAX)))?
 }
 
-fn folder(author: &Author) -> PathBuf {
+/// Where drills work.
+pub(super) fn folder(author: &Author) -> PathBuf {
     author.scratch.with_file_name(FOLDER)
 }
 
-/// Removes what a drill left behind that was killed with its node.
-pub(super) fn clear(author: &Author) {
-    if let Err(error) = remove(&folder(author)) {
-        tracing::warn!(%error, "what an interrupted drill has left behind can't be removed");
+/// Removes what a drill has left behind.
+pub(super) fn clear(folder: &Path) {
+    if let Some(error) = std::fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        tracing::warn!(%error, folder = %folder.display(), "the folder of a drill can't be removed");
     }
 }
 
-fn remove(folder: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// What is there of a drill: a process, and the folder that goes behind it. The next one has its turn once both are gone.
-struct Left {
-    child: Option<Child>,
-    folder: PathBuf,
-    _turn: OwnedSemaphorePermit,
-}
-
-impl Left {
-    /// Blocks for as long as the process, which may hang on a disk, and the removal of a large folder take.
-    fn clear(mut self) {
-        if let Some(child) = &mut self.child {
-            // Both fail only where it has ended already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        if let Err(error) = remove(&self.folder) {
-            tracing::warn!(%error, folder = %self.folder.display(), "the folder of a drill can't be removed");
-        }
-    }
-}
-
-/// A drill that ends when nobody waits for it any more. Nobody waits for its remains either, but the end of the runtime, for a
-/// while: what is left then is removed at the next start.
-struct Running(Option<Left>);
-
-impl Running {
-    fn holds(&mut self, child: Child) -> &mut Child {
-        let left = self.0.as_mut().expect("it is there until it is cleared");
-        left.child.insert(child)
-    }
-
-    /// Ends it, and returns once nothing is left.
-    async fn clear(mut self) {
-        if let Some(left) = self.0.take() {
-            let _ = tokio::task::spawn_blocking(move || left.clear()).await;
-        }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let Some(mut left) = self.0.take() else { return };
-        if let Some(child) = &mut left.child {
-            let _ = child.kill();
-        }
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(move || left.clear())),
-            Err(_) => left.clear(),
-        }
-    }
-}
-
-/// Starts the process; gives it, and the file that holds what it says.
-fn begin(settings: &TargetSettings, options: Options, author: &Author, folder: &Path) -> Result<(Child, File), String> {
-    let order = DrillOrder { options, bandwidth: settings.bandwidth, parent: std::process::id() }.encode()?;
-    let file = |name: &str| {
-        let path = folder.join(name);
-        let open = File::options().create(true).truncate(true).read(true).write(true).open(&path);
-        open.map_err(|error| format!("can't write {}: {error}", path.display()))
-    };
-    let words = file("stderr")?;
-    let same = words.try_clone().map_err(|error| error.to_string())?;
-    let program = program().map_err(|error| format!("this program is not to be found: {error}"))?;
-    let mut command = Command::new(program);
+fn command(settings: &TargetSettings, author: &Author) -> io::Result<Command> {
+    // This program, also where its file was replaced meanwhile.
+    let own = PathBuf::from("/proc/self/exe");
+    let mut command = Command::new(if own.exists() { own } else { std::env::current_exe()? });
     command.args(["backup", "drill", &settings.url, "--cluster", &cluster_name(author.cluster)]);
-    command.args(["--by-node", &author.name, "--output", "json"]).arg("--scratch").arg(folder);
+    command.args(["--by-node", &author.name, "--output", "json"]).arg("--scratch").arg(folder(author));
     if let Some(file) = settings.care.identity_file.as_ref().filter(|_| !settings.recipients.is_empty()) {
         command.arg("--identity").arg(file);
     }
     // Settings of this node are none of the other.
-    let own = std::env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));
-    for name in own {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
     }
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same);
-    let mut child = command.spawn().map_err(|error| format!("the process can't be started: {error}"))?;
-    let told = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(&order));
-    if let Err(error) = told {
-        // Both fail only where it has ended already; it has nothing to do yet.
-        let _ = child.kill();
-        let _ = child.wait();
-        return Err(format!("the process takes no settings: {error}"));
+    Ok(command)
+}
+
+/// Runs the process until it ends or this is dropped. A thread sees to it, as the process may hang on a disk and the folder be
+/// large; the next drill has its turn once both are gone.
+async fn supervise(
+    command: Command,
+    order: DrillOrder,
+    folder: PathBuf,
+    turn: OwnedSemaphorePermit,
+) -> Result<(), String> {
+    let (_wants, wanted) = mpsc::sync_channel(0);
+    let made = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        let made = begin(command, &order, &folder).and_then(|(child, words)| ended(child, words, &wanted));
+        clear(&folder);
+        made
+    });
+    made.await.map_err(|error| error.to_string())?
+}
+
+/// Starts the process; gives it, and the file that holds what it says.
+fn begin(mut command: Command, order: &DrillOrder, folder: &Path) -> Result<(Child, File), String> {
+    let words = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder));
+    let words = words.map_err(|error| format!("can't make {}: {error}", folder.display()))?;
+    let child =
+        words.try_clone().and_then(|same| command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same).spawn());
+    let mut child = child.map_err(|error| format!("the process can't be started: {error}"))?;
+    if let Some(input) = child.stdin.take() {
+        // A process that does not get it ends, and says why.
+        let _ = serde_json::to_writer(input, order);
     }
     Ok((child, words))
 }
 
-/// This program, also where its file was replaced meanwhile.
-fn program() -> io::Result<PathBuf> {
-    let own = Path::new("/proc/self/exe");
-    if own.exists() { Ok(own.to_owned()) } else { std::env::current_exe() }
-}
-
-/// Waits for the end, no longer than [`TIME_MAX`].
-async fn ended(child: &mut Child, words: File) -> Result<(), String> {
-    let deadline = clock::now() + TIME_MAX;
-    let status = loop {
-        match child.try_wait().map_err(|error| error.to_string())? {
-            Some(status) => break status,
-            None if clock::now() >= deadline => {
-                return Err(format!("it was not finished within {}", humantime::format_duration(TIME_MAX)));
-            }
-            None => tokio::time::sleep(WAIT_EVERY).await,
-        }
-    };
+/// Waits for the end, and brings it about once the sender of `wanted` is gone.
+fn ended(mut child: Child, words: File, wanted: &Receiver<()>) -> Result<(), String> {
+    while matches!(child.try_wait(), Ok(None)) && wanted.recv_timeout(WAIT_EVERY) == Err(RecvTimeoutError::Timeout) {}
+    let status = child.kill().and_then(|()| child.wait()).map_err(|error| error.to_string())?;
     match status.code() {
         Some(0 | EXIT_INTEGRITY) => Ok(()),
-        _ => Err(last_words(words, status)),
+        _ => Err(format!("{} ({status})", last_words(words))),
     }
 }
 
-fn last_words(mut words: File, status: ExitStatus) -> String {
+fn last_words(mut words: File) -> String {
     let mut text = Vec::new();
     let length = words.metadata().map_or(0, |meta| meta.len());
-    let read = words.seek(SeekFrom::Start(length.saturating_sub(WORDS_BYTES_MAX)));
-    let _ = read.and_then(|_| words.take(WORDS_BYTES_MAX).read_to_end(&mut text));
+    let _ =
+        words.seek(SeekFrom::Start(length.saturating_sub(WORDS_BYTES_MAX))).and_then(|_| words.read_to_end(&mut text));
     let text = String::from_utf8_lossy(&text);
     let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it said nothing");
-    format!("{} ({status})", last.trim_start_matches("error: "))
+    last.trim_start_matches("error: ").to_owned()
 }
 
 #[cfg(test)]
@@ -322,15 +244,18 @@ mod tests {
         assert_eq!(pause(&schedule, at(1), at(11)), WAIT_EVERY);
     }
 
+    /// A drill whose process is a script.
+    async fn scripted(script: &str, turns: &Arc<Semaphore>, folder: &Path) -> Result<(), String> {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).current_dir(folder);
+        let order = DrillOrder { options: Options::new(), bandwidth: None, parent: 3 };
+        supervise(command, order, folder.to_owned(), Arc::clone(turns).acquire_owned().await.unwrap()).await
+    }
+
     #[tokio::test]
     async fn what_a_process_says_last_is_told_and_damage_is_no_trouble_of_this_node() {
-        let end = async |script: &str| {
-            let mut file = tempfile::tempfile().unwrap();
-            let words = file.try_clone().unwrap();
-            file.seek(SeekFrom::Start(0)).unwrap();
-            let mut child = Command::new("sh").args(["-c", script]).stderr(file).spawn().unwrap();
-            ended(&mut child, words).await
-        };
+        let (turns, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
+        let end = async |script: &str| scripted(script, &turns, folder.path()).await;
         assert_eq!(end("exit 0").await, Ok(()));
         assert_eq!(end("echo 'error: damaged' >&2; exit 4").await, Ok(()));
         let error = end("echo first >&2; echo 'error: no room on the disk' >&2; exit 2").await.unwrap_err();
@@ -338,40 +263,36 @@ mod tests {
         assert!(end("kill -9 $$").await.unwrap_err().starts_with("it said nothing"));
     }
 
-    /// A drill that has a turn and a folder, and whose process would run for long.
-    async fn running(turns: &Arc<Semaphore>, folder: &Path) -> (Running, rustix::process::Pid) {
-        let turn = Arc::clone(turns).acquire_owned().await.unwrap();
-        std::fs::create_dir(folder).unwrap();
-        let child = Command::new("sleep").arg("600").spawn().unwrap();
-        let pid = rustix::process::Pid::from_child(&child);
-        (Running(Some(Left { child: Some(child), folder: folder.to_owned(), _turn: turn })), pid)
-    }
-
     #[tokio::test]
     async fn a_drill_ends_when_nobody_waits_for_it_and_the_next_has_its_turn_once_nothing_is_left() {
         let (turns, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
-        let folder = folder.path().join("drill");
-        let (dropped, pid) = running(&turns, &folder).await;
-        drop(dropped);
-        let (cleared, next) = running(&turns, &folder).await;
-        assert!(rustix::process::test_kill_process(pid).is_err(), "it still runs");
-        cleared.clear().await;
-        assert!(rustix::process::test_kill_process(next).is_err() && !folder.exists());
+        let begun = async {
+            loop {
+                let told = tokio::fs::read_to_string(folder.path().join("pid")).await.unwrap_or_default();
+                if let Ok(pid) = told.trim().parse() {
+                    return rustix::process::Pid::from_raw(pid).unwrap();
+                }
+            }
+        };
+        let pid = tokio::select! {
+            biased;
+            made = scripted("echo $$ >pid; exec sleep 600", &turns, folder.path()) => panic!("{made:?}"),
+            pid = begun => pid,
+        };
+        let _next = tokio::time::timeout(Duration::from_secs(60), turns.acquire()).await.unwrap();
+        assert!(rustix::process::test_kill_process(pid).is_err() && !folder.path().exists());
     }
 
     #[test]
     fn an_order_comes_back_whatever_credentials_hold_and_what_is_none_is_not_shown() {
         let options = Options::from([("google_service_account_key".into(), "{\n\"private_key\": \"a'b\"\n}\n".into())]);
         let order = DrillOrder { options: options.clone(), bandwidth: Some(7), parent: 3 };
-        let read = DrillOrder::read(&order.encode().unwrap()[..]).unwrap();
+        let read = DrillOrder::read(&serde_json::to_vec(&order).unwrap()[..]).unwrap();
         assert_eq!((read.options, read.bandwidth, read.parent), (options, Some(7), 3));
         for none in ["", "{\"options\": \"hunter2\"}", "token='hunter2'\n"] {
             let error = DrillOrder::read(none.as_bytes()).err().unwrap();
             assert!(!error.contains("hunter2"), "{error}");
         }
-        let long = Options::from([("token".to_owned(), "x".repeat(ORDER_BYTES_MAX))]);
-        let error = DrillOrder { options: long, bandwidth: None, parent: 3 }.encode().unwrap_err();
-        assert!(error.contains("are the most") && !error.contains("xx"), "{error}");
     }
 
     #[tokio::test]

@@ -52,7 +52,7 @@ pub(super) struct Author {
 
 /// Archives to each place for as long as it is in the list, until told to stop. Returns once the threads have ended.
 pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stopping: CancellationToken) {
-    let left = author.clone();
+    let left = drilling::folder(&author);
     // It can be a full snapshot, on a disk that is slow.
     let _ = host::spawn_blocking(move || drilling::clear(&left)).await;
     let drills = Arc::new(Semaphore::new(1));

@@ -5,6 +5,8 @@
 //! numbers; leases of keys, and their revisions of old, which mean nothing in another history.
 
 use std::ffi::OsString;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -81,10 +83,11 @@ impl Drop for Scratch {
     }
 }
 
-/// Makes a folder to work in. In an encrypted directory, where nodes have their drills, it gets a key that ends with this process.
+/// Makes a folder to work in, for this user alone. In an encrypted directory, where nodes have their drills, it gets a key that
+/// ends with this process.
 pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
     let mut builder = tempfile::Builder::new();
-    let builder = builder.prefix("quorate-restore-");
+    let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
     let made = match place {
         Some(place) => builder.tempdir_in(place),
         None => builder.tempdir(),
@@ -215,4 +218,14 @@ fn transaction(prefix: &[u8], records: Vec<Record>, replace: bool) -> TxnRequest
     let put = |record: Record| TxnOp::Put(TxnPut { key: record.key.into_bytes(), value: record.value, lease: 0 });
     let success = replace.then_some(delete).into_iter().chain(records.into_iter().map(put)).collect();
     TxnRequest { compare, success, failure: Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_unpacked_of_an_archive_is_for_its_user_alone() {
+        assert_eq!(scratch(None).unwrap().path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    }
 }

@@ -1,5 +1,6 @@
 //! A cluster before it has users: it says that it is open, and whoever lacks its setup secret makes no administrator.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use crate::process::{Cluster, Member, Settings, address};
@@ -63,4 +64,14 @@ async fn a_node_that_can_not_know_of_users_yet_keeps_its_audit_log_to_itself() {
     node.start();
     says(node, "starting").await;
     assert_eq!(node.http().get(node.url("/v1/audit")).send().await.unwrap().status(), 503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_directory_is_private_without_a_key_and_one_that_is_there_keeps_its_mode() {
+    let mut cluster = Cluster::prepare(&Settings { prelude: Some("umask 022".into()), ..Settings::default() }).await;
+    std::fs::create_dir(&cluster.nodes[0].dir).unwrap();
+    std::fs::set_permissions(&cluster.nodes[0].dir, std::fs::Permissions::from_mode(0o750)).unwrap();
+    cluster.start_all().await;
+    let mode = |at: usize| cluster.nodes[at].dir.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!([0, 1].map(mode), [0o750, 0o700]);
 }

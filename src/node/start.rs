@@ -25,9 +25,7 @@ use super::group::GroupDesk;
 use super::last_members::LastMembers;
 use super::leader_transfer::Transfers;
 use super::leases::LeaseDesk;
-use super::membership::{
-    self, FIRST_IDS, Join, MemberPolicy, Membership, Removal, follow_own_entry, keep, watch_removal,
-};
+use super::membership::{self, Join, MemberPolicy, Membership, Removal, follow_own_entry, keep, watch_removal};
 use super::peer_desk::PeerDesk;
 use super::rejoining::AsideCollector;
 use super::room::OwnRoom;
@@ -35,6 +33,7 @@ use crate::host;
 use crate::raft::{Fatal, LogStore, OpenError, RaftConfig, RaftIdentity, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
+use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
 
 /// What a node is started with.

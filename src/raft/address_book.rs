@@ -8,12 +8,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use super::leadership::Leadership;
 use crate::transport::Transport;
+use crate::types::limits::FIRST_IDS;
 use crate::types::{Member, NodeId};
 
 /// Peer addresses and data centres by member. Cheap to clone.
@@ -21,6 +23,9 @@ use crate::types::{Member, NodeId};
 pub(super) struct AddressBook {
     places: Arc<RwLock<BTreeMap<NodeId, Place>>>,
     found: Arc<RwLock<BTreeMap<NodeId, Found>>>,
+    /// The highest id that has had a vote since this node was started. Learners don't count: the entry that adds one may be taken
+    /// back, and come again with the same id.
+    newest_voter: Arc<AtomicU64>,
 }
 
 /// Where a member was found that is not where the membership has it.
@@ -68,9 +73,11 @@ impl AddressBook {
     }
 
     /// Why messages that say to be from member `id` can't be believed of a caller with this name in its certificate. With
-    /// `may_be_new` one that is newer than the membership that is known here is: it may be the leader that tells of it.
+    /// `may_be_new` one that is newer than the membership that is known here is: it may be the leader that tells of it. A
+    /// first member is never new, nor is one that was known to vote: they were removed.
     pub(super) fn doubt(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
         let places = self.places.read();
+        let may_be_new = may_be_new && id.get() > FIRST_IDS.max(self.newest_voter.load(Ordering::Relaxed));
         match places.get(&id) {
             Some(place) if place.name == caller => None,
             Some(place) => Some(format!("member {id} is {}, and the certificate is that of {caller}", place.name)),
@@ -102,7 +109,9 @@ impl AddressBook {
     ) {
         let mut changes = leadership.subscribe();
         loop {
-            let members = leadership.roster().members.into_iter();
+            let roster = leadership.roster();
+            self.newest_voter.fetch_max(roster.voters.last().map_or(0, |id| id.get()), Ordering::Relaxed);
+            let members = roster.members.into_iter();
             let place = |(id, member): (_, Member)| {
                 (id, Place { name: member.name, peer_addr: member.peer_addr, zone: member.zone })
             };

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use quorate::api::model::StatusReply;
+use quorate::api::model::{ClusterReply, StatusReply};
 use quorate::tls::{Authority, ClientTls, Issued};
 use quorate::workload::Access;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
@@ -265,12 +265,47 @@ async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_anoth
     }
     // The same message does it with the right certificate.
     claim_to_lead(&site.caller("test/n3", 4000, both), 3, &n1).await.unwrap();
-    let moved = async {
-        while cluster.converged().await.term < LATE_TERM {
-            sleep(POLL).await;
+    until("a member is believed", async || cluster.converged().await.term >= LATE_TERM).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_heard() {
+    for came_later in [false, true] {
+        let site = Site::new();
+        let mut cluster = site.cluster().await;
+        if came_later {
+            cluster.nodes[2].terminate().await;
+            std::fs::remove_dir_all(&cluster.nodes[2].dir).unwrap();
+            cluster.nodes[2].start();
+            cluster.nodes[2].ready().await;
+            let has_taken_over = async |node: &Member| {
+                let told = node.http().get(node.url("/v1/cluster")).send().await.unwrap();
+                told.json::<ClusterReply>().await.is_ok_and(|told| told.members.iter().all(|member| member.id != 3))
+            };
+            until("n3 votes under another id", async || has_taken_over(&cluster.nodes[0]).await).await;
         }
-    };
-    timeout(PATIENCE, moved).await.expect("a member is believed");
+        let (first, id) = (&cluster.nodes[0], cluster.nodes[2].status().await.unwrap().id);
+        let remove = || first.http().delete(first.url(&format!("/v1/cluster/members/{id}?force=true"))).send();
+        until("n3 is removed", async || remove().await.unwrap().status() == 404).await;
+        cluster.nodes.pop();
+        let n1 = cluster.converged().await;
+        cluster.nodes.pop();
+        let status = async || cluster.nodes[0].status().await.unwrap();
+        until("nobody leads", async || status().await.leader.is_none()).await;
+        let caller = |name| site.caller(name, 4000, &[ServerAuth, ClientAuth]);
+        let told = claim_to_lead(&caller("test/n3"), id, &n1).await.unwrap();
+        assert!(told.contains("there is none here") && status().await.term < LATE_TERM, "{id}: {told}");
+        claim_to_lead(&caller("test/n4"), 5_000, &n1).await.unwrap();
+        until("a newer member is believed", async || status().await.term >= LATE_TERM).await;
+    }
+}
+
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        sleep(POLL).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

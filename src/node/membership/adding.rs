@@ -18,10 +18,8 @@ use crate::node::forming::{self, Request, Response};
 use crate::node::neighbours::known_level;
 use crate::raft::Roster;
 use crate::state::Level;
+use crate::types::limits::FIRST_IDS;
 use crate::types::{Member, NodeId, Wish};
-
-/// First members have the ids from 1 up, at most this many; later ones get ids above.
-pub(in crate::node) const FIRST_IDS: u64 = 1_000;
 
 /// How long a node may take to say which formats it knows.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -29,7 +29,6 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::adding::FIRST_IDS;
 pub use self::joining::Join;
 pub(super) use self::joining::join;
 pub(super) use self::keeper::keep;

@@ -80,10 +80,10 @@ impl Recover {
                 "standard input is no terminal, so nobody can confirm; give --yes to go on without",
             ));
         }
-        // No keyring is made where a name is mistyped.
+        // No directory is made where a name is mistyped.
         let writes = self.as_new_cluster && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
-        let read = [self.from.as_deref(), Some(&*self.data_dir)];
-        self.encryption.unlock(&read.into_iter().flatten().collect::<Vec<_>>(), writes.then_some(&*self.data_dir))?;
+        let read: Vec<_> = self.from.as_deref().into_iter().chain([&*self.data_dir]).collect();
+        let encryption = self.encryption.unlock(&read, writes.then_some(&*self.data_dir))?;
         let opened = match &self.from {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
             Some(file) => Survivor::open_file(file, &self.data_dir, LogConfig::default()).await,
@@ -122,6 +122,7 @@ impl Recover {
             out.text(&meaning(&survivor))?;
             out.finish()?;
         }
+        encryption.begin()?;
         let founded = survivor.recover(&founding).await.map_err(failure)?;
         self.tell(global, told, &founded)
     }

@@ -165,7 +165,7 @@ impl Restore {
             .await;
         }
         let place = place.expect("it was asked for above");
-        self.encryption.unlock(&[], Some(&place.data_dir))?;
+        let encryption = self.encryption.unlock(&[], Some(&place.data_dir))?;
         let emptied = match Emptied::open(&place.data_dir).map_err(recover::failure)? {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(unfinished) => {
@@ -179,6 +179,7 @@ impl Restore {
         };
         let told = self.facts(&repository, &catalogue, &plan);
         self.confirm(global, &told, &plan, asks).await?;
+        encryption.begin()?;
         let started = clock::now();
         let staged = fetch(&repository, &plan, &identities, &emptied.stage()).await?;
         let fetched = started.elapsed();

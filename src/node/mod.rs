@@ -64,7 +64,7 @@ pub use restoring::{BuildMemory, Emptied, Restorable, RestoreError, Restored, st
 pub use start::{NodeConfig, Origin, StartError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
 pub use unlocking::unlock;
-pub(crate) use unlocking::unlock_to_restore;
+pub(crate) use unlocking::{check_encryptable, unlock_held};
 pub use whereabouts::{Said, Whereabouts};
 
 use parking_lot::Mutex;

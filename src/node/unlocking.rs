@@ -20,31 +20,32 @@ use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 /// [`DirectoryError`]; nothing was changed but that the directory may have been made.
 pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
     let begins_data = [&PARTS[..], &[RESTORE_STAGE, exchange::COMING, exchange::ASIDE, aside::NAME]].concat();
-    unlock_unless(dir, masters, |name| {
+    let _locked = lock_unless(dir, |name| {
         begins_data.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
-    })
+    })?;
+    unlock_held(dir, masters)
 }
 
-/// As [`unlock`], for a restore: only an empty directory gets a keyring.
-pub(crate) fn unlock_to_restore(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
-    unlock_unless(dir, masters, |name| !exchange::means_nothing(name))
+/// Refuses a directory that can't be encrypted by a restore: only an empty one gets a keyring.
+pub(crate) fn check_encryptable(dir: &Path) -> Result<(), DirectoryError> {
+    lock_unless(dir, |name| !exchange::means_nothing(name)).map(drop)
 }
 
-fn unlock_unless(
-    dir: &Path,
-    masters: &MasterKeys,
-    is_data: impl Fn(&str) -> bool,
-) -> Result<Arc<Keyring>, DirectoryError> {
+/// As [`unlock`], for whoever has checked the directory and holds its lock.
+pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
+    let is_there = exchange::names(dir)?.iter().any(|name| name == KEYRING);
+    let keyring = if is_there { Keyring::open(dir, masters)? } else { Keyring::create(dir, masters)? };
+    Ok(encryption::unlock(dir, keyring))
+}
+
+/// Locks a directory, unless it has data and no keyring.
+fn lock_unless(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, DirectoryError> {
     // sled and raft-log make their files themselves, and take no mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let _locked = Directory::lock(dir)?;
+    let locked = Directory::lock(dir)?;
     let names = exchange::names(dir)?;
-    let keyring = if names.iter().any(|name| name == KEYRING) {
-        Keyring::open(dir, masters)?
-    } else if names.iter().any(|name| is_data(name)) {
+    if names.iter().all(|name| name != KEYRING) && names.iter().any(|name| is_data(name)) {
         return Err(DirectoryError::NoKeyring(dir.to_owned()));
-    } else {
-        Keyring::create(dir, masters)?
-    };
-    Ok(encryption::unlock(dir, keyring))
+    }
+    Ok(locked)
 }

@@ -1,10 +1,13 @@
 //! Encryption at rest: no file tells a key or a value, whichever way data came there, and a missing key costs no data.
 
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
+use rustix::fs::{Mode, OFlags, open};
+use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +24,9 @@ const FLAG: &str = "--encryption-key-from";
 
 /// In names and values. It has nothing that compression would shorten.
 const SECRET: &str = "Zq7xW2pKv9Lm";
+
+/// What stays of a member that is to be encrypted, as docs/security.md has it.
+const KEPT: [&str; 3] = ["members", "audit", "sync-files"];
 
 fn key(byte: u8) -> String {
     hex::encode([byte; 32])
@@ -48,6 +54,17 @@ fn assert_private(dir: &Path) {
     for file in files(dir) {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{}", file.display());
     }
+}
+
+/// Runs a command at a terminal, and says no to it.
+fn decline(command: &mut Command) {
+    let mut keyboard = fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
+    grantpt(&keyboard).and_then(|()| unlockpt(&keyboard)).unwrap();
+    let terminal = open(ptsname(&keyboard, Vec::new()).unwrap(), OFlags::RDWR | OFlags::NOCTTY, Mode::empty()).unwrap();
+    keyboard.write_all(b"no\n").unwrap();
+    let done = command.stdin(terminal).output().unwrap();
+    assert!(done.status.code() == Some(1) && String::from_utf8_lossy(&done.stderr).contains("that is not"), "{done:?}");
+    command.stdin(Stdio::null());
 }
 
 async fn get(node: &Member, path: &str) -> bytes::Bytes {
@@ -91,7 +108,13 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
         encrypt(node, &source(at as u8));
         let (code, said) = node.refusal().await;
         assert!(code == Some(2) && said.contains("encryption begins in an empty directory"), "{said}");
-        fs::remove_dir_all(&node.dir).unwrap();
+        for path in fs::read_dir(&node.dir).unwrap().map(|entry| entry.unwrap().path()) {
+            if !KEPT.iter().any(|kept| path.ends_with(kept)) {
+                fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).unwrap();
+            }
+        }
+        // It finds the others by what it has kept.
+        node.initial_cluster = None;
         node.start();
         returned(&cluster, at, old).await;
         cluster.ready().await;
@@ -176,8 +199,11 @@ async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_arc
     for (from, byte) in [(snapshot, 1), (archived.url(), 2)] {
         let mut node = survivor.beside(&format!("restored{byte}"));
         let mut restore = Command::new(env!("CARGO_BIN_EXE_quorate"));
-        restore.args(["restore", "--yes", "--from", &from, FLAG, &source(byte), "--name", "n1"]);
-        let done = restore.args(["--peer-addr", &node.peer_addr, "--data-dir"]).arg(&node.dir).output().unwrap();
+        restore.args(["restore", "--from", &from, FLAG, &source(byte), "--name", "n1"]);
+        restore.args(["--peer-addr", &node.peer_addr, "--data-dir"]).arg(&node.dir);
+        decline(&mut restore);
+        assert_eq!(files(&node.dir), [node.dir.join("LOCK")], "it can still get another key, or none");
+        let done = restore.arg("--yes").output().unwrap();
         assert!(done.status.success(), "{done:?}");
         node.settings = Settings::flags(&[FLAG, &source(byte)]);
         nodes.push(node);

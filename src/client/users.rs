@@ -11,6 +11,7 @@ use crate::api::model::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleInfo, RolesReply, SetRoleRequest, SetUserRequest,
     SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
+use crate::clock;
 use crate::types::Name;
 
 const AUTH: &str = "/v1/auth";
@@ -32,20 +33,31 @@ impl Client {
     }
 
     /// Has the cluster serve users alone, this one being the first administrator. With a token of one's own it is sent again until its
-    /// outcome is known, unless this client shows another: the setup secret.
+    /// outcome is known.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be so, and without a token of one's own nobody knows it.
     pub async fn enable_auth(&self, user: &Name, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
         let request = EnableAuthRequest { user: user.to_string(), token };
-        let mut call = order(Method::POST, format!("{AUTH}/enable"), &request)?;
-        if let Some(token) = request.token.as_ref().filter(|_| !self.shared.has_token) {
-            // Once it is so, whoever repeats it must be known.
-            let shown = HeaderValue::try_from(format!("Bearer {token}"));
-            let shown = shown.map_err(|_| Error::Usage("the token is none".to_owned()))?;
-            call = Call { effect: Effect::Once, ..call.header(header::AUTHORIZATION, shown) };
+        let call = order(Method::POST, format!("{AUTH}/enable"), &request)?;
+        let Some(token) = &request.token else { return self.call(call).await?.json() };
+        let shown = HeaderValue::try_from(format!("Bearer {token}"));
+        let shown = shown.map_err(|_| Error::Usage("the token is none".to_owned()))?;
+        let call = Call { effect: Effect::Once, ..call };
+        // Once it is so, whoever repeats it must be known.
+        let as_administrator = call.clone().header(header::AUTHORIZATION, shown);
+        if !self.shared.has_token {
+            return self.call(as_administrator).await?.json();
         }
-        self.call(call).await?.json()
+        // What this client shows may be the setup secret: needed until it is so, and refused from then on.
+        let deadline = clock::now() + self.shared.timeout;
+        match self.call(call).await {
+            Err(unknown @ Error::OutcomeUnknown { .. }) if clock::now() < deadline => {
+                let left = deadline.saturating_duration_since(clock::now());
+                self.call(as_administrator.timeout(Some(left))).await.map_err(|_| unknown)?.json()
+            }
+            done => done?.json(),
+        }
     }
 
     /// Has the cluster serve everybody again.

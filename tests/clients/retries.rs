@@ -252,3 +252,22 @@ async fn a_listing_follows_its_cursors() {
     let targets: Vec<_> = server.requests().into_iter().map(|request| request.target).collect();
     assert_eq!(targets, ["/v1/kv?start=&end=", "/v1/kv?start=&end=&cursor=x%2F%3D"]);
 }
+
+#[tokio::test]
+async fn asking_for_users_is_repeated_with_the_setup_secret_and_once_that_is_refused_with_the_new_token() {
+    let done = || json(201, r#"{"id":"1","user":"root","token":"new","expires_unix_ms":null}"#);
+    let refused = || problem(401, "unauthenticated", false, "not_applied");
+    let (secret, new) = ("Bearer secret", "Bearer new");
+    for (script, shown, outcome) in [
+        (vec![Reaction::HangUp, done()], &[secret, secret][..], "Ok"),
+        (vec![Reaction::HangUp, refused(), done()], &[secret, secret, new], "Ok"),
+        (vec![Reaction::HangUp, refused()], &[secret, secret, new], "Err(OutcomeUnknown"),
+        (vec![refused()], &[secret], "Err(Refused"),
+    ] {
+        let server = Server::script(script);
+        let client = Client::builder().endpoints([server.url.clone()]).token("secret".to_owned()).build().unwrap();
+        let told = client.enable_auth(&"root".parse().unwrap(), Some("new".into())).await.map(drop);
+        assert!(format!("{told:?}").starts_with(outcome), "{told:?}");
+        assert_eq!(server.requests().iter().filter_map(|sent| sent.header("authorization")).collect::<Vec<_>>(), shown);
+    }
+}

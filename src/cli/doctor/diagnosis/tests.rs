@@ -144,3 +144,13 @@ fn clocks_and_versions_that_differ_are_told() {
     assert_eq!(codes(&diagnosis), ["clocks_differ", "versions_differ"]);
     assert_eq!(text(&diagnosis, "clocks_differ"), "the clocks of n2 and n1 are 513 ms apart; look after NTP");
 }
+
+#[test]
+fn a_cluster_is_told_as_open_if_one_member_is() {
+    let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
+    let (cluster, mut accounts) = group(&rows, |_, _| 1.0);
+    let alarm = r#"{"name": "open_access", "subject": "clients", "node": "n2", "node_id": 2, "since_unix_ms": 0,
+        "detail": "", "action": ""}"#;
+    accounts.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
+    assert!(text(&diagnose(&cluster, &accounts), "open_access").contains("may do everything"));
+}

@@ -268,6 +268,10 @@ impl Engine for Generation {
     fn values(&self) -> Option<&dyn Values> {
         self.engine().values().map(|_| self as &dyn Values)
     }
+
+    fn spill(&self, bytes: u64) -> Option<storage::Spill> {
+        self.engine().spill(bytes)
+    }
 }
 
 impl Generation {

@@ -11,13 +11,26 @@
 //!    version up to R had left the overlay, and by step 1 the entry knows it: an entry with `mod_revision <= R` is the
 //!    newest as of R. An entry above R says nothing and is passed over.
 //!
+//! Short entries that memory has no room for go on to a file ([`Spill`]), where the same holds. They go under the lock of their key,
+//! and whoever changes a key does so in memory first and then forgets it in the file: so no older entry arrives there afterwards. They
+//! don't come back when they are read, or each read would write another one; the system keeps in memory what is read often.
+//!
 //! Guarantees: never more than the configured weight. Leaves out: absent keys.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 
 use super::command::RecordMeta;
+use crate::storage::Spill;
+
+/// The file may be so many times as large as the memory.
+const SPILL_FACTOR: u64 = 4;
+
+/// The most that the four numbers of a [`RecordMeta`] take in the file, in bytes.
+const META_BYTES_MAX: usize = 40;
 
 /// What an entry costs beside key and value, in bytes: the table's slot, the entry, reference counts.
 const ENTRY_OVERHEAD_BYTES: u64 = 192;
@@ -41,33 +54,86 @@ impl Weighter<Bytes, CachedRecord> for ByBytes {
     }
 }
 
+/// Where entries go that are evicted.
+#[derive(Debug, Clone)]
+struct Evicted(Option<Arc<Spill>>);
+
+impl Lifecycle<Bytes, CachedRecord> for Evicted {
+    /// What is freed behind the lock.
+    type RequestState = Option<(Bytes, CachedRecord)>;
+
+    fn begin_request(&self) -> Self::RequestState {
+        None
+    }
+
+    fn before_evict(&self, _: &mut Self::RequestState, key: &Bytes, record: &mut CachedRecord) {
+        let RecordMeta { create_revision, mod_revision, version, lease } = record.meta;
+        let mut room = [0; META_BYTES_MAX];
+        if let Some(spill) = &self.0
+            && let Ok(meta) = postcard::to_slice(&(create_revision, mod_revision, version, lease), &mut room)
+        {
+            spill.put(key, &[meta, &record.value]);
+        }
+    }
+
+    fn on_evict(&self, freed: &mut Self::RequestState, key: Bytes, record: CachedRecord) {
+        *freed = Some((key, record));
+    }
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct LatestCache {
     // The table's hashing is random; nothing ever iterates over it, so no order can leak.
-    cache: Cache<Bytes, CachedRecord, ByBytes>,
+    cache: Cache<Bytes, CachedRecord, ByBytes, DefaultHashBuilder, Evicted>,
+    spill: Option<Arc<Spill>>,
 }
 
 impl LatestCache {
-    /// A cache of at most so many bytes.
-    pub(super) fn new(bytes: usize) -> Self {
+    /// A cache of at most so many bytes; `spill` is asked for its file, by size.
+    pub(super) fn new(bytes: usize, spill: impl FnOnce(u64) -> Option<Spill>) -> Self {
         let items = (bytes / ENTRY_EXPECTED_BYTES).max(1);
-        Self { cache: Cache::with_weighter(items, bytes as u64, ByBytes) }
+        let spill = spill(SPILL_FACTOR.saturating_mul(bytes as u64)).map(Arc::new);
+        let cache = Cache::with(items, bytes as u64, ByBytes, DefaultHashBuilder::default(), Evicted(spill.clone()));
+        Self { cache, spill }
     }
 
-    /// The newest version that the engine holds, if it is known.
+    /// The newest version that the engine holds, if it is known. May block on the disk.
     pub(super) fn get(&self, key: &[u8]) -> Option<CachedRecord> {
-        self.cache.get(key)
+        self.cache.get(key).or_else(|| {
+            let entry = self.spill.as_ref()?.get(key)?;
+            let ((create_revision, mod_revision, version, lease), value) = postcard::take_from_bytes(&entry).ok()?;
+            let meta = RecordMeta { create_revision, mod_revision, version, lease };
+            Some(CachedRecord { meta, value: entry.slice_ref(value) })
+        })
     }
 
     /// Sets the entry of a key. Whatever stood there is gone afterwards, also if the new one is too large to be kept.
     pub(super) fn set(&self, key: Bytes, record: CachedRecord) {
-        self.cache.insert(key, record);
+        self.cache.insert(key.clone(), record);
+        self.with_spill(|spill| spill.remove(&key));
     }
 
     /// Forgets a key.
     pub(super) fn remove(&self, key: &[u8]) {
         self.cache.remove(key);
+        self.with_spill(|spill| spill.remove(key));
+    }
+
+    /// Writes what [`Self::set`] has evicted. May block on the disk: not under a lock.
+    pub(super) fn write_out(&self) {
+        self.with_spill(Spill::write);
+    }
+
+    /// See [`Spill::tend`].
+    pub(super) fn tend(&self) {
+        self.with_spill(Spill::tend);
+    }
+
+    fn with_spill(&self, work: impl FnOnce(&Spill)) {
+        if let Some(spill) = &self.spill {
+            work(spill);
+        }
     }
 }
 
@@ -76,8 +142,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn what_memory_has_no_room_for_is_still_known_and_never_outdated_while_others_evict() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = LatestCache::new(64 * 1024, |_| Spill::new(folder.path(), 8 << 20).map(Spill::without_reserve));
+        let work = |owner: u8| {
+            let keys = || (0..1_000).map(|at| (at, Bytes::from(format!("{owner}/{at}"))));
+            for version in 0..10 {
+                let meta = RecordMeta { version, ..RecordMeta::default() };
+                for (at, key) in keys() {
+                    if at % 10 == version {
+                        cache.remove(&key);
+                    } else {
+                        cache.set(key.clone(), CachedRecord { meta, value: key });
+                    }
+                    cache.write_out();
+                }
+                let known: Vec<_> = keys().filter_map(|(_, key)| Some((cache.get(&key)?, key))).collect();
+                assert!(known.iter().all(|(found, key)| found.meta == meta && found.value == key));
+                assert!(known.len() > 600, "{}", known.len());
+            }
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| work(1));
+            work(2);
+        });
+    }
+
+    #[test]
     fn an_entry_too_large_to_keep_still_replaces_the_old_one() {
-        let cache = LatestCache::new(4096);
+        let cache = LatestCache::new(4096, |_| None);
         let record = |len| CachedRecord { meta: RecordMeta::default(), value: Bytes::from(vec![0; len]) };
         cache.set(Bytes::from_static(b"k"), record(1));
         assert!(cache.get(b"k").is_some());
@@ -87,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_cache_of_no_bytes_keeps_nothing() {
-        let cache = LatestCache::new(0);
+        let cache = LatestCache::new(0, |_| None);
         cache.set(Bytes::from_static(b"k"), CachedRecord { meta: RecordMeta::default(), value: Bytes::new() });
         assert!(cache.get(b"k").is_none());
     }

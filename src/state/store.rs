@@ -211,7 +211,8 @@ impl Store {
 impl Space {
     /// With a cache of so many bytes.
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
-        Self { engine, cache: LatestCache::new(cache_bytes), layers: RwLock::new(Layers::default()) }
+        let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
+        Self { engine, cache, layers: RwLock::new(Layers::default()) }
     }
 
     /// The overlay, to read. Hold it briefly: the writer waits.
@@ -294,6 +295,8 @@ impl Space {
             if layers.generation == generation {
                 self.cache.set(record.key.into_bytes(), CachedRecord { meta, value: value.clone() });
             }
+            drop(layers);
+            self.cache.write_out();
         }
         Ok(value)
     }
@@ -327,6 +330,7 @@ impl Space {
             match Live::from_version(*revision, change) {
                 Some(Live { meta, value: Value::Here(value) }) => {
                     self.cache.set(key.clone(), CachedRecord { meta, value });
+                    self.cache.write_out();
                 }
                 Some(_) | None => self.cache.remove(key),
             }
@@ -334,5 +338,6 @@ impl Space {
         // Taken out under the lock, but freed behind it: that takes a while.
         let released = self.layers.write().frozen.take();
         drop(released);
+        self.cache.tend();
     }
 }

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use super::spill::Spill;
 use super::values::Values;
 
 /// The most writes in one batch: an engine may hold locks for the length of a batch, and readers wait behind them.
@@ -131,6 +132,11 @@ pub trait Engine: Send + Sync {
 
     /// Where long values go; `None` if this engine takes them only as rows.
     fn values(&self) -> Option<&dyn Values> {
+        None
+    }
+
+    /// A new cache of so many bytes on this engine's disk; `None` if it has none, or nothing may stand there in the clear.
+    fn spill(&self, _bytes: u64) -> Option<Spill> {
         None
     }
 }

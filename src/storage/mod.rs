@@ -12,6 +12,7 @@ mod engine;
 mod memory;
 mod section;
 mod sled;
+mod spill;
 mod stamps;
 mod value_files;
 mod values;
@@ -21,4 +22,5 @@ pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write}
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub use section::Section;
 pub use sled::{SledConfig, SledEngine};
+pub use spill::Spill;
 pub use values::{Location, Owner, Values};

@@ -19,6 +19,7 @@
 //! - A leaf that was written is never evicted again, whatever the cache capacity (`max_unflushed_epoch` is never reset):
 //!   with a cache of 16 MiB, 247 MB of sequential writes with flushes held 385 MB, reading the same store back 51 MB. So
 //!   the engine estimates what is pinned, and a flush that passes `pinned_bytes` closes and opens the store; reads wait.
+//! - Nor is a leaf that an iterator has loaded shortly before it was dropped. So `scan` tells the cache of those.
 //! - A bounded forward iterator walks to the end of the tree once its range is used up. So forward scans are left open at
 //!   the end, and we stop at the bound.
 //! - Opening a directory whose metadata has a snapshot but no later log, which a kill inside the opening before leaves
@@ -54,11 +55,12 @@
 //!
 //! Leaves out: transactions and snapshot scans, which sled does not have.
 
+mod scan;
+
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
-use std::ops::Bound;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -70,7 +72,8 @@ use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
 use super::endless::Calls;
-use super::engine::{self, Batch, Engine, Error, Order, Scan, Write};
+use super::engine::{self, Batch, Engine, Error, Scan, Write};
+use super::spill::Spill;
 use super::stamps;
 use super::value_files::ValueFiles;
 use super::values::Values;
@@ -490,37 +493,6 @@ fn copied(array: &::sled::InlineArray) -> Bytes {
     Bytes::copy_from_slice(array)
 }
 
-fn is_beyond(key: &[u8], end: Bound<&[u8]>) -> bool {
-    match end {
-        Bound::Unbounded => false,
-        Bound::Included(end) => key > end,
-        Bound::Excluded(end) => key >= end,
-    }
-}
-
-/// Takes what a scan wants from pairs that are in its order and not before its start.
-fn page(pairs: impl Iterator<Item = io::Result<SledPair>>, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> {
-    let mut page = Vec::new();
-    let mut bytes = 0_usize;
-    if scan.limit == 0 {
-        return Ok(page);
-    }
-    for pair in pairs {
-        let (key, value) = pair?;
-        if is_beyond(&key, scan.end) {
-            break;
-        }
-        bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
-        page.push((copied(&key), copied(&value)));
-        if page.len() == scan.limit || bytes > scan.bytes_max {
-            break;
-        }
-    }
-    Ok(page)
-}
-
-type SledPair = (::sled::InlineArray, ::sled::InlineArray);
-
 /// Puts in one sled batch, deletes one by one behind it, so that emptied leaves are merged (see the top of the file).
 fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
     if let Some(puts) = rising_puts(batch) {
@@ -555,9 +527,10 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
 /// The batch, if it is what checkpoints write nearly always: puts alone, each of another key, in order.
 fn rising_puts(batch: &Batch) -> Option<::sled::Batch> {
     let (mut puts, mut last) = (::sled::Batch::default(), None);
-    for write in batch {
+    // From the end: the batch is a tree whose nodes are searched from the left, so that the least key finds its place at once.
+    for write in batch.iter().rev() {
         let Write::Put(key, value) = write else { return None };
-        if last.replace(key).is_some_and(|last| last >= key) {
+        if last.replace(key).is_some_and(|last| last <= key) {
             return None;
         }
         puts.insert(&key[..], &value[..]);
@@ -612,10 +585,7 @@ impl Engine for SledEngine {
         if engine::is_empty_range(scan.start, scan.end) {
             return Ok(Vec::new());
         }
-        self.short_call("scan", |db| match scan.order {
-            Order::Ascending => page(db.range::<&[u8], _>((scan.start, Bound::Unbounded)), &scan),
-            Order::Descending => page(db.range::<&[u8], _>((scan.start, scan.end)).rev(), &scan),
-        })
+        self.short_call("scan", |db| scan::page(db, &scan))
     }
 
     fn commit(&self, batch: Batch) -> Result<(), Error> {
@@ -657,6 +627,10 @@ impl Engine for SledEngine {
 
     fn values(&self) -> Option<&dyn Values> {
         Some(&self.values)
+    }
+
+    fn spill(&self, bytes: u64) -> Option<Spill> {
+        Spill::new(&self.path, bytes)
     }
 }
 

@@ -1,9 +1,9 @@
-//! History that was given up: gone on every node, over restarts and in snapshots, and nothing else is.
+//! History that was given up: gone on every node, over restarts and in snapshots, and nothing else is. What is kept takes no memory.
 
 use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, http};
+use crate::process::{Cluster, Member, PATIENCE, Settings, address, http};
 
 /// Revisions of one key.
 const VERSIONS: u64 = 60;
@@ -92,4 +92,36 @@ async fn a_compaction_on_command_ends_the_pages_and_streams_below_it_on_every_no
         assert!(problem.detail.contains(&format!("the oldest that can be read is {oldest}")), "{problem:?}");
     }
     assert_eq!(kept.text().await.unwrap().lines().count(), 1_000);
+}
+
+fn resident_mib(node: &Member) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid().unwrap())).unwrap();
+    let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
+    line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1_024
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_does_not_grow_with_ten_times_the_history() {
+    /// Revisions of 86 kB that fill the write buffer once.
+    const USUAL: u64 = 200;
+    let caches = ["--log-cache-bytes=1MiB", "--state-cache-bytes=1MiB", "--value-cache-bytes=1MiB"];
+    let others = ["--write-buffer-bytes=16MiB", "--snapshot-log-bytes=16MiB", "--history=all"];
+    let (settings, peers) = (Settings::flags(&[caches, others].concat()), [address()]);
+    let mut cluster = Cluster::prepare_behind(&settings, &peers, &peers).await;
+    cluster.start_all().await;
+    let (client, node) = (http(), &cluster.nodes[0]);
+    // They take next to nothing on disk, and all their length in memory.
+    let values = vec!["x".repeat(860); 100];
+    let mut least = [u64::MAX; 10];
+    for least in &mut least {
+        for revision in 0..USUAL {
+            put_hundred(&client, node, revision % 10, &values).await;
+            *least = resident_mib(node).min(*least);
+        }
+    }
+    println!("MiB: {least:?}");
+    // The engine lets go of what it has written in steps of 64 MiB, so the lows count. History has grown by 130 MiB between them.
+    assert!(least[9] < least[1] + 120);
+    let first = http().get(node.url("/v1/kv/0/0?revision=1")).send().await.unwrap();
+    assert_eq!(first.text().await.unwrap(), values[0]);
 }

@@ -1,0 +1,146 @@
+//! Scans of sled whose leaves its cache knows of.
+//!
+//! A handle tells the cache of the leaves that it has used only once there are 32, and each iterator has a handle of its own, which
+//! forgets the rest when it is dropped. What the cache has not heard of is never evicted: short scans, of which snapshots and
+//! listings are made, would bring the whole store into memory. So a leaf that a scan has loaded is looked up once more, through the
+//! handle of the thread, which stays. If possible once only: the cache takes what is used twice for hot.
+//!
+//! Guarantees: a scan of leaves that are in memory costs no look-up, unless others load leaves meanwhile. Leaves out: failures (`sled`).
+
+use std::io;
+use std::ops::Bound;
+
+use ::sled::InlineArray;
+use bytes::Bytes;
+
+use super::{Db, copied};
+use crate::storage::engine::{Order, Scan};
+
+/// Behind so many pairs it is looked whether leaves were loaded: as many as a leaf has that was split in halves.
+const STRETCH_PAIRS: usize = super::LEAF_FANOUT / 2;
+
+/// The pairs that a scan wants.
+pub(super) fn page(db: &Db, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> {
+    match scan.order {
+        _ if scan.limit == 0 => Ok(Vec::new()),
+        Order::Ascending => take(db, db.range::<&[u8], _>((scan.start, Bound::Unbounded)), scan),
+        Order::Descending => take(db, db.range::<&[u8], _>((scan.start, scan.end)).rev(), scan),
+    }
+}
+
+/// Takes what a scan wants from pairs that are in its order and not before its start.
+fn take(
+    db: &Db,
+    mut pairs: impl Iterator<Item = io::Result<(InlineArray, InlineArray)>>,
+    scan: &Scan<'_>,
+) -> io::Result<Vec<(Bytes, Bytes)>> {
+    let (mut page, mut bytes) = (Vec::new(), 0_usize);
+    let mut stretch = Stretch { db, before: uses(db), keys: Vec::with_capacity(STRETCH_PAIRS + 1) };
+    stretch.add_bound(if scan.order == Order::Ascending { scan.start } else { scan.end });
+    while page.len() < scan.limit && bytes <= scan.bytes_max {
+        let Some((key, value)) = pairs.next().transpose()? else {
+            if scan.order == Order::Descending {
+                stretch.add_bound(scan.start);
+            }
+            break;
+        };
+        if is_beyond(&key, scan.end) {
+            stretch.keys.push(key);
+            break;
+        }
+        bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
+        page.push((copied(&key), copied(&value)));
+        stretch.keys.push(key);
+        if page.len() % STRETCH_PAIRS == 1 {
+            stretch.tell()?;
+        }
+    }
+    stretch.tell()?;
+    Ok(page)
+}
+
+fn is_beyond(key: &[u8], end: Bound<&[u8]>) -> bool {
+    match end {
+        Bound::Unbounded => false,
+        Bound::Included(end) => key > end,
+        Bound::Excluded(end) => key >= end,
+    }
+}
+
+/// How often any thread has loaded a leaf, and found one in memory.
+fn uses(db: &Db) -> (u64, u64) {
+    let cache = db.storage_stats().cache;
+    (cache.cache_misses, cache.cache_hits)
+}
+
+/// What a scan has passed since the cache was told last.
+struct Stretch<'a> {
+    db: &'a Db,
+    before: (u64, u64),
+    keys: Vec<InlineArray>,
+}
+
+impl Stretch<'_> {
+    /// The leaf of a bound is loaded even if it has no pair within it.
+    fn add_bound(&mut self, bound: Bound<&[u8]>) {
+        if let Bound::Included(key) | Bound::Excluded(key) = bound {
+            self.keys.push(key.into());
+        }
+    }
+
+    fn tell(&mut self) -> io::Result<()> {
+        let Some(last) = self.keys.len().checked_sub(1) else { return Ok(()) };
+        let (loaded, found) = uses(self.db);
+        // An iterator does not tell where its leaves end. If it went to one alone, it is still there.
+        let keys = match (loaded - self.before.0, found - self.before.1) {
+            (0, _) => &[],
+            (1, 0) => &self.keys[last..],
+            _ => &self.keys[..],
+        };
+        keys.iter().try_for_each(|key| self.db.get(key).map(drop))?;
+        self.before = if keys.is_empty() { (loaded, found) } else { uses(self.db) };
+        self.keys.clear();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{Engine, SledConfig, SledEngine, Write};
+
+    const KEYS: u32 = 200_000;
+
+    /// Reads all in short scans; tells how many leaves were loaded for it.
+    fn loads(engine: &SledEngine, order: Order, limit: usize) -> u64 {
+        let loaded = || engine.call("count in", |db| Ok(uses(db).0)).unwrap();
+        let (before, mut last) = (loaded(), None::<Bytes>);
+        loop {
+            let behind = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let (start, end) =
+                if order == Order::Ascending { (behind, Bound::Unbounded) } else { (Bound::Unbounded, behind) };
+            match engine.scan(Scan { start, end, order, limit, bytes_max: usize::MAX }).unwrap().pop() {
+                Some((key, _)) => last = Some(key),
+                None => return loaded() - before,
+            }
+        }
+    }
+
+    #[test]
+    fn leaves_that_short_scans_have_loaded_leave_memory_again() {
+        let (folder, config) = (tempfile::tempdir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
+        let open = || SledEngine::open(folder.path(), &config).unwrap();
+        let put = |key: u32| Write::Put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
+        let engine = open();
+        for first in (0..KEYS).step_by(500) {
+            engine.commit((first..first + 500).map(put).collect()).unwrap();
+        }
+        drop(engine);
+        for (order, limit) in [(Order::Ascending, 512), (Order::Descending, 50)] {
+            let engine = open();
+            let (cold, again) = (loads(&engine, order, limit), loads(&engine, order, limit));
+            // However small it is, the cache keeps two leaves in each of its 256 parts.
+            assert!(cold > 3_000 && again + 600 > cold, "{order:?}: {cold} leaves, then {again}");
+        }
+    }
+}

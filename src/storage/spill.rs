@@ -1,0 +1,345 @@
+//! [`Spill`]: a cache in a file, for short entries that memory has no room for.
+//!
+//! An engine unpacks a whole page to give one row; here an entry costs one read of its own bytes. Entries are appended to a ring, in
+//! which the newest overwrite the oldest, and a table in memory leads from the hash of a key to the place. The file has no name and
+//! ends with the process, so it has no format to keep and nothing to recover.
+//!
+//! ```text
+//! entry: XXH3 of the rest, seeded with the place (8) | length of the key (2) | of the value (2) | key | value | zeros to a unit
+//! ```
+//!
+//! Guarantees: a key gives what was last put for it and not removed since, or nothing; whatever the disk does wrong is a miss; the
+//! file stays within its capacity and the table within a 32nd of that, and neither exists before the first entry; no call waits for
+//! another one's disk but [`Spill::tend`]. Leaves out: encryption.
+
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Places and lengths of entries are multiples of so many bytes.
+const UNIT: usize = 16;
+
+/// What stands before the key, in bytes.
+const HEAD_BYTES: usize = 12;
+
+/// The longest entry, in bytes. Longer values stand in files of their own already.
+const ENTRY_BYTES_MAX: usize = 1024;
+
+/// So many bytes are written at once. No entry lies in two blocks.
+const BLOCK_BYTES: usize = 64 * 1024;
+
+/// While so many bytes wait for the disk, no entry is taken.
+const WAITING_BYTES_MAX: usize = 64 * BLOCK_BYTES;
+
+/// The slots in which a key may stand, and the bytes of capacity for which there is one.
+const WAYS: usize = 16;
+const BYTES_PER_SLOT: u64 = 256;
+
+/// The largest capacity, in bytes, and the first place that a slot can't tell.
+const CAPACITY_MAX: u64 = 64 << 30;
+const PLACE_END: u64 = (UNIT as u64) << 40;
+
+/// A file of which less than such a part counts is given up, so that room comes back when keys are deleted.
+const LIVE_PART: u64 = 8;
+
+/// Such a part of the disk must be free beside the capacity: a cache must not be what fills it.
+const FREE_PART: u64 = 5;
+
+/// From the top: place (40 bits) and length (8) in units, and a part of the key's hash (16). So the oldest is the least; zero is free.
+#[derive(Clone, Copy)]
+struct Slot(u64);
+
+impl Slot {
+    fn new(place: u64, len: usize, hash: u64) -> Self {
+        Self((place / UNIT as u64) << 24 | ((len / UNIT) as u64) << 16 | hash & 0xFFFF)
+    }
+
+    fn place(self) -> u64 {
+        (self.0 >> 24) * UNIT as u64
+    }
+
+    fn len(self) -> usize {
+        usize::from((self.0 >> 16) as u8) * UNIT
+    }
+
+    fn fits(self, hash: u64) -> bool {
+        self.0 != 0 && self.0 as u16 == hash as u16
+    }
+}
+
+/// Places count all bytes that ever came; in the file they go round.
+#[derive(Default)]
+struct Ring {
+    /// Of [`Slot`]s; among those of a hash at most one fits it.
+    table: Vec<u64>,
+    file: Option<Arc<File>>,
+    /// The place at which `waiting` begins.
+    written: u64,
+    waiting: Vec<u8>,
+    /// Bytes of the entries that the table leads to.
+    live: u64,
+    /// Nothing is taken until it is tended.
+    is_stopped: bool,
+}
+
+impl Ring {
+    fn ways(&mut self, hash: u64) -> &mut [u64] {
+        let Some(set) = ((hash >> 16) as usize).checked_rem(self.table.len() / WAYS) else { return &mut [] };
+        &mut self.table[set * WAYS..][..WAYS]
+    }
+
+    fn find(&mut self, hash: u64) -> Option<&mut u64> {
+        self.ways(hash).iter_mut().find(|slot| Slot(**slot).fits(hash))
+    }
+
+    fn forget(&mut self, hash: u64) {
+        self.live -= Slot(self.find(hash).map_or(0, std::mem::take)).len() as u64;
+    }
+}
+
+/// See the module.
+pub struct Spill {
+    folder: PathBuf,
+    capacity: u64,
+    /// Bytes of the disk that must stay free, by its size.
+    reserve: fn(u64) -> u64,
+    /// Held while the file is written or given up. Taken before `ring`.
+    writing: Mutex<()>,
+    ring: Mutex<Ring>,
+}
+
+impl fmt::Debug for Spill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Spill").field("capacity", &self.capacity).finish_non_exhaustive()
+    }
+}
+
+impl Spill {
+    /// One of at most so many bytes on the disk of a folder; `None` if that is too little.
+    #[must_use]
+    pub fn new(folder: &Path, bytes: u64) -> Option<Self> {
+        let capacity = bytes.min(CAPACITY_MAX) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+        let (folder, writing, ring) = (folder.to_owned(), Mutex::default(), Mutex::default());
+        (capacity > 0).then_some(Self { folder, capacity, reserve: |size| size / FREE_PART, writing, ring })
+    }
+
+    /// The value of a key, if it is still there. May block on the disk.
+    #[must_use]
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let mut ring = self.ring.lock();
+        let slot = Slot(*ring.find(xxh3_64(key))?);
+        let mut entry = vec![0; slot.len()];
+        if let Some(at) = slot.place().checked_sub(ring.written) {
+            entry.copy_from_slice(&ring.waiting[at as usize..][..slot.len()]);
+        } else {
+            let file = ring.file.clone().filter(|_| ring.written - slot.place() <= self.capacity)?;
+            drop(ring);
+            // What is overwritten meanwhile has the sum of another place.
+            file.read_exact_at(&mut entry, slot.place() % self.capacity).ok()?;
+        }
+        let (sum, summed) = entry.split_first_chunk()?;
+        let (&[a, b, c, d], rest) = summed.split_first_chunk()?;
+        let (found, rest) = rest.split_at_checked(u16::from_le_bytes([a, b]).into())?;
+        let len = rest.get(..u16::from_le_bytes([c, d]).into())?.len();
+        let is_sound = u64::from_le_bytes(*sum) == xxh3_64_with_seed(summed, slot.place()) && found == key;
+        let at = HEAD_BYTES + key.len();
+        is_sound.then(|| Bytes::from(entry).slice(at..at + len))
+    }
+
+    /// Sets the value of a key, given in pieces. Only in memory, so that it may be called under locks: [`Self::write`] is to follow.
+    pub fn put(&self, key: &[u8], value: &[&[u8]]) {
+        let value_len: usize = value.iter().map(|piece| piece.len()).sum();
+        let (hash, len) = (xxh3_64(key), (HEAD_BYTES + key.len() + value_len).next_multiple_of(UNIT));
+        let ring = &mut *self.ring.lock();
+        ring.forget(hash);
+        let end = ring.waiting.len();
+        let at = if end % BLOCK_BYTES + len > BLOCK_BYTES { end.next_multiple_of(BLOCK_BYTES) } else { end };
+        let place = ring.written + at as u64;
+        ring.is_stopped |= place >= PLACE_END;
+        if len > ENTRY_BYTES_MAX || end >= WAITING_BYTES_MAX || ring.is_stopped {
+            return;
+        }
+        ring.waiting.resize(at + size_of::<u64>(), 0);
+        for piece in [&(key.len() as u16).to_le_bytes(), &(value_len as u16).to_le_bytes(), key].iter().chain(value) {
+            ring.waiting.extend_from_slice(piece);
+        }
+        ring.waiting.resize(at + len, 0);
+        let (sum, summed) = ring.waiting[at..].split_at_mut(size_of::<u64>());
+        sum.copy_from_slice(&xxh3_64_with_seed(summed, place).to_le_bytes());
+        if ring.table.is_empty() {
+            ring.table = vec![0; (self.capacity / BYTES_PER_SLOT) as usize];
+        }
+        if let Some(oldest) = ring.ways(hash).iter_mut().min() {
+            let gone = Slot(std::mem::replace(oldest, Slot::new(place, len, hash).0));
+            ring.live = ring.live + len as u64 - gone.len() as u64;
+        }
+    }
+
+    /// Forgets a key.
+    pub fn remove(&self, key: &[u8]) {
+        self.ring.lock().forget(xxh3_64(key));
+    }
+
+    /// Hands the blocks that are full to the system, unless somebody else is at the file.
+    pub fn write(&self) {
+        let Some(_writing) = self.writing.try_lock() else { return };
+        if let Err(error) = self.write_blocks() {
+            tracing::debug!(%error, "the cache of values on disk takes no more");
+            self.ring.lock().is_stopped = true;
+        }
+    }
+
+    fn write_blocks(&self) -> io::Result<()> {
+        loop {
+            let ring = self.ring.lock();
+            let Some(block) = ring.waiting.get(..BLOCK_BYTES).filter(|_| !ring.is_stopped) else { return Ok(()) };
+            let (block, file, place) = (block.to_vec(), ring.file.clone(), ring.written);
+            drop(ring);
+            let file = match file {
+                Some(file) => file,
+                None if self.has_room(0) => Arc::new(tempfile::tempfile_in(&self.folder)?),
+                None => return Err(io::ErrorKind::StorageFull.into()),
+            };
+            file.write_all_at(&block, place % self.capacity)?;
+            let mut ring = self.ring.lock();
+            ring.waiting.drain(..BLOCK_BYTES);
+            (ring.file, ring.written) = (Some(file), place + BLOCK_BYTES as u64);
+        }
+    }
+
+    /// Whether a file of so many bytes may grow to its capacity.
+    fn has_room(&self, taken: u64) -> bool {
+        rustix::fs::statvfs(&self.folder).is_ok_and(|disk| {
+            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            let size = bytes(disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail));
+            bytes(disk.f_bavail) >= (self.reserve)(size).saturating_add(self.capacity - taken)
+        })
+    }
+
+    /// Begins anew if little in the file counts, or the disk has failed or is getting full. To be called now and then; blocks on the
+    /// disk.
+    pub fn tend(&self) {
+        let file = self.ring.lock().file.clone();
+        // Not to keep it: sled syncs all file systems when it is opened again, and reads wait for that.
+        let has_failed = file.is_some_and(|file| file.sync_data().is_err());
+        let _writing = self.writing.lock();
+        let ring = self.ring.lock();
+        let taken = ring.written.min(self.capacity);
+        let is_spent = has_failed || ring.is_stopped || ring.live < taken / LIVE_PART;
+        drop(ring);
+        if is_spent || (taken > 0 && !self.has_room(taken)) {
+            // Freed behind the lock: that takes a while.
+            let spent = std::mem::take(&mut *self.ring.lock());
+            drop(spent);
+        }
+    }
+
+    /// The same whatever room the disk has.
+    #[cfg(test)]
+    pub(crate) fn without_reserve(self) -> Self {
+        Self { reserve: |_| 0, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    const CAPACITY: u64 = 1024 * 1024;
+    const KEYS: u32 = 1_000;
+
+    fn spill() -> (Spill, tempfile::TempDir) {
+        let folder = tempfile::tempdir().unwrap();
+        (Spill::new(folder.path(), CAPACITY).unwrap().without_reserve(), folder)
+    }
+
+    fn fill(spill: &Spill) {
+        for key in (0..KEYS).map(u32::to_le_bytes) {
+            spill.put(&key, &[&key.repeat(100)]);
+            spill.write();
+        }
+    }
+
+    /// How many keys have their value; none has another one.
+    fn found(spill: &Spill) -> u32 {
+        let found = (0..KEYS).map(u32::to_le_bytes).filter_map(|key| Some((spill.get(&key)?, key)));
+        found.inspect(|(value, key)| assert_eq!(*value, key.repeat(100))).count() as u32
+    }
+
+    fn file(spill: &Spill) -> Option<Arc<File>> {
+        spill.ring.lock().file.clone()
+    }
+
+    #[test]
+    fn a_key_gives_its_last_value_or_none_however_often_the_ring_goes_round() {
+        let ((spill, folder), mut random) = (spill(), SmallRng::seed_from_u64(1));
+        let (mut model, mut hits) = (BTreeMap::new(), 0);
+        for step in 0..40_000_u32 {
+            let key = random.random_range(0..5_000_u32).to_le_bytes();
+            if let Some(value) = spill.get(&key) {
+                assert_eq!(Some(&value.to_vec()), model.get(&key));
+                hits += 1;
+            }
+            if random.random_ratio(1, 10) {
+                spill.remove(&key);
+                model.remove(&key);
+            } else {
+                let value = step.to_le_bytes().repeat(random.random_range(0..300));
+                spill.put(&key, &[&value]);
+                model.insert(key, value);
+            }
+            spill.write();
+        }
+        assert!(hits > 8_000, "{hits}");
+        assert_eq!(file(&spill).unwrap().metadata().unwrap().len(), CAPACITY);
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "a crash leaves nothing");
+    }
+
+    #[test]
+    fn what_is_damaged_or_cut_off_is_a_miss() {
+        let (spill, _folder) = spill();
+        fill(&spill);
+        assert_eq!(found(&spill), KEYS);
+        file(&spill).unwrap().write_all_at(b"x", 100).unwrap();
+        assert_eq!(found(&spill), KEYS - 1);
+        file(&spill).unwrap().set_len(0).unwrap();
+        assert!(found(&spill) < KEYS / 5);
+    }
+
+    #[test]
+    fn room_comes_back_once_most_keys_are_gone() {
+        let (spill, _folder) = spill();
+        fill(&spill);
+        spill.tend();
+        assert_eq!(found(&spill), KEYS);
+        (50..KEYS).for_each(|key| spill.remove(&key.to_le_bytes()));
+        spill.tend();
+        assert!(file(&spill).is_none());
+    }
+
+    #[test]
+    fn a_disk_that_is_getting_full_is_left_alone_until_it_has_room_again() {
+        let (mut spill, _folder) = spill();
+        fill(&spill);
+        spill.reserve = |size| size;
+        spill.tend();
+        fill(&spill);
+        assert!(file(&spill).is_none());
+        let spill = spill.without_reserve();
+        spill.tend();
+        fill(&spill);
+        assert_eq!(found(&spill), KEYS);
+    }
+}

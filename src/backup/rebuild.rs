@@ -167,7 +167,8 @@ pub fn load(
 ) -> Result<(StateMachine, Option<Draft>), RebuildError> {
     let path = || snapshot.to_owned();
     let failed = |source| RebuildError::Snapshot { path: path(), source: Box::new(source) };
-    let mut reader = SnapshotReader::open(snapshot).map_err(|error| failed(LoadError::Records(error)))?;
+    let mut reader =
+        SnapshotReader::open(snapshot).map_err(|error| failed(LoadError::Records(error)))?.without_sha256();
     let meta = reader.meta();
     if meta.cluster_id != cluster {
         return Err(RebuildError::OtherCluster { path: path(), expected: cluster, found: meta.cluster_id });

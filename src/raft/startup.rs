@@ -268,7 +268,7 @@ pub(super) fn load_snapshot(
     snapshot: &SnapshotHandle,
     config: &StateConfig,
 ) -> Result<Started, LoadError<SnapshotError>> {
-    let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
+    let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
     load_from(home, &mut reader, config)
 }
 

@@ -10,6 +10,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::chain::Chain;
 use super::checkpoint::{BatchWriter, LayerError, write_pointers, write_records};
@@ -24,14 +25,15 @@ use super::schema::{Applied, StorageKey};
 use crate::storage::{Batch, Engine, Error, Order, Scan, Section, Write};
 use crate::types::Revision;
 
-/// So much of what came is sorted and written at a time, in bytes of memory by estimate.
-const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 32 * 1024 * 1024 };
+/// So much of what came is sorted and written at a time, in bytes of memory by estimate: little, so that it is still in the
+/// processor's cache when it is written, and all threads have work from the start.
+const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
 
 /// Chunks that are read and wait to be made into rows, beside the one that is read and the one that is worked on.
-const CHUNKS_WAITING: usize = 1;
+const CHUNKS_WAITING: usize = 16;
 
-/// Batches of rows that wait to be written: a few megabytes.
-const BATCHES_WAITING: usize = 4;
+/// Batches of rows that wait to be written: enough to go on during a flush, and half a megabyte each unless keys are long.
+const BATCHES_WAITING: usize = 128;
 
 /// Pointers are held back until they take so much memory, in bytes by estimate, and then written in the order of their keys.
 /// Records come in an order in which pages are written once; the pages of pointers would be written again with each chunk.
@@ -40,10 +42,13 @@ const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 64 * 1024 * 1024 };
 /// What a pointer that is held back takes beside its bytes.
 const POINTER_EXTRA_BYTES: usize = 112;
 
+/// Words of the filter that tells new keys from those that may have come before: 4 MiB, which err for one in ten of five million keys.
+const SEEN_WORDS: usize = if cfg!(test) { 1 } else { 512 * 1024 };
+
 /// The engine keeps what was not flushed in memory, so it is flushed behind so many chunks, the fewest and the most: often while
 /// there is little, so that the other threads need not wait for long; and less often the more there is, since each flush looks
 /// at all of it.
-const CHUNKS_PER_FLUSH: (usize, usize) = (2, 16);
+const CHUNKS_PER_FLUSH: (usize, usize) = if cfg!(test) { (2, 16) } else { (32, 256) };
 
 /// Such a part of the chunks so far is flushed at a time, within these bounds.
 const FLUSHED_PART: usize = 8;
@@ -253,11 +258,35 @@ struct Pointers<'a> {
     /// Copies: a key of a record keeps all in memory that it was read with.
     held: BTreeMap<Box<[u8]>, Vec<u8>>,
     bytes: usize,
+    seen: Seen,
+}
+
+/// A Bloom filter of the keys so far: most keys come once, and to look for one in vain may cost a page of the engine.
+struct Seen(Vec<u64>);
+
+impl Default for Seen {
+    fn default() -> Self {
+        Self(vec![0; SEEN_WORDS])
+    }
+}
+
+impl Seen {
+    /// Notes a key; `true` if it surely is new.
+    fn insert(&mut self, key: &[u8]) -> bool {
+        let (hash, words) = (xxh3_64(key), self.0.len());
+        let (word, bits) = (&mut self.0[(hash >> 12) as usize % words], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
+        let is_new = *word & bits != bits;
+        *word |= bits;
+        is_new
+    }
 }
 
 impl Pointers<'_> {
     /// How the versions of a key hang together so far.
-    fn chain(&self, key: &Bytes) -> Result<Chain, Error> {
+    fn chain(&mut self, key: &Bytes) -> Result<Chain, Error> {
+        if self.seen.insert(key) {
+            return Ok(Chain::default());
+        }
         match (self.held.get(&key[..]), self.others) {
             (Some(row), _) => Ok(Pointer::decode(row)?.chain),
             (None, Some(engine)) => history::chain_at(engine, key, Revision::new(u64::MAX)),

@@ -164,7 +164,7 @@ async fn begin(source: &Opened, into: &Path) -> Result<(StateMachine, Draft), Re
             let generation = home.open_fresh()?;
             return Ok((StateMachine::open(generation, config)?, draft));
         };
-        let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
+        let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
         reader.copy_to(draft);
         let machine = load_from(&home, &mut reader, &config)?.machine;
         draft = reader.into_draft().expect("what was loaded was read to its end");
@@ -240,7 +240,8 @@ fn write_snapshot(
         draft.push::<storage::Error>(&record?)?;
     }
     let meta = SnapshotMeta::of(cluster, pinned.applied(), clock::wall());
-    Ok(draft.finish::<storage::Error>(&folder.join(file_name(&meta)), &meta, keys()?)?)
+    let path = folder.join(file_name(&meta));
+    Ok(draft.finish_with::<storage::Error>(&path, &meta, keys()?, SnapshotReader::without_sha256)?)
 }
 
 /// Makes a log that begins behind `position`, and in which its leader has voted for itself in that term.

@@ -13,6 +13,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Compressor;
 
 use super::format::{
@@ -22,7 +23,7 @@ use super::format::{
 };
 use super::tally::{RecordOrder, Tally};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
-use super::{SnapshotMeta, SnapshotSummary, WriteError, reader};
+use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
 use crate::state::VersionedRecord;
 use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
@@ -54,6 +55,14 @@ pub struct Draft {
     items: u32,
     section: u16,
     tally: Tally,
+    copied: Box<Copied>,
+}
+
+/// The blocks that were taken over. Their records were verified then: to read them back is to find the same bytes.
+struct Copied {
+    blocks: usize,
+    digest: Xxh3,
+    tally: Tally,
 }
 
 impl Draft {
@@ -75,11 +84,19 @@ impl Draft {
             items: 0,
             section: SECTION_RECORDS,
             tally: Tally::new(RecordOrder::Revision),
+            copied: Box::new(Copied { blocks: 0, digest: Xxh3::new(), tally: Tally::new(RecordOrder::Revision) }),
         })
     }
 
     /// Takes a block of users' records over as it stands in another file. What the records in it amount to comes with [`Self::go_on`].
     pub(super) fn copy(&mut self, head: &[u8; BLOCK_HEAD_BYTES], stored: &[u8]) -> io::Result<()> {
+        self.copied.blocks += 1;
+        self.copied.digest.update(head);
+        self.copied.digest.update(stored);
+        self.put_block(head, stored)
+    }
+
+    fn put_block(&mut self, head: &[u8; BLOCK_HEAD_BYTES], stored: &[u8]) -> io::Result<()> {
         self.put(head)?;
         self.put(stored)?;
         self.heads.push(*head);
@@ -89,6 +106,7 @@ impl Draft {
     /// Goes on behind the blocks that were taken over, which were counted by their reader. The internal records come anew.
     pub(super) fn go_on(&mut self, tally: Tally) {
         self.tally = tally.without_internal();
+        self.copied.tally = self.tally.clone();
     }
 
     /// The first revision that is not in it: of each revision it has all records.
@@ -131,7 +149,7 @@ impl Draft {
         let mut packed = std::mem::take(&mut self.packed);
         let (flags, stored) = pack(&mut self.compressor, &block, &mut packed)?;
         let head = BlockHead::of(self.section, flags, items, block.len(), stored).encode();
-        self.copy(&head, stored)?;
+        self.put_block(&head, stored)?;
         block.clear();
         (self.block, self.packed) = (block, packed);
         Ok(())
@@ -142,7 +160,18 @@ impl Draft {
     ///
     /// # Errors
     /// [`WriteError`], also if the records are not those of that state; there is no file then.
-    pub fn finish<E>(mut self, path: &Path, meta: &SnapshotMeta, keys: u64) -> Result<SnapshotSummary, WriteError<E>> {
+    pub fn finish<E>(self, path: &Path, meta: &SnapshotMeta, keys: u64) -> Result<SnapshotSummary, WriteError<E>> {
+        self.finish_with(path, meta, keys, |reader| reader)
+    }
+
+    /// As [`Self::finish`]; `prepare` has the reader first that reads it back.
+    pub(crate) fn finish_with<E>(
+        mut self,
+        path: &Path,
+        meta: &SnapshotMeta,
+        keys: u64,
+        prepare: fn(SnapshotReader) -> SnapshotReader,
+    ) -> Result<SnapshotSummary, WriteError<E>> {
         self.close_block().map_err(stream_failed)?;
         self.tally.check(meta).map_err(WriteError::Mismatch)?;
         let begin = beginning(meta)?;
@@ -158,7 +187,7 @@ impl Draft {
         let file = &self.out.get_ref().file;
         file.write_all_at(&begin.bytes, 0).map_err(|source| failed("write", &temporary, source))?;
         file.sync_all().map_err(|source| failed("sync", &temporary, source))?;
-        let found = reader::verify(&temporary).map_err(WriteError::ReadBack)?;
+        let found = self.read_back(prepare(SnapshotReader::open(&temporary).map_err(WriteError::ReadBack)?))?;
         let records = self.tally.records;
         if (&found.meta, found.records, found.keys, found.file_bytes) != (meta, records, keys, file_bytes) {
             return Err(WriteError::ReadBackDiffers);
@@ -166,6 +195,15 @@ impl Draft {
         publish(&temporary, path)?;
         self.temporary = None;
         Ok(found)
+    }
+
+    fn read_back<E>(&self, mut reader: SnapshotReader) -> Result<SnapshotSummary, WriteError<E>> {
+        let Copied { blocks, digest, tally } = &*self.copied;
+        // With the padding before them.
+        if reader.pass(1 + blocks, tally.clone()).map_err(WriteError::ReadBack)? != digest.digest128() {
+            return Err(WriteError::ReadBackDiffers);
+        }
+        reader.finish().map_err(WriteError::ReadBack)
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -10,12 +10,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
+use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Decompressor;
 
 use super::format::{
     BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BlockHead, FLAG_SKIPPABLE, FLAG_ZSTD, FOOTER_BYTES, FORMAT_LEVELS, FORMAT_PLAIN,
     FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, MAGIC, PREAMBLE_BYTES, RECORD_BYTES_MIN,
-    Records, SECTION_END, SECTION_INTERNAL, SECTION_RECORDS, decode_preamble, section_of,
+    Records, SECTION_END, SECTION_INTERNAL, SECTION_PADDING, SECTION_RECORDS, decode_preamble, section_of,
 };
 use super::tally::{RecordOrder, Tally};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
@@ -23,8 +24,9 @@ use crate::codec::framed::{self, FrameError};
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
 
-/// Bytes read from a file at once.
-const READ_BUFFER_BYTES: usize = 1024 * 1024;
+/// Bytes read from a file at once, at least. Less than a block of records, so that most of that is read in place; no less than is
+/// decrypted at once.
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The records of a snapshot, each key's in order of revision and internal ones last, verified while they are read.
 ///
@@ -79,7 +81,7 @@ impl<R: Read> SnapshotReader<R> {
     /// # Errors
     /// [`SnapshotError`] if the stream fails or does not begin as a snapshot that this program reads.
     pub fn from_stream(stream: R) -> Result<Self, SnapshotError> {
-        let mut source = Source { stream, at: 0, sha256: Sha256::new() };
+        let mut source = Source { stream, at: 0, sha256: Some(Sha256::new()) };
         let (meta, order, chain) = read_header(&mut source)?;
         let decompressor = Decompressor::new()
             .map_err(|source| SnapshotError::Io { action: "set up decompression".into(), source })?;
@@ -97,6 +99,30 @@ impl<R: Read> SnapshotReader<R> {
             is_over: false,
             summary: None,
         })
+    }
+
+    /// For who wants the records alone: the summary will have zeros for the SHA-256, which names a file to others and is compared
+    /// with nothing here.
+    pub(crate) fn without_sha256(mut self) -> Self {
+        self.source.sha256 = None;
+        self
+    }
+
+    /// Passes the first blocks without unpacking them, and takes them for what `tally` has counted. Gives the XXH3 of all their
+    /// bytes but the padding, by which the caller must know them for blocks whose records were verified.
+    pub(super) fn pass(&mut self, blocks: usize, tally: Tally) -> Result<u128, SnapshotError> {
+        let mut digest = Xxh3::new();
+        for _ in 0..blocks {
+            let (head, head_bytes, at_byte) = self.next_head()?;
+            self.count(&head_bytes);
+            self.source.fill_checked(&mut self.stored, &head, at_byte)?;
+            if head.section != SECTION_PADDING {
+                digest.update(&head_bytes);
+                digest.update(&self.stored);
+            }
+        }
+        self.tally = tally;
+        Ok(digest.digest128())
     }
 
     /// What the snapshot is of, as its header tells. Its `hash` and `revision` are proven only at the end.
@@ -175,14 +201,26 @@ impl<R: Read> SnapshotReader<R> {
         Ok(Some(record))
     }
 
+    /// The head of the next block, its bytes, and where it begins.
+    fn next_head(&mut self) -> Result<(BlockHead, [u8; BLOCK_HEAD_BYTES], u64), SnapshotError> {
+        let at_byte = self.source.at;
+        let head_bytes = self.source.array()?;
+        let head = BlockHead::decode(&head_bytes)
+            .ok_or_else(|| SnapshotError::damaged(at_byte, "the checksum of the block's head does not match"))?;
+        check_lengths(&head, at_byte)?;
+        Ok((head, head_bytes, at_byte))
+    }
+
+    /// Notes a block for what the footer says.
+    fn count(&mut self, head_bytes: &[u8; BLOCK_HEAD_BYTES]) {
+        self.blocks += 1;
+        self.chain = crc32c::crc32c_append(self.chain, head_bytes);
+    }
+
     /// Loads the next block of records; false once the footer has been verified instead.
     fn next_block(&mut self) -> Result<bool, SnapshotError> {
         loop {
-            let at_byte = self.source.at;
-            let head_bytes: [u8; BLOCK_HEAD_BYTES] = self.source.array()?;
-            let head = BlockHead::decode(&head_bytes)
-                .ok_or_else(|| SnapshotError::damaged(at_byte, "the checksum of the block's head does not match"))?;
-            check_lengths(&head, at_byte)?;
+            let (head, head_bytes, at_byte) = self.next_head()?;
             match head.section {
                 SECTION_END => {
                     self.end(&head, at_byte)?;
@@ -192,8 +230,7 @@ impl<R: Read> SnapshotReader<R> {
                 section if !is_records(section) && head.flags & FLAG_SKIPPABLE != 0 => {}
                 section => return Err(SnapshotError::NewerSection { section, flags: head.flags, at_byte }),
             }
-            self.blocks += 1;
-            self.chain = crc32c::crc32c_append(self.chain, &head_bytes);
+            self.count(&head_bytes);
             if is_records(head.section) {
                 let body = self.records_body(&head, at_byte)?;
                 self.copy_block(&head, &head_bytes, &body)?;
@@ -285,7 +322,7 @@ impl<R: Read> SnapshotReader<R> {
             records: footer.records,
             keys: footer.keys,
             file_bytes: footer.file_bytes,
-            sha256: self.source.sha256.finalize_reset().into(),
+            sha256: self.source.sha256.take().map(|sha256| sha256.finalize().into()).unwrap_or_default(),
         });
         Ok(())
     }
@@ -419,7 +456,8 @@ fn check_lengths(head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
 struct Source<R> {
     stream: R,
     at: u64,
-    sha256: Sha256,
+    /// `None` where nobody asks for it.
+    sha256: Option<Sha256>,
 }
 
 impl<R: Read> Source<R> {
@@ -437,7 +475,7 @@ impl<R: Read> Source<R> {
                 Err(source) => return Err(self.failed(source)),
             }
         }
-        self.sha256.update(out);
+        self.digest(out);
         Ok(())
     }
 
@@ -445,8 +483,14 @@ impl<R: Read> Source<R> {
     fn read_up_to(&mut self, out: &mut Vec<u8>, len: usize) -> Result<(), SnapshotError> {
         self.stream.by_ref().take(len as u64).read_to_end(out).map_err(|source| self.failed(source))?;
         self.at += out.len() as u64;
-        self.sha256.update(out);
+        self.digest(out);
         Ok(())
+    }
+
+    fn digest(&mut self, bytes: &[u8]) {
+        if let Some(sha256) = &mut self.sha256 {
+            sha256.update(bytes);
+        }
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {

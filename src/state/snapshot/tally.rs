@@ -27,7 +27,7 @@ pub(super) struct Last {
 }
 
 /// Counts over the records so far.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Tally {
     order: RecordOrder,
     pub(super) records: u64,
@@ -40,7 +40,7 @@ pub(super) struct Tally {
 }
 
 /// The same of internal records.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Internal {
     hash: u128,
     last: Option<Last>,

@@ -88,6 +88,27 @@ fn a_draft_that_is_not_finished_leaves_no_file() {
     assert!(matches!(refused, WriteError::Unsorted { .. }), "{refused}");
 }
 
+#[test]
+fn damage_to_what_a_draft_has_taken_over_is_found_when_it_is_read_back() {
+    use rand::{Rng as _, SeedableRng as _};
+
+    let (_folder, path) = folder_and_path();
+    // So much that most of it has left the buffer.
+    let mut noise = rand::rngs::SmallRng::seed_from_u64(1).sample_iter(rand::distr::Alphanumeric);
+    let records: Vec<_> = (1..=8).map(|at| put("k", at, noise.by_ref().take(300_000).collect::<Vec<u8>>())).collect();
+    let source = encoded(&records);
+    let mut reader = SnapshotReader::from_stream(&source[..]).unwrap();
+    reader.copy_to(Draft::create(&temporary(&path)).unwrap());
+    assert!(reader.by_ref().all(|record| record.is_ok()));
+    let mut written = fs::read(temporary(&path)).unwrap();
+    let at = written.len() - 1_000;
+    written[at] ^= 1;
+    fs::write(temporary(&path), written).unwrap();
+    let refused = reader.into_draft().unwrap().finish::<Infallible>(&path, &meta_of(&records), 1).unwrap_err();
+    assert!(matches!(refused, WriteError::ReadBack(_)), "{refused}");
+    assert!(!path.exists());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 

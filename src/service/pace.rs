@@ -10,8 +10,8 @@
 //! store, and once that memory is full every write stops for as long as it takes to empty. So the limit also shrinks with
 //! what is left of that memory, and is at its least well before the end.
 //!
-//! A few large values fill what small ones seldom do, from the first moment on. So large work waits for its turn, up to the target;
-//! small work does not, since a crowd of it would only wait longer.
+//! A few large values fill what small ones seldom do, from the first moment on. So large work waits for its turn: a short queue also
+//! through a stall of the disk, a long one up to the target. Small work does not, since a crowd of it would only wait longer.
 //!
 //! Guarantees: at least one piece of work is taken, however large, unless the disk is far behind; small work beyond the limit is
 //! refused at once, never queued; taking and giving back cost a few atomic operations and no allocation. Leaves out: bytes of
@@ -25,6 +25,7 @@ use tokio::time::{timeout, timeout_at};
 
 use super::admission::Scarce;
 use crate::clock::{self, Instant};
+use crate::net::Gate;
 
 /// What a piece of work counts for beside its bytes, in bytes: what a small write costs compared with a large one.
 pub(crate) const WORK_BYTES: usize = 2 * 1024;
@@ -37,6 +38,9 @@ const LEAST_LIMIT: usize = 32 * WORK_BYTES;
 
 /// From so many bytes on work waits for its turn.
 const LARGE_BYTES: usize = 64 * 1024;
+
+/// A queue of up to so many bytes is short.
+const SHORT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// How often what waits looks whether the disk has caught up.
 const BACKLOG_LOOK: Duration = Duration::from_millis(20);
@@ -76,6 +80,8 @@ pub(crate) struct Pace {
     window: Window,
     /// Held by the first of the large work that waits.
     turn: Mutex<()>,
+    /// The bytes of all that waits.
+    queue: Gate,
     given_back: Notify,
 }
 
@@ -111,6 +117,7 @@ impl Pace {
             judged: AtomicU64::new(0),
             window: Window::default(),
             turn: Mutex::default(),
+            queue: Gate::new(usize::MAX, ()),
             given_back: Notify::new(),
         }
     }
@@ -133,8 +140,8 @@ impl Pace {
         }
     }
 
-    /// As [`Self::begin`], but large work waits for room, behind what was there before, for as long as work may take and no longer than
-    /// to `deadline`.
+    /// As [`Self::begin`], but large work waits for room, behind what was there before: for as long as work may take, in a short
+    /// queue for half of its time, and never beyond `deadline`.
     pub(crate) async fn begin_in_turn(
         &self,
         bytes: usize,
@@ -144,6 +151,10 @@ impl Pace {
         if bytes < LARGE_BYTES {
             return self.begin(bytes, backlog());
         }
+        let (now, is_short) = (clock::now(), self.queue.taken() < SHORT_QUEUE_BYTES);
+        let patience =
+            if is_short { self.target.max(deadline.saturating_duration_since(now) / 2) } else { self.target };
+        let _queued = self.queue.enter(bytes);
         let waiting = async {
             let _turn = self.turn.lock().await;
             loop {
@@ -154,7 +165,7 @@ impl Pace {
                 let _ = timeout(BACKLOG_LOOK, self.given_back.notified()).await;
             }
         };
-        timeout_at(deadline.min(clock::now() + self.target), waiting).await.map_err(|_| Scarce::WriteTime)
+        timeout_at(deadline.min(now + patience), waiting).await.map_err(|_| Scarce::WriteTime)
     }
 
     /// Whether work on this many bytes could begin soon. Nothing is set aside for it.
@@ -341,15 +352,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_work_waits_no_longer_than_work_may_take_and_small_work_not_at_all() {
+    async fn large_work_waits_long_in_a_short_queue_briefly_in_a_long_one_and_small_work_not_at_all() {
         let pace = Pace::new(128 * MIB, TARGET);
         let stuck = pace.begin(4 * MIB, 0).unwrap();
         let began = clock::now();
         let deadline = began + Duration::from_secs(10);
         assert!(pace.begin_in_turn(1, || 0, deadline).await.is_err());
         assert_eq!(clock::now(), began);
-        assert!(pace.begin_in_turn(MIB, || 0, deadline).await.is_err());
-        assert_eq!(clock::now() - began, TARGET);
+        let refused_after = async || pace.begin_in_turn(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
+        let waited = futures::future::join_all((0..9).map(|_| refused_after())).await;
+        assert_eq!(waited[..8], [Some(Duration::from_secs(5)); 8]);
+        assert_eq!(waited[8], Some(TARGET));
         let soon = clock::now() + TARGET / 5;
         assert!(pace.begin_in_turn(MIB, || 0, soon).await.is_err());
         assert_eq!(clock::now(), soon);

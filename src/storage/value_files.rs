@@ -8,7 +8,7 @@
 //! Numbers are little-endian. Guarantees: a value is written by one call of the system, together with others where there are
 //! some, and read by one; no memory is copied on the way; what differs from what was written is [`Error::Damaged`]. A file is open
 //! only while it is written or read, so that a large store takes no more of them than a small one. Each opening begins a new
-//! file: behind what a crash cut off nothing is appended. Leaves out: when files are synced (`sled`).
+//! file: behind what a crash cut off nothing is appended. Leaves out: when the last of it is synced (`sled`).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -35,6 +35,9 @@ const FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// Values that are written by one call at most: each takes two of the 1,024 pieces that a call may have.
 const WRITTEN_AT_ONCE: usize = 512;
 
+/// A file is synced each time it has grown by so many bytes: the log shares the disk, and its syncs wait behind these.
+const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
+
 const HEAD: usize = HEAD_BYTES as usize;
 type Head = [u8; HEAD];
 
@@ -50,6 +53,8 @@ struct Writing {
     current: Option<Current>,
     /// What was written to since the last sync.
     unsynced: Vec<Arc<File>>,
+    /// Why a sync on the way has failed: the system tells that only once.
+    failed: Option<io::ErrorKind>,
 }
 
 /// The file that values are appended to.
@@ -57,12 +62,14 @@ struct Current {
     number: u64,
     file: Arc<File>,
     end: u64,
+    /// From which end on it is synced before it takes more.
+    sync_at: u64,
 }
 
 impl ValueFiles {
     /// Those in the directory of a store, which this process has locked.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
-        let writing = Mutex::new(Writing { next: 1, current: None, unsynced: Vec::new() });
+        let writing = Mutex::new(Writing { next: 1, current: None, unsynced: Vec::new(), failed: None });
         let files = Self { directory: store.join(NAME), writing };
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
@@ -73,7 +80,8 @@ impl ValueFiles {
     /// Returns once all that was appended before is on stable storage.
     pub(super) fn sync(&self) -> io::Result<()> {
         let unsynced = std::mem::take(&mut self.writing.lock().unsynced);
-        unsynced.iter().try_for_each(|file| file.sync_data())
+        unsynced.iter().try_for_each(|file| file.sync_data())?;
+        self.writing.lock().failed.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     fn path(&self, file: u64) -> PathBuf {
@@ -101,7 +109,7 @@ impl ValueFiles {
         let mut file = File::create_new(self.path(number))?;
         file.write_all(&PREAMBLE)?;
         File::open(&self.directory)?.sync_all()?;
-        Ok(Current { number, file: Arc::new(file), end: PREAMBLE_BYTES })
+        Ok(Current { number, file: Arc::new(file), end: PREAMBLE_BYTES, sync_at: SYNC_EVERY_BYTES })
     }
 }
 
@@ -110,7 +118,7 @@ impl Writing {
     fn write(current: &mut Current, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
         for (owner, value) in values.iter().take(WRITTEN_AT_ONCE) {
-            if current.end >= FILE_BYTES {
+            if current.end >= current.sync_at.min(FILE_BYTES) {
                 break;
             }
             let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
@@ -168,6 +176,11 @@ impl Values for ValueFiles {
             };
             if writing.unsynced.last().is_none_or(|last| !Arc::ptr_eq(last, &current.file)) {
                 writing.unsynced.push(Arc::clone(&current.file));
+            }
+            if current.end >= current.sync_at {
+                let synced = current.file.sync_data().inspect_err(|error| writing.failed = Some(error.kind()));
+                synced.map_err(|source| self.error("sync", current.number, source))?;
+                current.sync_at = current.end + SYNC_EVERY_BYTES;
             }
             let written = Writing::write(&mut current, &values[locations.len()..]);
             locations.extend(written.map_err(|source| self.error("write to", current.number, source))?);

@@ -29,7 +29,7 @@ pub(super) const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// The file is synced each time this many bytes were written, so that the last sync, and whoever else syncs on that
 /// disk meanwhile (the log), never waits for the whole file.
-const SYNC_EVERY_BYTES: usize = 32 * 1024 * 1024;
+const SYNC_EVERY_BYTES: usize = 4 * 1024 * 1024;
 
 /// The fastest level of zstd that is not a trade of ratio for nothing.
 const ZSTD_LEVEL: i32 = 1;

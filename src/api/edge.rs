@@ -140,7 +140,7 @@ impl Api {
         call.pass = None;
         let finished = call.finish(self, result);
         if let Some(telling) = audit::end(self, deed, &finished, client) {
-            telling.finish().await;
+            Box::pin(telling.finish()).await;
         }
         let took = clock::now().saturating_duration_since(started);
         if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
@@ -169,7 +169,7 @@ impl Api {
             // A node that lags behind may not know yet that users are asked for, or who is an administrator no more. Without a leader it
             // goes by what it knows: no order is carried out then.
             let deadline = call.deadline(self)?.min(clock::now() + CATCH_UP_TIME);
-            self.node().catch_up(deadline).await;
+            Box::pin(self.node().catch_up(deadline)).await;
         }
         if asks == Asks::Nothing || !self.node().asks_for_users() {
             if asks != Asks::Nothing && route.is_order(&call.head.method) {

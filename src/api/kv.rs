@@ -32,6 +32,9 @@ const LEASE: HeaderName = HeaderName::from_static("quorate-lease");
 const OCTET_STREAM: &str = "application/octet-stream";
 const OCTETS: HeaderValue = HeaderValue::from_static(OCTET_STREAM);
 
+/// How many headers the answer with a value has, as a rule.
+const VALUE_HEADERS: usize = 8;
+
 /// The parameters that choose a range.
 const RANGE: &[&str] = &["prefix", "start", "end", DURABILITY];
 
@@ -114,6 +117,7 @@ fn record_response(api: &Api, record: state::Record, form: Form, head: bool) -> 
     // A head is answered with the length alone.
     let value = if head { record.value } else { api.admission().answer(record.value)? };
     let mut response = Response::new(Body::from(value));
+    response.headers_mut().reserve(VALUE_HEADERS);
     response.headers_mut().insert(header::CONTENT_TYPE, OCTETS);
     Ok(response)
 }

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use axum::routing::any;
+use futures::future::{BoxFuture, err};
 use http::Method;
 
 use super::call::Call;
@@ -61,17 +62,18 @@ macro_rules! endpoints {
                 }
             }
 
-            /// Has its handler answer.
-            pub(super) async fn handle(
+            /// Has its handler answer. Each is boxed by itself: one future for all would have the size of the largest, and be copied
+            /// several times for each request.
+            pub(super) fn handle<'a>(
                 self,
-                $api: &Api,
-                $call: &mut Call,
+                $api: &'a Api,
+                $call: &'a mut Call,
                 $body: Body,
-            ) -> Result<Response, Failure> {
-                match (self, &$call.head.method) {
-                    $($((Self::$route, &Method::$method $(| &Method::$also)?) => $answer,)+)+
+            ) -> BoxFuture<'a, Result<Response, Failure>> {
+                match (self, $call.head.method.clone()) {
+                    $($((Self::$route, Method::$method $(| Method::$also)?) => Box::pin(async move { $answer }),)+)+
                     (route, method) => {
-                        Err(EdgeError::MethodNotAllowed { method: method.clone(), allowed: route.allowed() }.into())
+                        Box::pin(err(EdgeError::MethodNotAllowed { method, allowed: route.allowed() }.into()))
                     }
                 }
             }

@@ -76,7 +76,7 @@ pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, s
                 return api.answer(Some(Route::Key), request, Some(ip)).await;
             }
             request.extensions_mut().insert(ClientIp(ip));
-            match router.oneshot(request).await {
+            match Box::pin(router.oneshot(request)).await {
                 Ok(response) => response,
                 Err(never) => match never {},
             }
@@ -267,7 +267,8 @@ where
     let answering = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let work = Work::begin(pulse);
         let waits = request.headers().contains_key(header::EXPECT);
-        let answer = handler(request.map(|body| unread.lend(body)), seat);
+        // Boxed, or it would be copied into each future that is put around it.
+        let answer = Box::pin(handler(request.map(|body| unread.lend(body)), seat));
         let unread = &unread;
         async move {
             let mut response = answer.await;

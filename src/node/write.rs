@@ -41,7 +41,7 @@ impl Node {
             // No batch may hold what nobody could decode, nor what some members don't know.
             txn.check().map_err(Rejection::Malformed)?;
             if raft.reader().applied().level < Level::WIDE_TXNS {
-                self.raise_level(Level::WIDE_TXNS, deadline).await?;
+                Box::pin(self.raise_level(Level::WIDE_TXNS, deadline)).await?;
             }
         }
         // The leader stamps the time when it proposes.

@@ -329,13 +329,13 @@ impl Service {
                     return Ok(caller);
                 }
                 // It may have been made a moment ago, through another node.
-                self.node.read(Freshness::default().options(deadline)).await.map_err(ServiceError::Read)?;
+                Box::pin(self.node.read(Freshness::default().options(deadline))).await.map_err(ServiceError::Read)?;
                 Ok(by_token(&self.node.users(), &text).ok_or(Denial::NotSignedIn)?)
             }
             // One that is no user is nobody.
             Credentials::Certificate(user) => Ok(Caller::user_named(user)),
             Credentials::Password { user, password } => {
-                if !self.passwords.check(client, &users, &user, password).await? {
+                if !Box::pin(self.passwords.check(client, &users, &user, password)).await? {
                     return Err(Denial::NotSignedIn.into());
                 }
                 Ok(Caller::user_named(user))

@@ -157,7 +157,7 @@ impl Service {
         }
         let reply = outcome?;
         if offsite {
-            self.node.await_offsite(&reply, deadline).await?;
+            Box::pin(self.node.await_offsite(&reply, deadline)).await?;
         }
         Ok(reply)
     }

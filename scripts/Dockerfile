@@ -6,12 +6,12 @@ FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY src src
-RUN cargo build --release --locked --bin quorate
+RUN cargo build --profile dist --locked --bin quorate
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --home-dir /var/lib/quorate --create-home quorate
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
-COPY --from=build /src/target/release/quorate /usr/local/bin/quorate
+COPY --from=build /src/target/dist/quorate /usr/local/bin/quorate
 USER quorate
 WORKDIR /var/lib/quorate
 VOLUME /var/lib/quorate

@@ -84,11 +84,11 @@ def run(command, **options):
 
 
 def build_quorate(binary):
-    """The binary that is named, or a release build of the tree."""
+    """The binary that is named, or that of the tree, built as it is shipped."""
     if binary:
         return Path(binary)
-    run(["cargo", "build", "--release", "--locked", "--bin", "quorate"])
-    return Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "quorate"
+    run(["cargo", "build", "--profile", "dist", "--locked", "--bin", "quorate"])
+    return Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist" / "quorate"
 
 
 def free_ports(count):
@@ -142,6 +142,13 @@ class Processes:
                 fields = Path(f"/proc/{child.pid}/stat").read_text().rsplit(")", 1)[1].split()
                 total += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         return total
+
+    def costed(self, load, *arguments):
+        """The result of a load, with the processor time that all processes took for each request, and the peak of the largest."""
+        before = self.cpu_seconds()
+        result = load(*arguments)
+        seconds = self.cpu_seconds() - before
+        return result | {"server_cpu_seconds": round(seconds, 2), "cpu_us": seconds * 1e6 / max(1, result["ops"]), "memory_mib": self.memory_mib()[1]}
 
     def memory_mib(self, names=None):
         """Resident memory of the largest of the processes in MiB: now, and the most that any has had."""

@@ -29,9 +29,11 @@ def program_of(text: str | None) -> Path:
         shutil.rmtree(tree, ignore_errors=True)
         run(["git", "worktree", "add", "--force", "--detach", tree, commit])
         try:
-            run(["cargo", "build", "--release", "--locked", "--bin", "quorate", "--manifest-path", tree / "Cargo.toml", "--target-dir", build])
+            # Without that profile, the one for releases does the same.
+            profile = "dist" if "[profile.dist]" in (tree / "Cargo.toml").read_text() else "release"
+            run(["cargo", "build", "--profile", profile, "--locked", "--bin", "quorate", "--manifest-path", tree / "Cargo.toml", "--target-dir", build])
             partial = kept.with_suffix(".partial")
-            shutil.copy2(build / "release" / "quorate", partial)
+            shutil.copy2(build / profile / "quorate", partial)
             partial.replace(kept)
         finally:
             run(["git", "worktree", "remove", "--force", tree])

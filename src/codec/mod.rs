@@ -13,4 +13,5 @@ pub(crate) mod golden;
 pub mod ordered;
 #[cfg(test)]
 pub(crate) mod pages;
+pub(crate) mod shared;
 pub mod text;

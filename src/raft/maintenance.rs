@@ -38,6 +38,9 @@ const STATE_CHECK_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500
 /// How often is looked for what is left of transfers.
 const LEFTOVERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How often at most it is looked whether consensus has stopped: its figures change several times for each write.
+const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 /// How old the proof of freshness may grow before it is renewed in the background.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -217,6 +220,7 @@ async fn watch_for_the_end(raft: openraft::Raft<TypeConfig, StateStore>, log: Lo
                 Some(failure) => return Some(failure.to_string()),
                 None => {}
             }
+            tokio::time::sleep(END_CHECK_INTERVAL).await;
             if metrics.changed().await.is_err() {
                 // It tells before it ends in order; otherwise it has panicked, and nobody leads or follows here any more.
                 return match metrics.borrow_and_update().running_state.clone() {

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
+use crate::codec::shared;
 use crate::state::Outcome;
 use crate::types::{ClusterId, LogIndex, NodeId};
 
@@ -91,6 +92,7 @@ pub(super) enum Request {
     /// Ask the leader to propose commands.
     Forward {
         /// The encoded commands ([`crate::state::Batch`]).
+        #[serde(deserialize_with = "shared::bytes")]
         commands: Bytes,
         /// How long the leader may take, in milliseconds.
         timeout_ms: u64,

@@ -25,6 +25,7 @@ use openraft::{AnyError, RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::address_book::AddressBook;
 use super::clocks::Clocks;
+use super::commit_notices::CommitNotices;
 use super::forgetting::Acknowledged;
 use super::leadership::overdue;
 use super::messages::{Envelope, Request, Response, decode_response, encode_request};
@@ -67,6 +68,7 @@ pub(super) struct Peers {
     pub(super) zone: Arc<str>,
     pub(super) packer: Packer,
     pub(super) clocks: Clocks,
+    pub(super) notices: CommitNotices,
 }
 
 impl Peers {
@@ -341,6 +343,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.pipelined {
             return Box::pin(std::future::ready(Ok(pipeline::append(self, input, &option))));
         }
+        if self.channel == Channel::Append {
+            let input = self.peers.notices.thin_out(input);
+            return stream_append_sequential(self, input, option);
+        }
         stream_append_sequential(self, input, option)
     }
 
@@ -424,7 +430,19 @@ mod tests {
         let packer = Packer::default();
         let (cluster, me) = (ClusterId::new(1), NodeId::new(1));
         let (book, clocks) = (AddressBook::default(), Clocks::default());
-        (Peers { transport: transport.clone(), cluster, me, book, zone: zone.into(), packer, clocks }, transport)
+        (
+            Peers {
+                transport: transport.clone(),
+                cluster,
+                me,
+                book,
+                zone: zone.into(),
+                packer,
+                clocks,
+                notices: Default::default(),
+            },
+            transport,
+        )
     }
 
     fn member(zone: &str) -> Member {

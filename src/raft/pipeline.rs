@@ -261,7 +261,16 @@ mod tests {
         let place = |zone: &str| Place { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
         book.set(BTreeMap::from([(ME, place("dc1")), (OTHER, place(if far { "dc2" } else { "dc1" }))]));
         let (packer, clocks) = (Packer::default(), Clocks::default());
-        let peers = Peers { transport, cluster: CLUSTER, me: ME, book, zone: "".into(), packer, clocks };
+        let peers = Peers {
+            transport,
+            cluster: CLUSTER,
+            me: ME,
+            book,
+            zone: "".into(),
+            packer,
+            clocks,
+            notices: Default::default(),
+        };
         let outgoing = Arc::new(Outgoing::new(1, LogHolds::default(), TransferMetrics::default()));
         let quorum = Quorum::new(TIMEOUT);
         let (refusals, acknowledged) = (Arc::default(), Arc::default());

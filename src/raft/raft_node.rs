@@ -565,7 +565,7 @@ fn network(
     let pipelined = config.timers.far() && transport.has_pipes();
     let quorum = Quorum::new(config.timers.election_max);
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
-    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer };
+    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
     let acknowledged = Arc::new(metrics.register(Acknowledged::register));
     NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged }
 }

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::config::Timers;
+use super::gathering::gather;
 use super::leadership::{Leader, Leadership};
 use super::messages::{ReadIndexRefusal, Request, Response};
 use super::network::Peers;
@@ -282,7 +283,7 @@ impl BarrierLoop {
             let (rounds_max, pause) =
                 if far { (FAR_ROUNDS as usize, self.source.timers.rtt / FAR_ROUNDS) } else { (1, Duration::ZERO) };
             let mut rounds = FuturesUnordered::new();
-            let mut next_at = clock::now();
+            let (mut next_at, mut served) = (clock::now(), 0);
             loop {
                 let rests = !rounds.is_empty() && clock::now() < next_at;
                 tokio::select! {
@@ -291,11 +292,12 @@ impl BarrierLoop {
                     () = tokio::time::sleep_until(next_at), if rests => {}
                     first = self.waiting.recv(), if !rests && rounds.len() < rounds_max => {
                         let Some(first) = first else { return };
+                        gather(served).await;
                         let mut readers = vec![first];
                         while let Ok(reader) = self.waiting.try_recv() {
                             readers.push(reader);
                         }
-                        next_at = clock::now() + pause;
+                        (next_at, served) = (clock::now() + pause, readers.len());
                         rounds.push(round(&self.source, readers));
                     }
                 }

@@ -32,6 +32,7 @@ use super::standing::standing;
 use super::state_store::{StateAccess, StateStore};
 use super::types::{Snapshot, TypeConfig};
 use crate::clock;
+use crate::codec::shared;
 use crate::state::{Batch, Outcome};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::types::{ClusterId, LogPosition, NodeId};
@@ -78,7 +79,8 @@ impl PeerServer {
         let answer = async {
             // Its room is held until it is answered.
             let request = self.unpacker.unpack(request).await.map_err(io::Error::other)?;
-            let decoded = decode_request(&request.message, self.cluster, self.me).inspect_err(|error| {
+            let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
+            let decoded = decoded.inspect_err(|error| {
                 if matches!(error, MessageError::OtherCluster { .. }) {
                     self.refusals.note_stranger(error);
                 }
@@ -118,19 +120,21 @@ impl PeerServer {
                 let result = self.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
                 Response::TransferLeader(result.map_err(|error| error.to_string()))
             }
-            Request::SnapshotBegin(offer) => self.begin_snapshot(offer).await?,
+            Request::SnapshotBegin(offer) => Box::pin(self.begin_snapshot(offer)).await?,
             Request::SnapshotPart(part) => {
                 self.leadership.heard();
                 let received = self.receiver.lock().await.part(part).await.map_err(io::Error::other)?;
                 Response::SnapshotProgress { received }
             }
-            Request::SnapshotEnd(offer) => self.install_snapshot(offer).await?,
+            Request::SnapshotEnd(offer) => Box::pin(self.install_snapshot(offer)).await?,
             Request::ReadIndex { timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
-                Response::ReadIndex(self.read_index.as_leader(timeout).await)
+                let index = Box::pin(self.read_index.as_leader(timeout)).await;
+                Response::ReadIndex(index.inspect(|index| self.read_index.peers.notices.awaited(index.get())))
             }
             Request::Standing => {
                 let (standing, _) = standing(&self.raft).await.map_err(io::Error::other)?;
+                self.read_index.peers.notices.awaited(standing.committed.map_or(0, |committed| committed.index));
                 Response::Standing(standing)
             }
             Request::Forward { commands, timeout_ms } => Response::Forward(self.propose(commands, timeout_ms).await),

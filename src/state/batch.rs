@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Command, Operation};
 use super::level::Level;
+use crate::codec::shared;
 use crate::types::WallTime;
 
 impl Operation {
@@ -58,7 +59,7 @@ const KINDS: u32 = 9;
 ///
 /// Kept encoded so that replication, log and network only ever copy bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Batch(Bytes);
+pub struct Batch(#[serde(deserialize_with = "shared::bytes")] Bytes);
 
 /// Why a batch can't be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -111,8 +112,8 @@ impl Batch {
     /// [`BatchError`] if the bytes are no batch or from a newer format.
     pub fn decode(&self) -> Result<Vec<Command>, BatchError> {
         let commands: Vec<Command> = match self.0.split_first() {
-            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => postcard::from_bytes(body)?,
-            Some((&BATCH_OF_KINDS, body)) => decode_kinds(body)?,
+            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => shared::from(&self.0, || postcard::from_bytes(body))?,
+            Some((&BATCH_OF_KINDS, body)) => shared::from(&self.0, || decode_kinds(body))?,
             Some((&version, _)) if version > BATCH_VERSION => return Err(BatchError::Newer(version)),
             _ => return Err(BatchError::Malformed("no version".into())),
         };

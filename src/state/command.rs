@@ -15,6 +15,7 @@ use super::quotas::QuotaChange;
 use super::rejection::Rejection;
 use super::targets::TargetChange;
 use super::users::UserChange;
+use crate::codec::shared;
 use crate::types::{Key, LeaseId, Revision, Selector, Term, Turn, WallTime};
 
 /// One command of a client, as it stands in the log.
@@ -152,6 +153,7 @@ pub enum TxnOp {
         /// The key.
         key: Key,
         /// Its new value.
+        #[serde(deserialize_with = "shared::bytes")]
         value: Bytes,
         /// The lease it is attached to; zero for none.
         lease: LeaseId,
@@ -207,6 +209,7 @@ pub enum TxnOp {
         /// The key.
         key: Key,
         /// Its new value.
+        #[serde(deserialize_with = "shared::bytes")]
         value: Bytes,
         /// The id of its lease, which nobody has yet. A key that has a lease of its own keeps that, renewed.
         lease: LeaseId,

@@ -1,7 +1,7 @@
 //! Frames on one connection: a length in four bytes, big-endian, then as many bytes.
 //!
 //! Guarantees: a frame that claims more than [`FRAME_BYTES_MAX`] is an error before anything is allocated for it; what is
-//! allocated for a frame is at most [`FIRST_ROOM_BYTES`] or twice what has come of it, whatever it claims; a frame
+//! allocated for a frame is at most [`FIRST_ROOM_BYTES`] or five times what has come of it, whatever it claims; a frame
 //! is sent in one system call where the socket takes it and is never copied on the way out, but to be encrypted. Reading is cancel-safe,
 //! writing is not: a connection whose write was given up must be dropped. Leaves out: time limits.
 
@@ -27,6 +27,9 @@ const HEADER_BYTES: usize = 4;
 
 /// What is allocated for a frame before as much of it has come. A frame up to this size is read without a copy.
 const FIRST_ROOM_BYTES: usize = 256 * 1024;
+
+/// Further room is this many times what has come: each step copies it, and one is enough for a full entry of the log.
+const GROWTH: usize = 4;
 
 /// With less room than this left in the buffer, a new frame begins in a new one.
 const READ_BYTES_MIN: usize = 1024;
@@ -184,7 +187,7 @@ impl Frames {
         let length = u32::from_be_bytes(*header) as usize;
         let missing = (HEADER_BYTES + length).saturating_sub(self.inbox.len());
         // A stranger could claim much and send little on every connection there is.
-        let more = missing.min(self.inbox.len().max(FIRST_ROOM_BYTES));
+        let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_ROOM_BYTES));
         if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_ROOM_BYTES {
             if let Some(room) = self.room.as_ref().filter(|_| length > FIRST_ROOM_BYTES) {
                 let counted = self.held.iter().map(Pass::size).sum();

@@ -275,3 +275,11 @@ async fn a_stale_read_in_a_recorded_history_is_found() {
     let violation = registers.judgement(&cluster).await.unwrap_err();
     assert_eq!(violation.kind, ViolationKind::StaleRead, "{violation}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_history_taken_at_full_speed_is_that_of_one_copy() {
+    let (cluster, _links) = Links::start(&Settings::default()).await;
+    let mut registers = Registers::at_full_speed(&cluster.endpoints());
+    registers.acknowledged(2_000).await;
+    registers.judge(&cluster).await;
+}

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate::workload::history::{self, Action, Answer, Consistency, Get, GetAnswer, Operation, Outcome, Violation};
-use quorate::workload::{Access, News, Recording, RecordingConfig};
+use quorate::workload::{Access, News, RATE_MAX, Recording, RecordingConfig};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -41,6 +41,17 @@ impl Registers {
     }
 
     pub(crate) fn start_with(access: Access, endpoints: &[String]) -> Self {
+        Self::start_as(access, endpoints, |config| config)
+    }
+
+    /// A crowd that never rests: only then do rounds overlap, fill up, and tell each other's commits.
+    pub(crate) fn at_full_speed(endpoints: &[String]) -> Self {
+        let crowd =
+            |config| RecordingConfig { clients: 64, keys: 64, rate: Some(RATE_MAX), deadline: 10 * DEADLINE, ..config };
+        Self::start_as(Access::default(), endpoints, crowd)
+    }
+
+    fn start_as(access: Access, endpoints: &[String], adapt: fn(RecordingConfig) -> RecordingConfig) -> Self {
         let (sink, mut notes) = mpsc::channel(quorate::workload::NOTES_MAX);
         let config = RecordingConfig {
             endpoints: endpoints.to_vec(),
@@ -52,7 +63,7 @@ impl Registers {
             final_timeout: PATIENCE,
             ..RecordingConfig::default()
         };
-        let recording = Recording::start_with(access, &config, sink).unwrap();
+        let recording = Recording::start_with(access, &adapt(config), sink).unwrap();
         let notes = tokio::spawn(async move {
             let mut all = Vec::new();
             while let Some(operation) = notes.recv().await {

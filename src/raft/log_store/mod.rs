@@ -112,7 +112,7 @@ pub struct LogConfig {
     /// Entries kept in memory, beside those of the open chunk.
     pub cache_entries: usize,
     /// How long the writer waits for company before an fdatasync. It takes along what has queued up already only if this
-    /// is not zero; each write then waits this long and the kernel's timer slack, 50 µs by default.
+    /// is not zero; a few microseconds are over before the thread has gone to sleep.
     pub flush_wait: Duration,
     /// What it is kept in.
     pub medium: LogMedium,
@@ -134,7 +134,7 @@ impl Default for LogConfig {
             chunk_bytes: 64 * 1024 * 1024,
             cache_bytes: 64 * 1024 * 1024,
             cache_entries: 65_536,
-            flush_wait: Duration::from_micros(20),
+            flush_wait: Duration::from_micros(2),
             medium: LogMedium::Disk,
         }
     }
@@ -432,7 +432,7 @@ fn open_on_disk(
         let _lock = lock(dir, &raft_config)?;
         scan::repair_tail(dir, EndMark::read(dir), expected)?
     };
-    let log = match RaftLog::open(raft_config) {
+    let log = match without_timer_slack(|| RaftLog::open(raft_config)) {
         Ok(log) => Journal::Disk(Box::new(log)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(LogError::InUse { dir: dir.to_owned() }),
         Err(error) => return Err(scan::diagnose(dir, error)),
@@ -442,6 +442,16 @@ fn open_on_disk(
         None => scan::sync_all(dir)?,
     };
     Ok((log, found.end.is_some(), end, found.lost))
+}
+
+/// Threads that `start` begins wake when they ask to: Linux would add 50 µs to [`LogConfig::flush_wait`], and so to each write.
+fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN));
+    let started = start();
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::set_current_timer_slack(None);
+    started
 }
 
 /// Opens a log in memory; whether it was there.

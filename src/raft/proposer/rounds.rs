@@ -25,6 +25,7 @@ use super::sender::{RoundSender, refuse, refuse_forwarded};
 use super::{Group, ProposeError};
 use crate::clock::{self, Instant};
 use crate::raft::config::Timers;
+use crate::raft::gathering::gather;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
 use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
@@ -218,6 +219,13 @@ impl Queue {
         first + self.count.load(Ordering::Relaxed)
     }
 
+    /// For how many commands all counts that waits: for any number once it fills half an entry, so that a few large values are on their
+    /// way side by side, and those at a follower don't wait for a turn each.
+    fn weight(&self) -> usize {
+        let bytes: usize = self.first.iter().map(|group| group.size.bytes).sum();
+        if bytes >= ENTRY_BYTES_TARGET / 2 { usize::MAX } else { self.commands() }
+    }
+
     /// Waits for another group, and keeps it; `false` if there will be none.
     async fn more(&mut self) -> bool {
         let Some(group) = self.submitted.recv().await else { return false };
@@ -306,7 +314,7 @@ impl ProposerLoop {
                 Leader::Other(id, _) => self.in_flight.turn_to(Destination::Other(*id)),
                 Leader::None => {}
             }
-            if self.pause.is_none() && self.in_flight.has_room(self.queue.commands()) {
+            if self.pause.is_none() && self.in_flight.has_room(self.queue.weight()) {
                 let groups = self.queue.take();
                 if !groups.is_empty() {
                     self.begin(leader, groups);
@@ -317,14 +325,23 @@ impl ProposerLoop {
             let rest = self.in_flight.rests_until().filter(|_| !paused && self.queue.commands() > 0);
             tokio::select! {
                 biased;
-                again = self.in_flight.end() => self.try_again(again),
+                again = self.in_flight.end() => {
+                    self.try_again(again);
+                    gather(self.in_flight.last).await;
+                }
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,
                 () = pause_end(rest), if rest.is_some() => {}
                 Ok(()) = lost.changed() => {}
-                more = self.queue.more(), if lost_quorum || (!paused && self.in_flight.awaits_more()) => if !more {
-                    return;
-                },
+                more = self.queue.more(), if lost_quorum || (!paused && self.in_flight.awaits_more()) => {
+                    if !more {
+                        return;
+                    }
+                    // Under load others have come with it.
+                    if self.in_flight.last > 1 && !lost_quorum {
+                        tokio::task::yield_now().await;
+                    }
+                }
             }
         }
     }

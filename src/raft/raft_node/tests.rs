@@ -224,6 +224,7 @@ impl Cluster {
     /// Calls other members as this one does.
     fn peers(&self, me: u64) -> Peers {
         Peers {
+            notices: Default::default(),
             transport: Arc::new(self.network.endpoint(&address(me))),
             cluster: CLUSTER,
             me: NodeId::new(me),

@@ -1,0 +1,157 @@
+//! Appends without entries, which only tell a member what is committed: left out where the next entries will tell it.
+//!
+//! openraft sends one behind each round, and the next round waits for its answer: half of all calls of a busy leader. While rounds
+//! follow each other closely, such a notice waits for the next append, which then goes in its place.
+//!
+//! Guarantees: entries never wait; nor does a notice behind a pause, or one that a member needs for a read; no other waits longer than
+//! [`WAIT`] and a tick of the timer. What is handed on is always the last that openraft made, so that an answer never counts for a later
+//! request than its own. Leaves out: members that are far away, where nothing waits for an answer (`pipeline`).
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, stream};
+use openraft::raft::AppendEntriesRequest;
+
+use super::types::TypeConfig;
+use crate::clock::{self, Instant};
+use crate::watch;
+
+/// How long a notice waits for entries.
+const WAIT: Duration = Duration::from_millis(1);
+
+/// Notices wait once entries came so soon behind this many in a row: a few writes, and a look at a follower, meet no delay.
+const CLOSE_ROUNDS: u32 = 16;
+
+type Append = AppendEntriesRequest<TypeConfig>;
+
+/// Up to which entry members wait to hear that it is committed. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct CommitNotices(watch::Sender<u64>);
+
+impl CommitNotices {
+    /// A member was given this read index.
+    pub(super) fn awaited(&self, index: u64) {
+        self.0.send_if_modified(|awaited| std::mem::replace(awaited, index.max(*awaited)) < index);
+    }
+
+    /// The appends to one member, without the notices that others make needless.
+    pub(super) fn thin_out<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
+    where
+        S: Stream<Item = Append> + Send + Unpin + 'static,
+    {
+        let thinning =
+            Thinning { appends: appends.fuse(), awaited: self.0.subscribe(), told: 0, noticed: None, close: 0 };
+        stream::unfold(thinning, |mut thinning| async move { Some((thinning.next().await?, thinning)) }).boxed()
+    }
+}
+
+struct Thinning<S> {
+    appends: stream::Fuse<S>,
+    awaited: watch::Receiver<u64>,
+    /// The last entry that the member was told to be committed.
+    told: u64,
+    /// When the first notice behind the last entries was made.
+    noticed: Option<Instant>,
+    /// How often in a row entries came soon behind one.
+    close: u32,
+}
+
+impl<S: Stream<Item = Append> + Unpin> Thinning<S> {
+    async fn next(&mut self) -> Option<Append> {
+        let mut append = self.appends.next().await?;
+        while append.entries.is_empty() {
+            let (noticed, told) = (*self.noticed.get_or_insert_with(clock::now), self.told);
+            if self.close < CLOSE_ROUNDS {
+                break;
+            }
+            let next = tokio::select! {
+                biased;
+                next = self.appends.next() => next,
+                _ = self.awaited.wait_for(|awaited| *awaited > told) => None,
+                () = tokio::time::sleep_until(noticed + WAIT) => None,
+            };
+            let Some(next) = next else { break };
+            append = next;
+        }
+        if let Some(noticed) = self.noticed.take_if(|_| !append.entries.is_empty()) {
+            self.close = if clock::now() <= noticed + 2 * WAIT { self.close.saturating_add(1) } else { 0 };
+        }
+        self.told = append.leader_commit.map_or(0, |committed| committed.index);
+        Some(append)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use futures::channel::mpsc::{UnboundedSender, unbounded};
+
+    use super::*;
+    use crate::raft::types::{Entry, LeaderId, LogId, Payload, Vote};
+    use crate::types::{NodeId, Term};
+
+    /// A leader's appends to one member.
+    struct Link {
+        notices: CommitNotices,
+        made: UnboundedSender<Append>,
+        sent: stream::BoxStream<'static, Append>,
+    }
+
+    impl Link {
+        /// Behind rounds that followed each other at once, none of whose notices waited; one of entry 100 does.
+        fn busy() -> Self {
+            let (notices, (made, appends)) = (CommitNotices::default(), unbounded());
+            let mut link = Self { sent: notices.thin_out(appends), notices, made };
+            for (committed, entries) in (1..=u64::from(CLOSE_ROUNDS)).flat_map(|round| [(round, 0), (round, 1)]) {
+                assert_eq!(link.make(committed, entries), Some((committed, entries)));
+            }
+            assert_eq!(link.make(100, 0), None);
+            link
+        }
+
+        fn make(&mut self, committed: u64, entries: usize) -> Option<(u64, usize)> {
+            let leader_id = LeaderId { term: Term::new(1), node_id: NodeId::new(1) };
+            let entry = |index| Entry { log_id: LogId { leader_id, index }, payload: Payload::Blank };
+            let (vote, last) = (Vote { leader_id, committed: true }, Some(entry(committed).log_id));
+            let entries = (committed + 1..).take(entries).map(entry).collect();
+            self.made.unbounded_send(Append { vote, prev_log_id: last, leader_commit: last, entries }).unwrap();
+            self.sent_at_once()
+        }
+
+        fn sent_at_once(&mut self) -> Option<(u64, usize)> {
+            let append = self.sent.next().now_or_never()??;
+            Some((append.leader_commit?.index, append.entries.len()))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_go_in_the_place_of_a_notice_that_waits() {
+        let mut link = Link::busy();
+        assert_eq!(link.make(101, 0), None);
+        assert_eq!(link.make(101, 2), Some((101, 2)));
+        link.made.close_channel();
+        assert!(link.sent.next().await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_notice_goes_by_itself_and_behind_a_pause_none_waits() {
+        let (mut link, began) = (Link::busy(), clock::now());
+        assert_eq!(link.sent.next().await.unwrap().leader_commit.unwrap().index, 100);
+        assert!((WAIT..=2 * WAIT).contains(&(clock::now() - began)));
+        tokio::time::advance(10 * WAIT).await;
+        assert_eq!(link.make(100, 1), Some((100, 1)));
+        assert_eq!(link.make(101, 0), Some((101, 0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_notice_goes_at_once_if_a_read_needs_it_or_nothing_will_follow() {
+        let mut link = Link::busy();
+        link.notices.awaited(CLOSE_ROUNDS.into());
+        assert_eq!(link.sent_at_once(), None, "that much was told");
+        link.notices.awaited(100);
+        assert_eq!(link.sent_at_once(), Some((100, 0)));
+        assert_eq!(link.make(101, 0), None);
+        link.made.close_channel();
+        assert_eq!(link.sent_at_once(), Some((101, 0)));
+    }
+}

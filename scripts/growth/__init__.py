@@ -12,6 +12,9 @@ from cluster import NODES, Failure, Processes, Quorate, say
 KINDS = ("put", "get", "stale", "mixed")
 CLIENTS = 64
 VALUE_BYTES = 256
+# Where values of several sizes are compared: the most keys, and the most bytes of all their values.
+STORE_KEYS = 20_000
+STORE_BYTES = 128 << 20
 # Filling, starting and coming to rest may take as long as a slow machine needs, and no longer, in seconds.
 FILL_SECONDS_MAX = 900
 START_SECONDS_MAX = 300
@@ -42,6 +45,11 @@ class Section:
     beside: list = dataclasses.field(default_factory=list)
     # Whether the documents have this table too, and not those rows alone.
     in_full: bool = False
+
+
+def keys_for(value_bytes):
+    """How many keys a store has that is compared with those of other sizes of values."""
+    return max(1, min(STORE_KEYS, STORE_BYTES // value_bytes))
 
 
 def filled_bytes(keys, value_bytes):

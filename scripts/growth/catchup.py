@@ -1,5 +1,6 @@
 """The section of bench-growth in which a node catches up by snapshot under full write load. No script of its own."""
 
+import contextlib
 import http.client
 import signal
 import time
@@ -30,6 +31,8 @@ LOOK_SECONDS = 0.2
 CATCHUP_SECONDS_MAX = 900
 SNAPSHOT_SECONDS_MAX = 600
 RATIO_MAX = 2.0
+# With such a part of the keys it is measured how fast it can go.
+UNLIMITED_PART = 3
 
 
 def put_ballast(url):
@@ -114,22 +117,45 @@ def window(bench, quorate, keys, urls, started):
     return {"begin": begin, "end": time.monotonic() - started} | fields
 
 
-def catchup(bench):
-    """Puts while a follower that was away for too long is sent a snapshot, against the seconds before."""
-    file_bytes = bench.options.catchup_mib * MIB
-    keys = max(1, round(file_bytes * TEXT_PER_BYTE / VALUE_BYTES))
-    ballast = BALLAST_BYTES * BALLAST_PUTS_MAX / 10
-    bench.need_disk(filled_bytes(keys, VALUE_BYTES) + written_bytes(60, VALUE_BYTES) + ballast)
-    with bench.cluster(min(keys, FIRST_KEYS), VALUE_BYTES, flags=SOME_SNAPSHOTS) as (quorate, processes):
+@contextlib.contextmanager
+def one_away(bench, keys, flags=()):
+    """A cluster at rest with a stopped node that needs a snapshot: also who leads, who is away, and the size of the file."""
+    with bench.cluster(min(keys, FIRST_KEYS), VALUE_BYTES, flags=(*SOME_SNAPSHOTS, *flags)) as (quorate, processes):
         away = fall_behind(quorate, processes)
         others = without_snapshots(quorate, processes, away)
-        urls = [quorate.urls[name] for name in others]
         all_urls, quorate.urls = quorate.urls, {name: quorate.urls[name] for name in others}
         bench.fill(quorate, processes, 0, keys, VALUE_BYTES)
         leader = next(name for name in others if quorate.metrics(name).get("raft_is_leader") == 1)
         size = new_snapshot(quorate, leader)
         quorate.urls = all_urls
         bench.rest(processes)
+        yield quorate, processes, leader, away, size
+
+
+def unlimited_rate(bench, keys):
+    """MB of values a second, from the start of the node until it has them, without a load and without a limit."""
+    with one_away(bench, keys, ("--catchup-limit", "4GiB")) as (quorate, processes, leader, away, _):
+        transfer = Transfer(quorate, leader, away, time.monotonic())
+        quorate.start_node(processes, away)
+        quorate.wait_ready_for_metrics(processes, away)
+        while transfer.done_at is None:
+            if time.monotonic() - transfer.started > CATCHUP_SECONDS_MAX:
+                raise Failure(f"{away} has not caught up within {CATCHUP_SECONDS_MAX} s; logs in {bench.folder}")
+            time.sleep(LOOK_SECONDS)
+            transfer.look()
+    return keys * VALUE_BYTES / 1e6 / transfer.done_at
+
+
+def catchup(bench):
+    """Puts while a follower that was away for too long is sent a snapshot, against the seconds before."""
+    file_bytes = bench.options.catchup_mib * MIB
+    keys = max(1, round(file_bytes * TEXT_PER_BYTE / VALUE_BYTES))
+    ballast = BALLAST_BYTES * BALLAST_PUTS_MAX / 10
+    bench.need_disk(filled_bytes(keys, VALUE_BYTES) + written_bytes(60, VALUE_BYTES) + ballast)
+    unlimited = unlimited_rate(bench, max(1, keys // UNLIMITED_PART))
+    with one_away(bench, keys) as (quorate, processes, leader, away, size):
+        others = [name for name in quorate.nodes if name != away]
+        urls = [quorate.urls[name] for name in others]
         bound, started = pause_bound_ms(quorate), time.monotonic()
         terms_before = {name: quorate.metrics(name)["raft_term"] for name in others}
         say(f"    {away} comes back and is sent {size_name(size)}")
@@ -149,7 +175,7 @@ def catchup(bench):
     return section(bench, {
         "before": before, "during": during, "after": after, "came_back": came_back, "begun": transfer.begun_at,
         "installed": transfer.installed_at, "done": transfer.done_at, "file_bytes": size, "elections": elections,
-        "bound_ms": bound, "keys": keys,
+        "bound_ms": bound, "keys": keys, "unlimited_mb_per_second": unlimited,
     } | figures)  # fmt: skip
 
 
@@ -173,7 +199,8 @@ def section(bench, found):
         broken.append("an election while a node caught up")
     about = (
         f"{found['keys']:,} keys of {VALUE_BYTES:,} bytes; puts at the two other nodes, windows of {WINDOW_SECONDS:g} s: {len(found['before'])} with one "
-        "follower stopped, then all from its start until it has caught up"
+        f"follower stopped, then all from its start until it has caught up; without load and limit 1/{UNLIMITED_PART} of the values came at "
+        f"{found['unlimited_mb_per_second']:.0f} MB/s"
     )
     notes = (
         f"\"Of three nodes' p99\" compares with {len(found['after'])} windows behind that, when the third node takes its part of the machine too."

@@ -4,14 +4,11 @@ import plot
 import report
 from cluster import NODES
 from growth import (
-    CLIENTS, KINDS, LATENCY_PANEL, VALUE_BYTES, Section, Watcher, count_name, filled_bytes, latency_lines, line, size_name,
+    CLIENTS, KINDS, LATENCY_PANEL, VALUE_BYTES, Section, Watcher, count_name, filled_bytes, latency_lines, line,
     verdict, written_bytes,
 )  # fmt: skip
 
 COLORS = {"put": plot.BLUE, "get": plot.GREEN, "stale": plot.ORANGE, "mixed": plot.RED}
-# Values of all keys together in the sweep of sizes: no size is measured on a larger store than another.
-SWEEP_BYTES = 256 << 20
-SWEEP_KEYS_MAX = 20_000
 # What nodes are told to cache in the section that compares their memory with it, and how much more they may take.
 CACHES_MIB = {"--log-cache-bytes": 64, "--state-cache-bytes": 640, "--value-cache-bytes": 512, "--write-buffer-bytes": 256}
 MEMORY_SPARE_MIB = 300
@@ -34,31 +31,6 @@ def sweep_figure(file, title, x, ticks, x_label, by_kind, panels=(), rate_log=Tr
         one for kind, results in by_kind.items() for one in latency_lines(kind, x, results, COLORS[kind])
     ]
     return {"file": file, "title": title, "panels": [rate, latency, *(axis | panel for panel in panels)]}
-
-
-def values(bench):
-    """Gets and puts of values of 16 bytes to 1 MiB."""
-    sizes = bench.options.value_sizes
-    bench.need_disk(max(written_bytes(bench.options.seconds, size) for size in sizes) + SWEEP_BYTES)
-    by_kind, rows = {"get": [], "put": []}, []
-    for size in sizes:
-        keys = max(1, min(SWEEP_KEYS_MAX, SWEEP_BYTES // size))
-        with bench.cluster(keys, size) as (quorate, processes):
-            for kind, results in by_kind.items():
-                results.append(bench.cell(quorate, kind, keys, size))
-        get, put = (by_kind[kind][-1] for kind in ("get", "put"))
-        throughput = [report.figure(one["rate"] * size / 1e6) for one in (put, get)]
-        row = [size_name(size), f"{keys:,}", *figures_of(put), throughput[0], *figures_of(get), throughput[1]]
-        rows.append(row)
-    head = ["value", "keys", "puts/s", "p50 ms", "p99 ms", "MB/s", "gets/s", "p50 ms", "p99 ms", "MB/s"]
-    throughput = {"title": "Throughput", "y_label": "MB/s", "y_log": True, "series": [
-        line(kind, sizes, [one["rate"] * size / 1e6 for one, size in zip(results, sizes)], COLORS[kind])
-        for kind, results in by_kind.items()
-    ]}  # fmt: skip
-    names = [size_name(size).replace(" ", "") for size in sizes]
-    figure = sweep_figure("growth-values.svg", "By size of values", sizes, names, "value", by_kind, [throughput])
-    about = f"{CLIENTS} clients; a fresh cluster for each size, at most {size_name(SWEEP_BYTES)} of values in it"
-    return Section(about, report.table(head, rows), [figure], {"sizes": sizes, "by_kind": by_kind})
 
 
 def keys(bench):

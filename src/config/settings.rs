@@ -270,7 +270,8 @@ pub struct Settings {
     pub state_cache_bytes: Option<Size>,
     /// Memory for the latest values of keys [default: 512MiB]
     ///
-    /// Each takes about 200 bytes beside its key and value
+    /// Each takes about 200 bytes beside its key and value. Short ones that have no room go to a temporary file of up to four
+    /// times this size
     #[arg(
         long,
         env = "QUORATE_VALUE_CACHE_BYTES",

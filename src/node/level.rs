@@ -134,6 +134,10 @@ impl Node {
 
     /// Raises the level once this node has seen for long enough that all know it, if it leads.
     pub(super) async fn raise_in_time(&self, raft: &RaftNode, known_since: &mut Option<Instant>) {
+        // Before it has heard who the members are, nobody seems to hold the level back.
+        if !raft.roster().members.contains_key(&raft.id()) {
+            return;
+        }
         let levels = self.levels();
         let Levels { level, newest, held_back_by } = &levels;
         let (level, newest) = (*level, *newest);

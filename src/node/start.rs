@@ -164,6 +164,8 @@ impl Node {
             desk.give_up(last.map(|last| last.cluster));
         }
         let room = OwnRoom::default();
+        // An identity without a log may be what an older program has left.
+        let is_new = AtomicBool::new(desk.identity().is_none());
         let inner = super::Inner {
             member,
             lost: Mutex::new(lost),
@@ -184,7 +186,7 @@ impl Node {
             told: super::neighbours::Told::default(),
             room,
             group: super::group::LastView::default(),
-            is_new: AtomicBool::new(false),
+            is_new,
             sources: super::mirrors::SourcesSeen::default(),
             changes: OnceLock::new(),
             leases: OnceLock::new(),
@@ -232,10 +234,10 @@ impl Node {
         let archiving = self.0.archiving.get_or_init(|| self.archiving_of(config, &identity, raft, metrics));
         let leases = self.0.leases.get_or_init(|| LeaseDesk::new(identity.cluster, raft.clone()));
         self.0.peer_desk.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
+        self.0.is_new.fetch_and(!came_later && !initialized, Ordering::Relaxed);
         if came_later && !is_member {
             self.go_on_joining(config, &identity, raft);
         } else if !came_later && !initialized {
-            self.0.is_new.store(true, Ordering::Relaxed);
             self.initialize(&transport, &config.origin, first, &identity, raft).await?;
         }
         if config.origin == Origin::Directory && !belongs && !came_later {

@@ -243,8 +243,8 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
 
     let began = quorate::clock::now();
     let mut crowd = Wire::open(&http).await;
-    for _ in 0..3 {
-        crowd.send(put("b", "quorate-timeout: 60s\r\n", size)).await;
+    for timeout in ["60s", "1s", "1s"] {
+        crowd.send(put("b", &format!("quorate-timeout: {timeout}\r\n"), size)).await;
         crowd.send(vec![b'y'; size]).await;
         crowd.refusal().await;
     }

@@ -42,6 +42,9 @@ const LARGE_BYTES: usize = 64 * 1024;
 /// A queue of up to so many bytes is short.
 const SHORT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
+/// In a short one work waits up to so many times the target.
+const SHORT_QUEUE_TARGETS: u32 = 5;
+
 /// How often what waits looks whether the disk has caught up.
 const BACKLOG_LOOK: Duration = Duration::from_millis(20);
 
@@ -141,7 +144,7 @@ impl Pace {
     }
 
     /// As [`Self::begin`], but large work waits for room, behind what was there before: for as long as work may take, in a short
-    /// queue for half of its time, and never beyond `deadline`.
+    /// queue several times that if half of its time is left then, and never beyond `deadline`.
     pub(crate) async fn begin_in_turn(
         &self,
         bytes: usize,
@@ -152,8 +155,8 @@ impl Pace {
             return self.begin(bytes, backlog());
         }
         let (now, is_short) = (clock::now(), self.queue.taken() < SHORT_QUEUE_BYTES);
-        let patience =
-            if is_short { self.target.max(deadline.saturating_duration_since(now) / 2) } else { self.target };
+        let most = if is_short { self.target * SHORT_QUEUE_TARGETS } else { self.target };
+        let patience = (deadline.saturating_duration_since(now) / 2).clamp(self.target, most);
         let _queued = self.queue.enter(bytes);
         let waiting = async {
             let _turn = self.turn.lock().await;
@@ -361,7 +364,7 @@ mod tests {
         assert_eq!(clock::now(), began);
         let refused_after = async || pace.begin_in_turn(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
         let waited = futures::future::join_all((0..9).map(|_| refused_after())).await;
-        assert_eq!(waited[..8], [Some(Duration::from_secs(5)); 8]);
+        assert_eq!(waited[..8], [Some(5 * TARGET); 8]);
         assert_eq!(waited[8], Some(TARGET));
         let soon = clock::now() + TARGET / 5;
         assert!(pace.begin_in_turn(MIB, || 0, soon).await.is_err());

@@ -9,6 +9,7 @@ from etcd import Etcd, build_load, find_etcd
 
 from growth import (
     CLIENTS,
+    FILL_SECONDS_MAX,
     STORE_BYTES,
     Bench,
     Section,
@@ -43,7 +44,7 @@ def of_etcd(bench: Bench, size: int) -> Round:
     etcd = Etcd(bench.options.etcd, bench.options.etcd_load)
     with Processes(bench.folder) as processes:
         etcd.start(processes)
-        etcd.load("fill", clients_for(size), 1, keys_for(size), size)
+        etcd.load("fill", clients_for(size), FILL_SECONDS_MAX, keys_for(size), size)
         bench.rest(processes)
         found = {kind: processes.costed(etcd.load, kind, clients_for(size), bench.options.seconds, keys_for(size), size) for kind in KINDS}
     bench.errors += sum(result["errors"] for result in found.values())

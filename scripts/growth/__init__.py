@@ -79,10 +79,10 @@ class Bench:
         report.need_disk(self.folder, bytes_of_one_copy * COPIES * nodes, factor or self.options.disk_factor)
 
     @contextlib.contextmanager
-    def cluster(self, keys=0, value_bytes=VALUE_BYTES, nodes=NODES, flags=(), binary=None):
+    def cluster(self, keys=0, value_bytes=VALUE_BYTES, nodes=NODES, flags=(), binary=None, below="."):
         """A fresh cluster that holds these keys and is at rest; its data goes in the end. `binary` is that of the nodes, if it is another."""
         quorate = Quorate(binary or self.options.quorate, nodes, flags, START_SECONDS_MAX, self.options.quorate)
-        with Processes(self.folder) as processes:
+        with Processes(self.folder / below) as processes:
             quorate.start(processes)
             if keys:
                 self.fill(quorate, processes, 0, keys, value_bytes)

@@ -1,5 +1,7 @@
 """Sections of bench-growth that hold two clusters against each other, in alternating rounds. No script of its own."""
 
+import contextlib
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +21,15 @@ Found = dict[tuple[str, int], dict[str, list[dict[str, Any]]]]
 
 
 def in_turn(bench: Bench, sides: Sides, kinds: tuple[str, ...], counts: list[int]) -> Found:
-    """The same loads on a fresh cluster of each side; who is first changes from round to round."""
+    """The same loads on a cluster of each side, one right behind the other, as machines drift; who is first changes from round to round."""
     found: Found = {}
-    for number in range(bench.options.rounds):
-        for title in list(sides)[:: 1 if number % 2 == 0 else -1]:
-            say(f"    round {number + 1}: {title}")
-            with bench.cluster(KEYS, **sides[title]) as (quorate, _):
-                for kind in kinds:
-                    for count in counts:
-                        result = bench.cell(quorate, kind, KEYS, clients=count)
-                        found.setdefault((kind, count), {}).setdefault(title, []).append(result)
+    with contextlib.ExitStack() as running:
+        clusters = {title: running.enter_context(bench.cluster(KEYS, below=str(at), **how))[0] for at, (title, how) in enumerate(sides.items())}
+        for number, kind, count in itertools.product(range(bench.options.rounds), kinds, counts):
+            for title in list(sides)[:: -1 if number % 2 else 1]:
+                say(f"    round {number + 1}: {title}")
+                result = bench.cell(clusters[title], kind, KEYS, clients=count)
+                found.setdefault((kind, count), {}).setdefault(title, []).append(result)
     return found
 
 
@@ -57,7 +58,7 @@ def section(bench: Bench, found: Found, what: str, about: str) -> Section:
 def nodes(bench: Bench) -> Section:
     """Five nodes against three."""
     counts = [count for count in NODES_CLIENTS if count <= max(bench.options.clients)]
-    bench.need_disk(written_bytes(bench.options.seconds * 2 * len(counts), VALUE_BYTES), len(FIVE_NODES))
+    bench.need_disk(written_bytes(bench.options.seconds * bench.options.rounds * 2 * len(counts), VALUE_BYTES), len(NODES + FIVE_NODES))
     found = in_turn(bench, {f"{len(names)} nodes": {"nodes": names} for names in (NODES, FIVE_NODES)}, KINDS, counts)
     return section(bench, found, "five nodes instead of three", "all nodes on one machine")
 
@@ -69,7 +70,7 @@ def builds(bench: Bench) -> Section:
         raise Failure(f'--beside: "{named}" is neither a built quorate nor a commit')
     other = program_of(named)
     title = Path(named).name
-    bench.need_disk(written_bytes(bench.options.seconds * len(BUILDS_CLIENTS), VALUE_BYTES))
+    bench.need_disk(written_bytes(bench.options.seconds * bench.options.rounds * len(BUILDS_CLIENTS), VALUE_BYTES), 2 * len(NODES))
     found = in_turn(bench, {title: {"binary": other}, "this program": {}}, BUILDS_KINDS, list(BUILDS_CLIENTS))
     one = {kind: [report.figure(median(results, "rate")) for results in found[kind, 1].values()] for kind in BUILDS_KINDS}
     alone = ", ".join(f"{before} and {now} {kind}s/s" for kind, (before, now) in one.items())

@@ -7,7 +7,9 @@
 //! no other thread runs. Leaves out: the monotonic clock (`clock`), which is Tokio's and can be paused by itself.
 
 pub mod files;
+pub(crate) mod page_cache;
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::fmt;
 use std::fs::{self, File};
@@ -17,10 +19,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
+use tokio_util::task::TaskTracker;
 
 use crate::types::WallTime;
 
@@ -180,9 +184,35 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     })
 }
 
+/// As [`spawn_blocking`], begun at once, but with one type for all work: Tokio's machinery is compiled three times for each.
+pub(crate) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> + Unpin {
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    spawn_blocking(work).map_ok(unboxed)
+}
+
+fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
+    *done.downcast().expect("what the work gave")
+}
+
+/// Begins a task that `tasks` waits for, with one type for all of them, as [`blocking`] does.
+pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output: Send> + Send + 'static) {
+    tasks.spawn(task.map(drop).boxed());
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn blocking_work_begins_before_it_is_awaited_and_gives_its_result_or_its_panic() {
+        let (begun, told) = tokio::sync::oneshot::channel();
+        let work = blocking(|| begun.send(()).map(|()| "done"));
+        told.await.unwrap();
+        assert_eq!(work.await.unwrap(), Ok("done"));
+        assert!(blocking::<()>(|| panic!("as it should")).await.unwrap_err().is_panic());
+    }
 
     #[test]
     fn a_seed_draws_the_same_numbers_again_and_leaving_brings_the_real_machine_back() {

@@ -17,6 +17,7 @@ use crate::api::model::SyncDeclaration;
 use crate::api::{self, Api, ApiConfig, ApiMetrics, JwtKeys, SetupSecret};
 use crate::audit::AuditLog;
 use crate::encryption::{KeyError, KeySource, Rotation};
+use crate::host;
 use crate::net;
 use crate::node::{self, DirectoryError, History, Node, NodeConfig, StartError, Whereabouts};
 use crate::state::Grant;
@@ -204,17 +205,17 @@ impl Server {
         let (stop_peers, stop_clients) = (server.stop_peers.clone(), server.stop_clients.clone());
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
-            server.clients.spawn(tls.clone().follow_files(stop_clients.clone()));
+            host::spawn(&server.clients, tls.clone().follow_files(stop_clients.clone()));
         }
         if let Some(rotation) = rotation {
             server.metrics.register(|registry| rotation.register(registry));
-            server.clients.spawn(rotation.follow(stop_clients.clone()));
+            host::spawn(&server.clients, rotation.follow(stop_clients.clone()));
         }
         if let Some(keys) = jwt {
-            server.clients.spawn(keys.follow_file(stop_clients.clone()));
+            host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
         }
         listener::serve_with(tls.clone(), peers, handler, limits, transport_metrics, stop_peers, &server.peers);
-        server.clients.spawn(api::serve_with(tls, clients, api, stop_clients));
+        host::spawn(&server.clients, api::serve_with(tls, clients, api, stop_clients));
         Ok(server)
     }
 
@@ -225,8 +226,8 @@ impl Server {
     pub async fn start(&self) -> Result<(), ServerError> {
         self.node.start(&self.config, &self.metrics).await?;
         let (files, declared) = self.syncs.clone();
-        self.clients.spawn(sync::keep(self.node.clone(), files, self.stop_clients.clone()));
-        self.clients.spawn(sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
+        host::spawn(&self.clients, sync::keep(self.node.clone(), files, self.stop_clients.clone()));
+        host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
         Ok(())
     }
 

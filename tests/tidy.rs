@@ -49,7 +49,11 @@ const ROOMS: &[Room] = &[
     Room { name: "clock", may_use: &["types", "host"], crates: &[] },
     Room { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
     Room { name: "encryption", may_use: &["codec", "host"], crates: &[] },
-    Room { name: "storage", may_use: &["types", "codec", "clock", "encryption"], crates: &["sled"] },
+    Room {
+        name: "storage",
+        may_use: &["types", "codec", "host::page_cache", "clock", "encryption"],
+        crates: &["sled"],
+    },
     Room {
         name: "tls",
         may_use: &["types", "codec", "host", "clock"],
@@ -137,6 +141,7 @@ const ROOMS: &[Room] = &[
         name: "server",
         may_use: &[
             "types",
+            "host",
             "net",
             "clock",
             "audit",

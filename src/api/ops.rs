@@ -105,7 +105,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
         EdgeError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
     let path = snapshot.path.clone();
-    let opened = host::spawn_blocking(move || DataFile::open(&path)).await;
+    let opened = host::blocking(move || DataFile::open(&path)).await;
     let file = opened.map_err(io::Error::from).flatten().map_err(unreadable)?;
     let digest = format!("sha-256=:{}:", STANDARD.encode(snapshot.sha256));
     call.revision = Some(snapshot.revision);
@@ -133,5 +133,5 @@ fn pieces_of(file: DataFile) -> impl Stream<Item = io::Result<Vec<u8>>> {
         piece.truncate(len);
         Ok((len > 0).then_some((piece, file)))
     };
-    stream::try_unfold(file, move |file| async move { host::spawn_blocking(move || next(file)).await? })
+    stream::try_unfold(file, move |file| async move { host::blocking(move || next(file)).await? })
 }

@@ -203,7 +203,7 @@ impl AuditLog {
             let _ = written.await;
         }
         let (folder, parts) = (Arc::clone(&self.folder), self.seen.parts.lock().clone());
-        host::spawn_blocking(move || files::behind(&folder, &parts, seq)).await.map_err(io::Error::other)?
+        host::blocking(move || files::behind(&folder, &parts, seq)).await.map_err(io::Error::other)?
     }
 
     /// The next whole lines, and where to go on; none at the end.
@@ -212,7 +212,7 @@ impl AuditLog {
     /// What the system says.
     pub async fn page(&self, from: Place) -> io::Result<(Bytes, Place)> {
         let (folder, parts) = (Arc::clone(&self.folder), self.seen.parts.lock().clone());
-        let read = host::spawn_blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
+        let read = host::blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
         read.await.map_err(io::Error::other)?.map(|(text, place)| (text.into(), place))
     }
 }

@@ -295,7 +295,7 @@ impl Caretaker {
     /// Does something to the folder for what is verified, where blocking does no harm.
     async fn on_disk(&self, work: fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let scratch = self.scratch.clone();
-        host::spawn_blocking(move || work(&scratch)).await?
+        host::blocking(move || work(&scratch)).await?
     }
 
     async fn verify(&self, level: Level) -> Result<(), CareError> {

@@ -458,7 +458,7 @@ impl Repository {
                 let options = GetOptions { range: Some((begin..end).into()), ..GetOptions::default() };
                 let found = answered(ANSWER_TIMEOUT, store.get_opts(&path, options)).await?;
                 let found = found.map_err(|error| StoreError::of(&name, &error))?;
-                let mut read = BytesMut::new();
+                let mut read = BytesMut::with_capacity((end - begin) as usize);
                 let mut pieces = content(&name, found);
                 while let Some(piece) = pieces.try_next().await? {
                     read.extend_from_slice(&piece);

@@ -36,6 +36,9 @@ const OPENING_BYTES: usize = 64 * 1024;
 /// An object that no key opens is read to its end, to tell a wrong key from damage, if it is not larger, in bytes.
 const HASHED_BEHIND_WRONG_KEY_MAX: u64 = 64 * 1024 * 1024;
 
+/// So much is unpacked at a time, in bytes: a block of zstd. What has half of it is written without a further copy.
+const UNPACKED_BYTES: usize = 128 * 1024;
+
 /// Why an object was not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreDataError {
@@ -95,7 +98,7 @@ pub async fn store_entries(
 ) -> Result<Object, StoreDataError> {
     let (first, times) = (entries.first().map_or(0, |entry| entry.position.index.get()), times::span(&entries));
     let keys = recipients.clone();
-    let packing = host::spawn_blocking(move || {
+    let packing = host::blocking(move || {
         let sealing = SealWriter::new(Vec::new(), &keys)?;
         let mut writer = SegmentWriter::new(sealing, &SegmentHeader { cluster, previous })?;
         for entry in &entries {
@@ -195,7 +198,7 @@ async fn store_file<F: Future<Output = ()>>(
     let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
     let (file, keys) = (path.to_owned(), recipients.clone());
     let part_bytes = part_bytes(sealed_bytes_max(fs::metadata(path)?.len()));
-    let packing = host::spawn_blocking(move || {
+    let packing = host::blocking(move || {
         let sealing = SealWriter::new(Parts::new(parts, part_bytes), &keys)?;
         let mut sealing = BufWriter::with_capacity(PART_BYTES / 8, sealing);
         io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, DataFile::open(&file)?), &mut sealing)?;
@@ -289,7 +292,7 @@ pub async fn fetch(
     }
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
     let (what, keys, to) = (object.clone(), identities.clone(), path.to_owned());
-    let unpacking = host::spawn_blocking(move || unpack(&what, Arriving::new(arrived), &keys, &to));
+    let unpacking = host::blocking(move || unpack(&what, Arriving::new(arrived), &keys, &to));
     let received = async {
         while let Some(part) = stream.try_next().await? {
             seen(part.len());
@@ -339,7 +342,8 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
     let temporary = PathBuf::from(temporary);
-    let mut out = BufWriter::with_capacity(1 << 20, DataFile::create(&temporary).map_err(local(&temporary))?);
+    let mut out =
+        BufWriter::with_capacity(UNPACKED_BYTES / 2, DataFile::create(&temporary).map_err(local(&temporary))?);
     let opened = OpenReader::new(&mut hashed, is_encrypted(&object.name), identities);
     if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
         drop(opened);
@@ -348,7 +352,7 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
         return Err(FetchError::Open { name: name(), source: OpenError::WrongIdentity });
     }
     let mut reader = opened.map_err(|source| FetchError::Open { name: name(), source })?;
-    let (mut buffer, mut unpacked) = (vec![0; 1 << 20], 0_u64);
+    let (mut buffer, mut unpacked) = (vec![0; UNPACKED_BYTES], 0_u64);
     loop {
         let read = reader.read(&mut buffer).map_err(|error| damaged(object, error.to_string()))?;
         unpacked += read as u64;

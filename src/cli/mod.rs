@@ -43,6 +43,7 @@ mod watch;
 mod workload;
 
 use std::io::IsTerminal as _;
+use std::pin::{Pin, pin};
 use std::process::ExitCode;
 
 use clap::parser::ValueSource;
@@ -186,6 +187,11 @@ fn of_command(done: Result<Option<i32>, Failure>) -> Result<ExitCode, Failure> {
 
 /// Runs a command that talks to a cluster: a single thread is plenty, and starts fastest.
 fn client_command<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    on_one_thread(pin!(work))
+}
+
+/// Takes any future as one type, so that the runtime is not compiled for each command.
+fn on_one_thread<T>(work: Pin<&mut dyn Future<Output = Result<T, Failure>>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

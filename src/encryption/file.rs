@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{Keyring, NotAuthentic, OVERHEAD_BYTES, keyring_of};
+use crate::host::page_cache;
 
 /// What an encrypted file begins with.
 pub const FILE_MAGIC: [u8; 8] = *b"QENC\x01\0\0\0";
@@ -101,6 +103,12 @@ impl DataFile {
     /// What the system says.
     pub fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
+    }
+
+    /// Has the disk begin with bytes that were just written.
+    pub(crate) fn write_back(&self, bytes: Range<u64>) {
+        let on_disk = |at| if self.blocks.is_some() { begin_of(at / BLOCK_BYTES) } else { at };
+        page_cache::write_back(&self.file, on_disk(bytes.start)..on_disk(bytes.end));
     }
 }
 

@@ -82,9 +82,9 @@ impl Rotation {
     /// Whether another key has come into force. A stop waits for no command, but for the keyring to be written.
     async fn look(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
         let (first, source) = (self.first.take(), self.source.clone());
-        let reading = host::spawn_blocking(move || first.map_or_else(|| source.read(), Ok));
+        let reading = host::blocking(move || first.map_or_else(|| source.read(), Ok));
         let Some(read) = stop.run_until_cancelled(reading).await else { return Ok(false) };
         let (masters, keyring, dir) = (read??, Arc::clone(&self.keyring), self.dir.clone());
-        Ok(host::spawn_blocking(move || keyring.rotate(&dir, &masters)).await??)
+        Ok(host::blocking(move || keyring.rotate(&dir, &masters)).await??)
     }
 }

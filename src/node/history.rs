@@ -192,7 +192,7 @@ impl Node {
                 }
             }
         };
-        self.0.background.spawn(async move { stopping.run_until_cancelled(work).await });
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
     }
 }
 

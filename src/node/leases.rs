@@ -265,7 +265,7 @@ impl LeaseDesk {
             raft.read_barrier(clock::now() + TIMEOUT).await.map_err(|error| error.to_string())?;
             let view = raft.reader().view();
             let turn = view.turn();
-            let reading = host::spawn_blocking(move || {
+            let reading = host::blocking(move || {
                 let mut leases: Vec<(LeaseId, Lease)> = Vec::new();
                 loop {
                     let behind = leases.last().map_or(LeaseId::ZERO, |(id, _)| *id);
@@ -377,7 +377,7 @@ impl Node {
                 }
             }
         };
-        self.0.background.spawn(async move { stopping.run_until_cancelled(work).await });
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
     }
 
     async fn end_now(&self, desk: &LeaseDesk, Ended { leases, term, turn }: Ended) {

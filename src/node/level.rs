@@ -15,6 +15,7 @@ use super::neighbours::silence;
 use super::read::barrier_error;
 use super::request::WriteError;
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::raft::RaftNode;
 use crate::state::{Level, Operation, Rejection};
 use crate::types::NodeId;
@@ -171,6 +172,6 @@ impl Node {
                 }
             }
         };
-        self.0.background.spawn(async move { stopping.run_until_cancelled(work).await });
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
     }
 }

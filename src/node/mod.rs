@@ -204,7 +204,7 @@ impl Node {
             error => read::barrier_error(error),
         })?;
         // A file of an earlier life of the process is read whole for its digest.
-        let file = host::spawn_blocking(move || snapshot_file(handle)).await;
+        let file = host::blocking(move || snapshot_file(handle)).await;
         file.map_err(|error| ReadError::NotReady(error.to_string()))?
     }
 

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use super::{Node, level};
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::raft::{ClockReading, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
@@ -180,7 +181,7 @@ impl Node {
     /// Asks all others again and again, until the node stops.
     pub(super) fn watch_neighbours(&self, raft: &RaftNode, data_dir: PathBuf) {
         let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             stopping.run_until_cancelled(node.ask_again_and_again(&raft, data_dir)).await;
         });
     }

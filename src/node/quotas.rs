@@ -183,7 +183,7 @@ impl Node {
                 }
             }
         };
-        self.0.background.spawn(async move { stopping.run_until_cancelled(work).await });
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
     }
 
     async fn count_quota(&self, raft: &RaftNode, prefix: Bytes, since: Revision) -> Result<(), WriteError> {
@@ -208,7 +208,7 @@ async fn count(
     is_over: impl Fn() -> bool + Send + 'static,
 ) -> Result<Option<u64>, ReadError> {
     let range = KeyRange::prefix(prefix).map_err(|error| ReadError::NotReady(error.to_string()))?;
-    let counted = host::spawn_blocking(move || view.bytes(&range, is_over)).await;
+    let counted = host::blocking(move || view.bytes(&range, is_over)).await;
     Ok(counted.map_err(|error| ReadError::NotReady(error.to_string()))??)
 }
 

@@ -86,8 +86,8 @@ impl Node {
     /// may be large.
     pub(super) fn make_room(&self, dir: &Path) {
         let dir = dir.to_owned();
-        self.0.background.spawn(async move {
-            if let Ok(Err(error)) = host::spawn_blocking(move || aside::make_room(&dir)).await {
+        host::spawn(&self.0.background, async move {
+            if let Ok(Err(error)) = host::blocking(move || aside::make_room(&dir)).await {
                 tracing::warn!(%error, "the damaged state is still there");
             }
         });
@@ -106,7 +106,7 @@ impl Node {
         }
         tracing::warn!(dir = %dir.display(), "damaged data lies in damaged-*: look at the disk, then remove it");
         let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), self.0.stopping.clone());
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             let mut changes = raft.changes();
             let stands = || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == Wish::Stay);
             while !stands() {
@@ -114,7 +114,7 @@ impl Node {
                     return;
                 }
             }
-            let tidying = host::spawn_blocking(move || aside::tidy(&dir));
+            let tidying = host::blocking(move || aside::tidy(&dir));
             if let Ok(Err(error)) = tidying.await {
                 tracing::warn!(%error, "damaged data of earlier lives is still there");
             }

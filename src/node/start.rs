@@ -250,11 +250,11 @@ impl Node {
             registry.register_collector(Box::new(AsideCollector(config.data_dir.clone())));
         });
         let (background, stopping) = (&self.0.background, &self.0.stopping);
-        background.spawn(keep(membership.clone(), config.policy.clone(), stopping.clone()));
+        host::spawn(background, keep(membership.clone(), config.policy.clone(), stopping.clone()));
         let following = follow_own_entry(identity.cluster, raft.clone(), self.0.desk.clone(), stopping.clone());
-        background.spawn(following);
+        host::spawn(background, following);
         let (me, removal) = (self.0.member.clone(), self.0.removal.clone());
-        background.spawn(watch_removal(membership.clone(), me, removal, stopping.clone()));
+        host::spawn(background, watch_removal(membership.clone(), me, removal, stopping.clone()));
         self.mark_levels(raft);
         self.count_quotas(raft);
         self.end_leases(leases);
@@ -323,7 +323,7 @@ impl Node {
         let no_identity = || StartError::NoIdentity(config.data_dir.clone());
         if !self.0.desk.identity().ok_or_else(no_identity)?.has_log {
             let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
-            let creating = host::spawn_blocking(move || LogStore::open(&dir, log).map(drop));
+            let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
             creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
         }
         self.0.desk.mark_log()?.ok_or_else(no_identity)
@@ -341,7 +341,7 @@ impl Node {
         let (desk, transport, raft) = (self.0.desk.clone(), self.0.transport.clone(), raft.clone());
         let (removal, stopping, joins) =
             (self.0.removal.clone(), self.0.stopping.clone(), self.joining(config, identity));
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             let is_member = || raft.committed_roster().members.contains_key(&raft.id());
             let asking = async {
                 while !is_member() && removal.get().is_none() {
@@ -387,7 +387,7 @@ impl Node {
         }
         let (desk, raft) = (self.0.desk.clone(), raft.clone());
         // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             raft.wait_initialized().await;
             desk.set_initialized(true);
         });

@@ -36,7 +36,7 @@ pub(super) async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     if host::is_simulated() {
-        return Ok(host::spawn_blocking(work).await?);
+        return Ok(host::blocking(work).await?);
     }
     let thread = std::thread::Builder::new().name(name.into());
     // Tokio's own thread waits for it, so that the runtime does not end before the work.

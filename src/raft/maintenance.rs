@@ -27,6 +27,7 @@ use super::snapshot_transfer::{LogHolds, Receiver};
 use super::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
+use crate::host;
 use crate::types::NodeId;
 
 /// How often the size of the log is looked at.
@@ -64,7 +65,7 @@ impl Maintenance {
     pub(super) fn spawn(self, tasks: &TaskTracker, shutdown: &CancellationToken) {
         let until = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
             let stop = shutdown.clone();
-            tasks.spawn(async move {
+            host::spawn(tasks, async move {
                 tokio::select! {
                     biased;
                     () = work => {}
@@ -167,10 +168,10 @@ pub(super) fn watch_leadership(
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) {
-    tasks.spawn(peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()));
-    tasks.spawn(leadership.clone().tell(timers.leader_silence(), shutdown.clone()));
+    host::spawn(tasks, peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()));
+    host::spawn(tasks, leadership.clone().tell(timers.leader_silence(), shutdown.clone()));
     let Timers { heartbeat, election_max, .. } = timers;
-    tasks.spawn(leadership.clone().watch_quorum(raft.metrics(), election_max, heartbeat, shutdown.clone()));
+    host::spawn(tasks, leadership.clone().watch_quorum(raft.metrics(), election_max, heartbeat, shutdown.clone()));
 }
 
 /// What this node knows of the others; nothing where it does not lead.

@@ -29,7 +29,7 @@ use zstd::zstd_safe;
 
 use super::messages::{Form, HEAD_BYTES, MessageError, form, head};
 use crate::clock;
-use crate::host::spawn_blocking;
+use crate::host;
 use crate::transport::FRAME_BYTES_MAX;
 
 /// Below this size a message fits a few packets, and is sent as it is.
@@ -100,7 +100,7 @@ impl Packer {
             this.metrics.seconds.inc_by(started.elapsed().as_secs_f64());
             packed
         };
-        let packed = if message.len() <= INLINE_BYTES_MAX { Ok(work()) } else { spawn_blocking(work).await };
+        let packed = if message.len() <= INLINE_BYTES_MAX { Ok(work()) } else { host::blocking(work).await };
         // Who can't compress sends what there is.
         let sent = match packed {
             Ok(Ok(packed)) if packed.len() + message.len() / SAVING_WORTH_IT <= message.len() => packed,
@@ -170,7 +170,7 @@ impl Unpacker {
         let done = if bytes <= INLINE_BYTES_MAX {
             work()
         } else {
-            spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()))
+            host::blocking(work).await.unwrap_or_else(|error| Err(error.into()))
         };
         let message = done.map_err(|error| malformed(error.to_string()))?;
         Ok(Unpacked { message, _room: Some(room) })

@@ -507,7 +507,7 @@ impl RaftNode {
 /// Opens the log, which must have been created before.
 async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
     let (dir, log_config) = (config.data_dir.join("log"), config.log.clone());
-    let opening = host::spawn_blocking(move || LogStore::open_existing(&dir, log_config));
+    let opening = host::blocking(move || LogStore::open_existing(&dir, log_config));
     let log = opening.await.map_err(io::Error::other)??;
     log.mark_end();
     Ok(log)

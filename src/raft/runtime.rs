@@ -113,7 +113,7 @@ impl AsyncRuntime for HouseRuntime {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        host::spawn_blocking(work).await.map_err(io::Error::other)
+        host::blocking(work).await.map_err(io::Error::other)
     }
 }
 

@@ -208,7 +208,7 @@ async fn install(
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let incoming = receiver.end(&offer).await.map_err(io::Error::other)?;
     let (path, sha256) = (incoming.clone(), offer.sha256);
-    let handle = match background::run("snapshot-check", move || snapshots.adopt(&path, sha256)).await? {
+    let handle = match background::run("snapshot-check", move || snapshots.adopt_copy(&path, sha256)).await? {
         Ok(handle) => handle,
         Err(error) => {
             // Damaged on the way or at its source: it must not be taken for the beginning of the next transfer.

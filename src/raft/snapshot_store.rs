@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 
 use super::clocks::Clocks;
 use super::membership::{MembershipError, decode_membership};
@@ -33,6 +34,9 @@ pub(super) const EXTENSION: &str = "snapshot";
 
 /// What a file from elsewhere is called until it is taken over; removed at the next start if it never was.
 const FOREIGN: &str = "foreign.part";
+
+/// Bytes that are read at once for a digest.
+const DIGEST_BUFFER_BYTES: usize = 256 * 1024;
 
 /// What goes wrong with snapshot files.
 #[derive(Debug, thiserror::Error)]
@@ -202,6 +206,13 @@ impl SnapshotHandle {
     }
 }
 
+/// Length and SHA-256 of a file.
+fn digest_of(path: &Path) -> io::Result<(u64, [u8; 32])> {
+    let mut digest = Sha256::new();
+    let bytes = io::copy(&mut io::BufReader::with_capacity(DIGEST_BUFFER_BYTES, DataFile::open(path)?), &mut digest)?;
+    Ok((bytes, digest.finalize().into()))
+}
+
 /// What the file of a snapshot is called.
 pub(super) fn file_name(meta: &snapshot::SnapshotMeta) -> String {
     let (term, index) = meta.position.map_or((0, 0), |position| (position.term.get(), position.index.get()));
@@ -333,12 +344,29 @@ impl SnapshotStore {
     /// The file is damaged, of another cluster, or not the one that was announced by this digest.
     pub fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
         let summary = snapshot::verify(incoming)?;
-        if summary.sha256 != sha256 {
+        self.take_over(incoming, summary.meta, (summary.file_bytes, summary.sha256), sha256)
+    }
+
+    /// As [`Self::adopt`], for the copy of a file that a member has verified: with the same SHA-256 it is as sound, and its records
+    /// need not be unpacked before they are loaded.
+    pub(super) fn adopt_copy(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
+        let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
+        self.take_over(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
+    }
+
+    fn take_over(
+        &self,
+        incoming: &Path,
+        meta: snapshot::SnapshotMeta,
+        (file_bytes, sha256): (u64, [u8; 32]),
+        announced: [u8; 32],
+    ) -> Result<SnapshotHandle, SnapshotStoreError> {
+        if sha256 != announced {
             return Err(SnapshotError::Damaged { at_byte: 0, what: "the file is not the announced one".into() }.into());
         }
-        let path = self.dir.join(file_name(&summary.meta));
+        let path = self.dir.join(file_name(&meta));
         // Before the rename: a file of another cluster under a final name would keep this node from starting.
-        let handle = SnapshotHandle::new(path.clone(), summary.meta, summary.file_bytes, Some(sha256), self.cluster)?;
+        let handle = SnapshotHandle::new(path.clone(), meta, file_bytes, Some(sha256), self.cluster)?;
         let io = |source| SnapshotStoreError::Dir { path: path.display().to_string(), source };
         std::fs::rename(incoming, &path).map_err(io)?;
         std::fs::File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
@@ -429,6 +457,28 @@ mod tests {
         // Under a final name it would keep this node from starting.
         drop(store);
         assert!(SnapshotStore::open(&own, ClusterId::new(7)).unwrap().newest().is_none());
+    }
+
+    #[test]
+    fn a_copy_is_adopted_only_if_every_byte_is_that_of_the_verified_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let sent = snapshot_of(7, &dir.path().join("leader"));
+        let (whole, digest) = (std::fs::read(sent.path()).unwrap(), sent.sha256().unwrap());
+        let store = SnapshotStore::open(&dir.path().join("snapshots"), ClusterId::new(7)).unwrap();
+        let adopt = |bytes: &[u8]| {
+            let incoming = store.dir().join("incoming-00.part");
+            std::fs::write(&incoming, bytes).unwrap();
+            store.adopt_copy(&incoming, digest)
+        };
+        for at in 0..whole.len() {
+            let mut flipped = whole.clone();
+            flipped[at] ^= 1;
+            assert!(adopt(&flipped).is_err() && adopt(&whole[..at]).is_err(), "byte {at}");
+        }
+        assert!(adopt(&[&whole[..], &[0]].concat()).is_err() && store.newest().is_none());
+        let adopted = adopt(&whole).unwrap();
+        assert_eq!((adopted.meta(), adopted.file_bytes()), (sent.meta(), sent.file_bytes()));
+        adopted.verify_again().unwrap();
     }
 
     #[test]

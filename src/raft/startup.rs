@@ -90,7 +90,7 @@ pub(super) async fn open_machine(
         Err(reason) => {
             tracing::warn!(reason, "the state engine can't be trusted; rebuilding it from snapshot and log");
             let (candidates, unread) = (snapshots.all(), snapshots.unread(extent.purged.map(Into::into)));
-            host::spawn_blocking(move || rebuild(&home, candidates, unread, &extent, &config))
+            host::blocking(move || rebuild(&home, candidates, unread, &extent, &config))
                 .await
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
@@ -114,7 +114,7 @@ async fn open_trusted(
 ) -> Result<Result<Started, String>, StartupError> {
     let opening = {
         let (home, config) = (home.clone(), config.clone());
-        host::spawn_blocking(move || open_newest(&home, config))
+        host::blocking(move || open_newest(&home, config))
     };
     Ok(match tokio::time::timeout(ENGINE_OPEN_TIMEOUT, opening).await {
         Ok(Ok(Ok(started))) => match distrust(started.machine.applied(), extent, log).await? {
@@ -142,7 +142,7 @@ async fn with_newer_snapshot(
             break;
         }
         let (home, config) = (home.clone(), config.clone());
-        let loading = host::spawn_blocking(move || {
+        let loading = host::blocking(move || {
             load_snapshot(&home, &snapshot, &config).inspect_err(|error| pass_over(&snapshot, error))
         });
         match loading.await.map_err(|panic| StartupError::Log(panic.into()))? {

@@ -251,7 +251,7 @@ impl JwtKeys {
         let mut told = false;
         while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
             let path = self.0.settings.keys.clone();
-            let Ok(read) = host::spawn_blocking(move || Loaded::read(&path)).await else { continue };
+            let Ok(read) = host::blocking(move || Loaded::read(&path)).await else { continue };
             match read {
                 Ok(new) if new.text != self.0.loaded.load().text => {
                     // A malformed key must not keep one in force that was taken out beside it.

@@ -6,6 +6,7 @@
 //! with links that may differ but lead to the same versions (etcd 3.5.0 lost consistency where data and applied index parted ways).
 //! Leaves out: the thread (`raft/`).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use super::history;
 use super::level::Level;
 use super::long_values::{Changes, Filing};
 use super::overlay::{Layer, Version};
-use super::rows::{encode_filed, encode_pointer, encode_record, parts};
+use super::rows::{Filed, encode_filed, encode_pointer, encode_record, parts};
 use super::schema::{Applied, StorageKey};
 use super::store::{Frozen, Signal, Store};
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Write};
@@ -178,7 +179,8 @@ fn write_layer(engine: &dyn Engine, frozen: &Frozen, newest: Revision) -> Result
     let (mut writer, mut filing) = (BatchWriter::new(|batch| engine.commit(batch)), Filing::new(engine, level));
     // What it has from above its marker was left behind by an interrupted checkpoint.
     let chain = |key: &Bytes| history::chain_at(engine, key, newest);
-    let pointers = write_records(&mut writer, &frozen.layer, level, chain, &mut filing)?;
+    let filed = filing.file(frozen.layer.long_values())?;
+    let pointers = write_records(&mut writer, &frozen.layer, level, chain, &filed)?;
     write_pointers(&mut writer, pointers)?;
     Ok((writer.bytes + filing.changes.added() as usize, filing.changes))
 }
@@ -203,15 +205,15 @@ impl From<LayerError> for Error {
     }
 }
 
-/// Writes the records of a layer behind their long values. `chain` tells how the versions of a key hang together that
-/// stand before them. Gives the pointers that lead to them, by key, to be written behind them: who sees a pointer sees what it
+/// Writes the records of a layer whose long values are `filed`. `chain` tells how the versions of a key hang together that
+/// stand before them; it is asked once for each key, in their order. Gives the pointers that lead to them, by key, to be written behind them: who sees a pointer sees what it
 /// leads to.
 pub(super) fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,
     level: Level,
     mut chain: impl FnMut(&Bytes) -> Result<Chain, Error>,
-    filing: &mut Filing<'_>,
+    filed: &BTreeMap<Place, Filed>,
 ) -> Result<Vec<(&'a Bytes, Vec<u8>)>, LayerError> {
     let mut rows: Vec<(Place, &Bytes, &Version, Links)> = Vec::with_capacity(layer.len());
     let mut pointers = Vec::new();
@@ -231,7 +233,6 @@ pub(super) fn write_records<'a>(
         let (place, key, ..) = twice[1];
         return Err(LayerError::NotNewer { key: key.clone(), revision: place.revision });
     }
-    let filed = filing.file(rows.iter().map(|(place, key, version, _)| (*place, *key, &version.change)))?;
     for (place, key, version, _) in rows.iter().filter(|row| !filed.contains_key(&row.0)) {
         for (part, bytes) in (0..).zip(parts(key, &version.change)) {
             writer.put(StorageKey::Part { place: *place, part }, bytes)?;

@@ -148,8 +148,7 @@ pub(super) fn change(space: &Space, applied: &mut Applied, changes: InternalChan
     }
     if !records.is_empty() {
         applied.internal.turn = turn;
-        applied.hash = records.iter().fold(applied.hash, |sum, record| sum.wrapping_add(record.hash()));
-        space.insert(records);
+        applied.hash = applied.hash.wrapping_add(space.insert(records));
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::thread;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::chain::Chain;
+use super::chain::{Chain, Place};
 use super::checkpoint::{BatchWriter, LayerError, write_pointers, write_records};
 use super::history;
 use super::internal;
@@ -20,7 +20,7 @@ use super::level::Level;
 use super::long_values::{Changes, Files, Filing};
 use super::overlay::Layer;
 use super::record::VersionedRecord;
-use super::rows::Pointer;
+use super::rows::{Filed, Pointer};
 use super::schema::{Applied, StorageKey};
 use crate::storage::{Batch, Engine, Error, Order, Scan, Section, Write};
 use crate::types::Revision;
@@ -29,8 +29,8 @@ use crate::types::Revision;
 /// processor's cache when it is written, and all threads have work from the start.
 const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
 
-/// Chunks that are read and wait to be made into rows, beside the one that is read and the one that is worked on.
-const CHUNKS_WAITING: usize = 16;
+/// Chunks that wait for the next thread, twice.
+const CHUNKS_WAITING: usize = 8;
 
 /// Batches of rows that wait to be written: enough to go on during a flush, and half a megabyte each unless keys are long.
 const BATCHES_WAITING: usize = 128;
@@ -43,7 +43,7 @@ const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 64 * 1024 * 1024 };
 const POINTER_EXTRA_BYTES: usize = 112;
 
 /// Words of the filter that tells new keys from those that may have come before: 4 MiB, which err for one in ten of five million keys.
-const SEEN_WORDS: usize = if cfg!(test) { 1 } else { 512 * 1024 };
+const SEEN_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
 
 /// The engine keeps what was not flushed in memory, so it is flushed behind so many chunks, the fewest and the most: often while
 /// there is little, so that the other threads need not wait for long; and less often the more there is, since each flush looks
@@ -110,7 +110,7 @@ pub fn load<E>(
 /// Fills an empty engine with the records of a state, which it has then, but may not have on disk: a checkpoint with nothing new
 /// in it does not flush them, [`Checkpointer::flush`](super::Checkpointer::flush) does. Of each key an older version
 /// must come before a newer one, as in the orders of [`PinnedState::records`](super::PinnedState::records) and of older
-/// snapshots. Blocks, on three threads: this one reads, one makes rows of the records, one writes them.
+/// snapshots. Blocks, on four threads: this one reads, one files long values, one makes rows of the records, one writes them.
 ///
 /// # Errors
 /// [`LoadError`]; the engine is of no use then.
@@ -179,16 +179,23 @@ fn fill_space<E>(
 ) -> Result<(Sum, Changes), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
+        let (filed, chunks) = mpsc::sync_channel(CHUNKS_WAITING);
         let (full, rows) = mpsc::sync_channel(BATCHES_WAITING);
         let writing = scope.spawn(move || write(engine, &rows));
-        let making = scope.spawn(move || make_rows(engine, level, &waiting, &full));
+        let making = scope.spawn(move || make_rows(engine, level, &chunks, &full));
+        let filing = scope.spawn(move || file(Filing::new(engine, level), &waiting, &filed));
         let read = read(records, &ready);
         drop(ready);
         // Each explains why those before it ended early.
-        writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        let added = making.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        joined(writing)?;
+        joined(making)?;
+        let added = joined(filing)?;
         read.map(|sum| (sum, added))
     })
+}
+
+fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Sorts what comes into chunks and hands them on, until all came or nobody takes them any more.
@@ -199,9 +206,10 @@ fn read<E>(
     let (mut layer, mut sum) = (Layer::default(), Sum::default());
     for record in records {
         let record = record.map_err(LoadError::Records)?;
-        sum.hash = sum.hash.wrapping_add(record.hash());
+        let hash = record.hash();
+        sum.hash = sum.hash.wrapping_add(hash);
         sum.newest = sum.newest.max(record.revision);
-        layer.insert(record);
+        layer.insert(record, hash);
         if layer.bytes() >= CHUNK_BYTES && ready.send(std::mem::take(&mut layer)).is_err() {
             // Why, the writing thread tells.
             return Ok(sum);
@@ -209,6 +217,21 @@ fn read<E>(
     }
     let _ = ready.send(layer);
     Ok(sum)
+}
+
+/// A chunk, and where its long values stand.
+type FiledChunk = (Layer, BTreeMap<Place, Filed>);
+
+/// Puts the long values of chunks into files, which is mostly waiting for the disk, until nobody takes them any more. Tells what it
+/// has put there.
+fn file(mut filing: Filing<'_>, chunks: &Receiver<Layer>, ready: &SyncSender<FiledChunk>) -> Result<Changes, Error> {
+    for chunk in chunks {
+        let filed = filing.file(chunk.long_values())?;
+        if ready.send((chunk, filed)).is_err() {
+            break;
+        }
+    }
+    Ok(filing.changes)
 }
 
 /// What is to be written.
@@ -220,21 +243,24 @@ enum Rows {
     Tell(SyncSender<()>),
 }
 
-/// Makes rows of chunks as they come, and hands them on in batches, until nobody takes them any more. Tells what it has put
-/// into files.
+/// Makes rows of chunks as they come, and hands them on in batches, until nobody takes them any more.
 fn make_rows(
     engine: &dyn Engine,
     level: Level,
-    chunks: &Receiver<Layer>,
+    chunks: &Receiver<FiledChunk>,
     full: &SyncSender<Rows>,
-) -> Result<Changes, LayerError> {
+) -> Result<(), LayerError> {
     // Why it has stopped, the writing thread tells.
     let stopped = || Error::Damaged("the rows are not written any more".into());
     let hand_on = |rows| full.send(rows).map_err(|_| stopped());
     let mut writer = BatchWriter::new(|batch| hand_on(Rows::Batch(batch)));
-    let (mut pointers, mut filing) = (Pointers::default(), Filing::new(engine, level));
-    for chunk in chunks {
-        for (key, row) in write_records(&mut writer, &chunk, level, |key| pointers.chain(key), &mut filing)? {
+    let (mut pointers, mut seen) = (Pointers::default(), Seen::default());
+    for (chunk, filed) in chunks {
+        // All keys first: so the processor waits for many words of the filter at once.
+        let hashes: Vec<u64> = chunk.iter().map(|(key, _)| xxh3_64(key)).collect();
+        let mut are_new = hashes.into_iter().map(|hash| seen.insert(hash)).collect::<Vec<_>>().into_iter();
+        let chain = |key: &Bytes| if are_new.next() == Some(true) { Ok(Chain::default()) } else { pointers.chain(key) };
+        for (key, row) in write_records(&mut writer, &chunk, level, chain, &filed)? {
             pointers.hold(key, row);
         }
         hand_on(Rows::Chunk)?;
@@ -246,8 +272,7 @@ fn make_rows(
             pointers.others = Some(engine);
         }
     }
-    write_pointers(&mut writer, pointers.take())?;
-    Ok(filing.changes)
+    Ok(write_pointers(&mut writer, pointers.take())?)
 }
 
 /// The pointers that are not written yet.
@@ -258,7 +283,6 @@ struct Pointers<'a> {
     /// Copies: a key of a record keeps all in memory that it was read with.
     held: BTreeMap<Box<[u8]>, Vec<u8>>,
     bytes: usize,
-    seen: Seen,
 }
 
 /// A Bloom filter of the keys so far: most keys come once, and to look for one in vain may cost a page of the engine.
@@ -271,10 +295,9 @@ impl Default for Seen {
 }
 
 impl Seen {
-    /// Notes a key; `true` if it surely is new.
-    fn insert(&mut self, key: &[u8]) -> bool {
-        let (hash, words) = (xxh3_64(key), self.0.len());
-        let (word, bits) = (&mut self.0[(hash >> 12) as usize % words], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
+    /// Notes a key by its hash; `true` if it surely is new.
+    fn insert(&mut self, hash: u64) -> bool {
+        let (word, bits) = (&mut self.0[(hash >> 12) as usize % SEEN_WORDS], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
         let is_new = *word & bits != bits;
         *word |= bits;
         is_new
@@ -283,10 +306,7 @@ impl Seen {
 
 impl Pointers<'_> {
     /// How the versions of a key hang together so far.
-    fn chain(&mut self, key: &Bytes) -> Result<Chain, Error> {
-        if self.seen.insert(key) {
-            return Ok(Chain::default());
-        }
+    fn chain(&self, key: &Bytes) -> Result<Chain, Error> {
         match (self.held.get(&key[..]), self.others) {
             (Some(row), _) => Ok(Pointer::decode(row)?.chain),
             (None, Some(engine)) => history::chain_at(engine, key, Revision::new(u64::MAX)),

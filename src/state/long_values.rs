@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::chain::Place;
 use super::level::Level;
-use super::record::{self, record_hash};
-use super::rows::{FILED_BYTES_MIN, Filed, decode_filed, refile};
+use super::overlay::LongValue;
+use super::rows::{Filed, decode_filed, refile};
 use super::schema::{StorageKey, decode_file_key, decode_owner, owner};
 use super::store::Store;
 use crate::storage::{Engine, Error, Location, Order, Owner, Scan, Values, Write};
@@ -196,28 +196,14 @@ impl<'a> Filing<'a> {
         Self { values, changes: Changes::default() }
     }
 
-    /// Writes the values that are long, and tells where they stand.
-    pub(super) fn file<'b>(
-        &mut self,
-        records: impl Iterator<Item = (Place, &'b Bytes, &'b record::Change)>,
-    ) -> Result<BTreeMap<Place, Filed>, Error> {
-        let Some(values) = self.values else { return Ok(BTreeMap::new()) };
-        let (mut places, mut long) = (Vec::new(), Vec::new());
-        for (place, key, change) in records {
-            if let record::Change::Put { value, .. } = change
-                && value.len() >= FILED_BYTES_MIN
-            {
-                places.push((place, record_hash(key, place.revision, place.sub, change)));
-                long.push((owner(place), value.clone()));
-            }
-        }
-        if long.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let locations = values.append(&long)?;
+    /// Writes values, and tells where they stand.
+    pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<Place, Filed>, Error> {
+        let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
+        let owned: Vec<_> = long.iter().map(|long| (owner(long.place), long.value.clone())).collect();
+        let locations = values.append(&owned)?;
         locations.iter().for_each(|location| self.changes.add(location));
-        let filed = places.into_iter().zip(locations);
-        Ok(filed.map(|((place, hash), location)| (place, Filed { location, hash })).collect())
+        let filed = long.iter().zip(locations);
+        Ok(filed.map(|(long, location)| (long.place, Filed { location, hash: long.hash })).collect())
     }
 }
 

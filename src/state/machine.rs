@@ -167,15 +167,12 @@ pub(super) fn take_over(store: &Store, applied: &mut Applied, done: Executed, at
     let Executed { reply, records, internal, usage } = done;
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
-    for record in &records {
-        applied.hash = applied.hash.wrapping_add(record.hash());
-    }
     if applied.level >= Level::COMPACTION && !records.is_empty() {
         let bytes = records.iter().map(VersionedRecord::payload_len).sum();
         applied.timeline.note(at, reply.revision, bytes);
     }
     if !records.is_empty() {
-        store.users.insert(records);
+        applied.hash = applied.hash.wrapping_add(store.users.insert(records));
     }
     internal::change(&store.internal, applied, internal)?;
     Ok(reply)

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::chain::Place;
 use super::record::{Change, VersionedRecord};
+use super::rows::FILED_BYTES_MIN;
 use crate::storage::Order;
 use crate::types::Revision;
 
@@ -96,17 +97,33 @@ pub(super) struct Layer {
     keys: BTreeMap<Bytes, Versions>,
     /// The keys in the order in which their records came.
     changes: Vec<(Place, Bytes)>,
+    /// The values that are long enough for a file, as they came.
+    long_values: Vec<LongValue>,
     bytes: usize,
 }
 
+/// A value with the place and the hash of its record, so that it need not be hashed again.
+#[derive(Debug)]
+pub(super) struct LongValue {
+    pub(super) place: Place,
+    pub(super) hash: u128,
+    pub(super) value: Bytes,
+}
+
 impl Layer {
-    /// Takes a record. Of a key an older one comes first; [`Self::changes_from`] and [`Self::first`] are right only if all
+    /// Takes a record with its hash. Of a key an older one comes first; [`Self::changes_from`] and [`Self::first`] are right only if all
     /// come in rising order of `(revision, sub)`, as they are applied.
-    pub(super) fn insert(&mut self, record: VersionedRecord) {
+    pub(super) fn insert(&mut self, record: VersionedRecord, hash: u128) {
         self.bytes += record.payload_len() + RECORD_OVERHEAD_BYTES;
         let VersionedRecord { key, revision, sub, change } = record;
         let key = key.into_bytes();
-        self.changes.push((Place { revision, sub }, key.clone()));
+        let place = Place { revision, sub };
+        self.changes.push((place, key.clone()));
+        if let Change::Put { value, .. } = &change
+            && value.len() >= FILED_BYTES_MIN
+        {
+            self.long_values.push(LongValue { place, hash, value: value.clone() });
+        }
         let version = Version { revision, sub, change };
         match self.keys.entry(key) {
             std::collections::btree_map::Entry::Vacant(entry) => {
@@ -152,6 +169,10 @@ impl Layer {
         &self.changes[self.changes.partition_point(|row| row.0 < from)..]
     }
 
+    pub(super) fn long_values(&self) -> &[LongValue] {
+        &self.long_values
+    }
+
     /// The first place; `None` if there are no records.
     pub(super) fn first(&self) -> Option<Place> {
         self.changes.first().map(|row| row.0)
@@ -187,7 +208,7 @@ mod tests {
     fn a_layer_finds_the_newest_version_at_or_below_a_revision() {
         let mut layer = Layer::default();
         for revision in [3, 5, 9] {
-            layer.insert(put("a", revision));
+            layer.insert(put("a", revision), 0);
         }
         let found = |at| layer.find(b"a", Revision::new(at)).map(|version| version.revision.get());
         assert_eq!([2, 3, 4, 5, 8, 9, 99].map(found), [None, Some(3), Some(3), Some(5), Some(5), Some(9), Some(9)]);
@@ -200,7 +221,7 @@ mod tests {
     fn changes_start_at_the_place_asked_for() {
         let mut layer = Layer::default();
         for (key, revision) in [("b", 3), ("a", 5), ("b", 9)] {
-            layer.insert(put(key, revision));
+            layer.insert(put(key, revision), 0);
         }
         let from = |at| {
             let rows = layer.changes_from(Place::first_of(Revision::new(at)));

@@ -6,10 +6,16 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::command::RecordMeta;
 use crate::types::{Key, LeaseId, Revision};
+
+/// Up to so many bytes are put together and then hashed, which gives the same as field by field, and sooner.
+const HASHED_AT_ONCE_BYTES: usize = 1_536;
+
+/// What is hashed beside key and value, in bytes at most.
+const HASHED_BESIDE_BYTES: usize = 45;
 
 /// What became of a key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +63,35 @@ impl VersionedRecord {
     /// This record's share of the state hash: XXH3-128 over every field, lengths included.
     #[must_use]
     pub fn hash(&self) -> u128 {
-        record_hash(self.key.as_bytes(), self.revision, self.sub, &self.change)
+        if self.payload_len() + HASHED_BESIDE_BYTES > HASHED_AT_ONCE_BYTES {
+            let mut hasher = Xxh3::new();
+            self.each_field(|field| hasher.update(field));
+            return hasher.digest128();
+        }
+        let (mut all, mut len) = ([0; HASHED_AT_ONCE_BYTES], 0);
+        self.each_field(|field| {
+            all[len..][..field.len()].copy_from_slice(field);
+            len += field.len();
+        });
+        xxh3_128(&all[..len])
+    }
+
+    fn each_field(&self, mut take: impl FnMut(&[u8])) {
+        let key = self.key.as_bytes();
+        take(&(key.len() as u64).to_le_bytes());
+        take(key);
+        take(&self.revision.get().to_le_bytes());
+        take(&self.sub.to_le_bytes());
+        match &self.change {
+            Change::Delete => take(&[0]),
+            Change::Put { create_revision, version, lease, value } => {
+                take(&[1]);
+                for number in [create_revision.get(), *version, lease.get()] {
+                    take(&number.to_le_bytes());
+                }
+                take(value);
+            }
+        }
     }
 
     /// Bytes of key and value.
@@ -72,26 +106,6 @@ impl VersionedRecord {
             Change::Delete => 0,
         }
     }
-}
-
-/// [`VersionedRecord::hash`] of its fields.
-pub(super) fn record_hash(key: &[u8], revision: Revision, sub: u32, change: &Change) -> u128 {
-    let mut hasher = Xxh3::new();
-    hasher.update(&(key.len() as u64).to_le_bytes());
-    hasher.update(key);
-    hasher.update(&revision.get().to_le_bytes());
-    hasher.update(&sub.to_le_bytes());
-    match change {
-        Change::Delete => hasher.update(&[0]),
-        Change::Put { create_revision, version, lease, value } => {
-            hasher.update(&[1]);
-            for number in [create_revision.get(), *version, lease.get()] {
-                hasher.update(&number.to_le_bytes());
-            }
-            hasher.update(value);
-        }
-    }
-    hasher.digest128()
 }
 
 #[cfg(test)]
@@ -109,6 +123,20 @@ mod tests {
                 lease: LeaseId::new(5),
                 value: Bytes::from_static(value),
             },
+        }
+    }
+
+    #[test]
+    fn a_record_of_any_length_has_the_hash_of_its_fields_in_a_row() {
+        static VALUE: [u8; 2 * HASHED_AT_ONCE_BYTES] = [7; _];
+        let number = u64::to_le_bytes;
+        for value in (0..VALUE.len()).map(|len| &VALUE[..len]) {
+            let mut hasher = Xxh3::new();
+            for field in [&number(1)[..], b"k", &number(9), &[2, 0, 0, 0, 1], &number(3), &number(4), &number(5), value]
+            {
+                hasher.update(field);
+            }
+            assert_eq!(put(value).hash(), hasher.digest128(), "{}", value.len());
         }
     }
 

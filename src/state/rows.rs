@@ -123,7 +123,7 @@ pub(super) fn parts(key: &[u8], change: &Change) -> impl Iterator<Item = Bytes> 
 /// The stored form of a record whose value stands in a file.
 pub(super) fn encode_filed(key: &[u8], change: &Change, links: Links, filed: Filed) -> Vec<u8> {
     let head = RecordHead { key, links, put: PutHead::of(change, None) };
-    serialize_into(serialize_into(vec![FILED_FORMAT], &head), &filed)
+    serialize_into(serialize_into(begun(FILED_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &filed)
 }
 
 /// Where the value of a record stands in a file; `None` for all others.
@@ -245,7 +245,7 @@ pub(super) fn encode_pointer(change: &Change, chain: Chain, level: Level) -> Vec
         Change::Put { .. } | Change::Delete => None,
     };
     let put = PutHead::of(change, value_len);
-    serialize_into(vec![POINTER_FORMAT], &PointerRow { put, chain })
+    serialize_into(begun(POINTER_FORMAT, NUMBERS_BYTES), &PointerRow { put, chain })
 }
 
 impl Pointer {
@@ -259,6 +259,16 @@ impl Pointer {
         let meta = put.map_or(RecordMeta { mod_revision, ..RecordMeta::default() }, |put| put.meta(mod_revision));
         Ok(Self { meta, sub, deleted, value_len, chain })
     }
+}
+
+/// What the numbers of a pointer, of the head of a record, or of a place in a file take as a rule, in bytes.
+const NUMBERS_BYTES: usize = 32;
+
+/// A row with its format, which takes so many bytes without being moved.
+fn begun(format: u8, room: usize) -> Vec<u8> {
+    let mut row = Vec::with_capacity(room);
+    row.push(format);
+    row
 }
 
 /// Appends the postcard form of plain data.

@@ -301,12 +301,15 @@ impl Space {
         Ok(value)
     }
 
-    /// Takes the records of one command, all at once. Only the writer calls it.
-    pub(super) fn insert(&self, records: Vec<VersionedRecord>) {
+    /// Takes the records of one command, all at once, and gives the sum of their hashes. Only the writer calls it.
+    pub(super) fn insert(&self, records: Vec<VersionedRecord>) -> u128 {
+        // Before the lock: readers wait for that.
+        let hashes: Vec<u128> = records.iter().map(VersionedRecord::hash).collect();
         let mut layers = self.layers.write();
-        for record in records {
-            layers.active.insert(record);
+        for (record, hash) in records.into_iter().zip(&hashes) {
+            layers.active.insert(record, *hash);
         }
+        hashes.into_iter().fold(0, u128::wrapping_add)
     }
 
     fn freeze(&self, applied: &Arc<Applied>) -> Arc<Frozen> {

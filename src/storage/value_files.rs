@@ -7,12 +7,12 @@
 //!
 //! Numbers are little-endian. Guarantees: a value is written by one call of the system, together with others where there are
 //! some, and read by one; no memory is copied on the way; what differs from what was written is [`Error::Damaged`]. A file is open
-//! only while it is written or read, so that a large store takes no more of them than a small one. Each opening begins a new
+//! only while it is written or was read last, so that a large store takes no more of them than a small one. Each opening begins a new
 //! file: behind what a crash cut off nothing is appended. Leaves out: when the last of it is synced (`sled`).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, IoSlice, Read, Seek, SeekFrom, Write as _};
+use std::io::{self, IoSlice, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 use super::engine::Error;
 use super::values::{HEAD_BYTES, Location, Owner, PREAMBLE_BYTES, Values};
+use crate::host::page_cache;
 
 /// The directory, in that of the store.
 const NAME: &str = "values";
@@ -32,10 +33,7 @@ const PREAMBLE: [u8; PREAMBLE_BYTES as usize] = *b"QVAL\x01\0\0\0";
 /// A file that has so many bytes takes no further value.
 const FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Values that are written by one call at most: each takes two of the 1,024 pieces that a call may have.
-const WRITTEN_AT_ONCE: usize = 512;
-
-/// A file is synced each time it has grown by so many bytes: the log shares the disk, and its syncs wait behind these.
+/// So many bytes are written at a time, and synced before more follow: the log shares the disk, and its syncs wait behind these.
 const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
 
 const HEAD: usize = HEAD_BYTES as usize;
@@ -45,6 +43,8 @@ type Head = [u8; HEAD];
 pub(super) struct ValueFiles {
     directory: PathBuf,
     writing: Mutex<Writing>,
+    /// Snapshots and watchers read value after value.
+    last_read: Mutex<Option<(u64, Arc<File>)>>,
 }
 
 struct Writing {
@@ -70,7 +70,7 @@ impl ValueFiles {
     /// Those in the directory of a store, which this process has locked.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
         let writing = Mutex::new(Writing { next: 1, current: None, unsynced: Vec::new(), failed: None });
-        let files = Self { directory: store.join(NAME), writing };
+        let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
         }
@@ -93,11 +93,15 @@ impl ValueFiles {
     }
 
     /// Opens a file to read; `None` if there is none.
-    fn opened(&self, file: u64) -> io::Result<Option<File>> {
-        match File::open(self.path(file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
+    fn opened(&self, number: u64) -> io::Result<Option<Arc<File>>> {
+        let mut last = self.last_read.lock();
+        if last.as_ref().is_none_or(|last| last.0 != number) {
+            match File::open(self.path(number)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                opened => *last = Some((number, Arc::new(opened?))),
+            }
         }
+        Ok(last.as_ref().map(|(_, file)| Arc::clone(file)))
     }
 
     /// Begins a file whose name is durable on return.
@@ -114,11 +118,12 @@ impl ValueFiles {
 }
 
 impl Writing {
-    /// Writes as many of the values as the file takes, and one call: at least one.
+    /// Writes as many of the values as the file takes, and one sync: at least one.
     fn write(current: &mut Current, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
-        for (owner, value) in values.iter().take(WRITTEN_AT_ONCE) {
-            if current.end >= current.sync_at.min(FILE_BYTES) {
+        let begin = current.end;
+        for (owner, value) in values {
+            if current.end >= FILE_BYTES.min(begin + SYNC_EVERY_BYTES) {
                 break;
             }
             let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
@@ -138,6 +143,7 @@ impl Writing {
                 Err(error) => return Err(error),
             }
         }
+        page_cache::write_back(file, begin..current.end);
         Ok(locations)
     }
 }
@@ -191,20 +197,19 @@ impl Values for ValueFiles {
 
     fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
-        let Some(mut file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
-        let stored = at.stored_bytes();
-        let mut bytes =
-            Vec::with_capacity(usize::try_from(stored).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?);
-        file.seek(SeekFrom::Start(at.offset)).map_err(error)?;
-        file.take(stored).read_to_end(&mut bytes).map_err(error)?;
-        let bytes = Bytes::from(bytes);
-        let is_whole =
-            bytes.split_first_chunk::<HEAD>().is_some_and(|(found, value)| *found == head(owner, at.len, value));
-        if !is_whole || bytes.len() as u64 != stored {
+        let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
+        let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
+        let mut bytes = vec![0; stored];
+        let is_whole = match file.read_exact_at(&mut bytes, at.offset) {
+            Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
+            Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
+            Err(source) => return Err(error(source)),
+        };
+        if !is_whole {
             let (path, Location { offset, len, .. }) = (self.path(at.file), at);
             return Err(Error::Damaged(format!("the value of {len} bytes at {offset} in {}", path.display())));
         }
-        Ok(Some(bytes.slice(HEAD..)))
+        Ok(Some(Bytes::from(bytes).slice(HEAD..)))
     }
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
@@ -246,9 +251,31 @@ impl Values for ValueFiles {
 
     fn remove(&self, file: u64) -> Result<(), Error> {
         self.writing.lock().current.take_if(|current| current.number == file);
-        match fs::remove_file(self.path(file)) {
+        let removed = fs::remove_file(self.path(file));
+        // Now nobody can open it again. Closed behind the lock: that frees its room, and takes a while.
+        let _open = self.last_read.lock().take_if(|last| last.0 == file);
+        match removed {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(self.error("remove", file, source)),
             Ok(()) | Err(_) => Ok(()),
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_that_failed_on_the_way_fails_every_later_one() {
+        let store = tempfile::tempdir().unwrap();
+        let files = ValueFiles::open(store.path()).unwrap();
+        let step = [(Owner::default(), Bytes::from(vec![7; SYNC_EVERY_BYTES as usize]))];
+        files.append(&step).unwrap();
+        // It takes writes, and refuses syncs.
+        let failing = File::options().write(true).open("/dev/null").unwrap();
+        files.writing.lock().current.as_mut().unwrap().file = Arc::new(failing);
+        assert!(matches!(files.append(&step), Err(Error::Io { action, .. }) if action.starts_with("sync")));
+        assert!(files.sync().is_err());
+        assert!(files.sync().is_err(), "although no file is left that would tell");
     }
 }

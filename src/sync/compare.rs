@@ -119,7 +119,7 @@ impl Keeper {
                 .map_err(|error| Stop::Trouble(error.to_string()))?;
         }
         let (view, skip) = (self.view(None).await?, part.into.len());
-        let here = host::spawn_blocking(move || view.digest(&own, skip, there.keys as usize + 1, usize::MAX)).await;
+        let here = host::blocking(move || view.digest(&own, skip, there.keys as usize + 1, usize::MAX)).await;
         let here = here.map_err(|error| unread(&error))?.map_err(|error| unread(&error))?;
         // A key here that has a lease is put anew.
         if here.is_leased || here.keys != there.keys || here.to_hex() != there.digest {

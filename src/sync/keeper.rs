@@ -189,7 +189,7 @@ impl Keeper {
             bytes_max: BYTES_AT_ONCE,
             keys_only: false,
         };
-        let reading = host::spawn_blocking(move || view.range(&read));
+        let reading = host::blocking(move || view.range(&read));
         reading.await.map_err(|error| unread(&error))?.map_err(|error| unread(&error))
     }
 

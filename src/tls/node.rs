@@ -183,7 +183,7 @@ impl NodeTls {
                 return;
             }
             let tls = self.clone();
-            let Ok(read) = host::spawn_blocking(move || tls.read_anew()).await else { continue };
+            let Ok(read) = host::blocking(move || tls.read_anew()).await else { continue };
             match read {
                 Ok(true) => {
                     told.clear();

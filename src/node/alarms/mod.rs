@@ -28,6 +28,7 @@ use super::Node;
 use super::mirrors::MirrorCollector;
 use super::quotas::{Filling, QuotaCollector};
 use crate::clock;
+use crate::host;
 use crate::host::files;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
@@ -207,7 +208,7 @@ impl Node {
             registry.register_collector(Box::new(MirrorCollector::new(self)));
         });
         let (board, stopping) = (self.0.alarms.clone(), self.0.stopping.clone());
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             stopping.run_until_cancelled(look.run(board)).await;
         });
     }

@@ -86,7 +86,7 @@ async fn copy(
         let first = crate::audit::number(&text).unwrap_or(last + 1);
         last = first + count - 1;
         let keys_of = keys.clone();
-        let sealing = host::spawn_blocking(move || {
+        let sealing = host::blocking(move || {
             let mut writer = SealWriter::new(Vec::new(), &keys_of)?;
             writer.write_all(&text)?;
             writer.finish().map(|(_, bytes)| Bytes::from(bytes))

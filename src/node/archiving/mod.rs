@@ -51,6 +51,7 @@ use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::Stores;
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::raft::{RaftNode, Timers};
 use crate::state::Targets;
 use crate::telemetry::Metrics;
@@ -246,13 +247,13 @@ impl Archiving {
         stopping: &CancellationToken,
     ) {
         let (gossiping, stop) = (self.clone(), stopping.clone());
-        background.spawn(async move {
+        host::spawn(background, async move {
             stop.run_until_cancelled(gossip::run(gossiping)).await;
         });
         let (cluster, stores) = (self.0.cluster, self.0.stores.clone());
         let author = Author { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
         let (raft, places) = (self.0.raft.clone(), self.0.places.subscribe());
-        background.spawn(thread::run(raft, author, places, stopping.clone()));
+        host::spawn(background, thread::run(raft, author, places, stopping.clone()));
     }
 
     /// The places that this node could archive to, at present.

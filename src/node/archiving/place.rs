@@ -153,7 +153,7 @@ impl Place {
 pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String> {
     let (mut options, credentials) = (settings.options.clone(), settings.credentials.clone());
     // A file may lie on a disk that is slow.
-    let resolving = host::spawn_blocking(move || {
+    let resolving = host::blocking(move || {
         options.extend(credentials.resolve()?);
         Ok(options)
     });
@@ -167,7 +167,7 @@ pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String
 pub(super) async fn open(stores: &Stores, settings: &TargetSettings, options: Options) -> Result<Repository, String> {
     let (stores, url) = (stores.clone(), settings.url.clone());
     // So may the folder of a file:// URL.
-    let opening = host::spawn_blocking(move || stores.open_existing(&url, &options));
+    let opening = host::blocking(move || stores.open_existing(&url, &options));
     opening.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 

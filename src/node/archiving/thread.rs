@@ -54,7 +54,7 @@ pub(super) struct Author {
 pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stopping: CancellationToken) {
     let left = drilling::folder(&author);
     // It can be a full snapshot, on a disk that is slow.
-    let _ = host::spawn_blocking(move || drilling::clear(&left)).await;
+    let _ = host::blocking(move || drilling::clear(&left)).await;
     let drills = Arc::new(Semaphore::new(1));
     let mut running: Vec<(Arc<Place>, CancellationToken)> = Vec::new();
     let mut at_work = FuturesUnordered::new();

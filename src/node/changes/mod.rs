@@ -300,7 +300,7 @@ impl Changes {
     /// Reads the changes behind a revision.
     async fn read(&self, behind: Revision) -> Result<Arc<Stretch>, Lost> {
         let reader = (self.0.reader)();
-        let reading = host::spawn_blocking(move || reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE));
+        let reading = host::blocking(move || reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE));
         let read = reading.await.map_err(|error| ReadError::NotReady(error.to_string()))?;
         let (records, to) = read.map_err(ReadError::from)?.map_err(|gone| match gone {
             ViewError::Compacted { oldest, .. } => Lost::Compacted { oldest },
@@ -349,7 +349,7 @@ impl Changes {
             return Ok(found);
         }
         let reader = (self.0.reader)();
-        let reading = host::spawn_blocking(move || found.with_previous(&reader));
+        let reading = host::blocking(move || found.with_previous(&reader));
         Ok(reading.await.map_err(|error| ReadError::NotReady(error.to_string()))??)
     }
 }
@@ -423,7 +423,7 @@ impl Node {
             .get_or_init(|| Changes::new(move || source.reader(), raft.applied(), self.0.background.clone()))
             .clone();
         let stopping = self.0.stopping.clone();
-        self.0.background.spawn(async move { stopping.run_until_cancelled(changes.tell()).await });
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(changes.tell()).await });
     }
 }
 

@@ -43,11 +43,11 @@ impl Node {
         let (desk, others) = (self.0.desk.clone(), config.addresses_of_others());
         let (stopping, looking) = (self.0.stopping.clone(), membership.clone());
         let addresses = others.clone();
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             stopping.run_until_cancelled(membership.make_known(&desk, here, &addresses)).await;
         });
         let stopping = self.0.stopping.clone();
-        self.0.background.spawn(async move {
+        host::spawn(&self.0.background, async move {
             stopping.run_until_cancelled(looking.look_for_others(&others)).await;
         });
     }
@@ -64,7 +64,7 @@ impl Membership {
         let now = here.clone().or(last.clone().unwrap_or_default());
         if last.as_ref() != Some(&now) {
             let desk = desk.clone();
-            let written = host::spawn_blocking(move || now.write(desk.directory().path())).await;
+            let written = host::blocking(move || now.write(desk.directory().path())).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(%error, "where this node is can't be noted");
             }

@@ -31,7 +31,7 @@ pub(in crate::node) async fn follow_own_entry(
             let is_news = told.as_ref() != Some(&others);
             let (keeping, now) = (desk.clone(), others.clone());
             // Small files are written and synced.
-            let kept = host::spawn_blocking(move || {
+            let kept = host::blocking(move || {
                 keep_name(&keeping, &name);
                 if is_news && let Err(error) = now.write(keeping.directory().path()) {
                     tracing::warn!(%error, "where the other members are can't be noted");

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::end_mark::EndMark;
 use super::metrics::LogMetrics;
+use super::release::Released;
 use crate::clock::{self, Instant};
 use crate::raft::types::TypeConfig;
 use crate::watch;
@@ -27,6 +28,7 @@ pub(super) struct FlushContext {
     pub(super) fatal: watch::Sender<Option<Arc<str>>>,
     /// `None` for a log in memory, or where the mark can't be written.
     pub(super) mark: Option<EndMark>,
+    pub(super) released: Released,
 }
 
 impl FlushContext {
@@ -106,7 +108,9 @@ impl Flushed {
 
 impl raft_log::Callback for Flushed {
     fn send(mut self, result: io::Result<()>) {
+        let synced = if result.is_ok() { self.end } else { 0 };
         self.tell(result);
+        self.context.released.advance(synced);
     }
 }
 

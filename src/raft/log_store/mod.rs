@@ -43,6 +43,7 @@ mod flush;
 mod journal;
 mod memory;
 mod metrics;
+mod release;
 mod scan;
 mod storage;
 #[cfg(test)]
@@ -73,6 +74,7 @@ use crate::watch;
 use end_mark::EndMark;
 use flush::FlushContext;
 use journal::Journal;
+use release::Released;
 use scan::Expected;
 use wal::{Inner, Wal};
 
@@ -300,7 +302,8 @@ impl LogStore {
             LogMedium::Disk => EndMark::open(dir),
             LogMedium::Memory(_) => None,
         };
-        let context = FlushContext { metrics: LogMetrics::default(), fatal: watch::Sender::new(None), mark };
+        let released = Released::new(dir, found_end);
+        let context = FlushContext { metrics: LogMetrics::default(), fatal: watch::Sender::new(None), mark, released };
         let inner = Inner {
             dir: dir.to_owned(),
             created: !exists,

@@ -56,9 +56,8 @@ pub(super) struct Wal {
     open_start: u64,
     /// The end of the last entry or vote, in the stream of all chunks.
     end: u64,
-    /// The first indexes of the last two chunks: entries from there on are in memory, or were written so lately that the
-    /// page cache has them.
-    recent_from: [u64; 2],
+    /// Entries from this index on stand in the open chunk, which raft-log keeps in memory.
+    open_from: u64,
     marks: Marks,
 }
 
@@ -77,15 +76,14 @@ struct Marks {
 
 impl Wal {
     pub(super) fn new(log: Journal) -> Self {
-        // The cache holds the newest entries without a gap.
-        let recent = next_index(log.marks().last.as_ref()).saturating_sub(log.figures().cached_entries);
+        let open_from = next_index(log.marks().last.as_ref());
         let open = log.open_chunk();
         Self {
             log,
             open_bytes: open.bytes,
             open_start: open.start,
             end: open.start + open.bytes,
-            recent_from: [recent; 2],
+            open_from,
             marks: Marks::default(),
         }
     }
@@ -141,8 +139,14 @@ impl Wal {
         self.open_bytes = open.bytes;
         if open.start != self.open_start {
             self.open_start = open.start;
-            self.recent_from = [self.recent_from[1], next_index(self.log.marks().last.as_ref())];
+            self.open_from = next_index(self.log.marks().last.as_ref());
         }
+    }
+
+    /// Whether the entries from an index on can be read without the disk. The cache holds the newest without a gap; to ask it takes
+    /// a look at every chunk.
+    fn has_in_memory(&self, from: u64) -> bool {
+        from >= self.open_from || from + self.log.figures().cached_entries >= next_index(self.log.marks().last.as_ref())
     }
 
     fn read(&self, range: Range<u64>, bytes_max: u64, keyring: Option<&Keyring>) -> io::Result<Vec<Entry>> {
@@ -187,7 +191,7 @@ impl Inner {
     /// Reads entries: all of the range, or about `bytes_max` bytes of it and at least one.
     pub(super) async fn read(self: &Arc<Self>, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         if let Some(wal) = self.wal.try_read()
-            && range.start >= wal.recent_from[0]
+            && wal.has_in_memory(range.start)
         {
             return wal.read(range, bytes_max, self.keyring.as_deref());
         }
@@ -289,7 +293,7 @@ async fn follow_up(store: Weak<Inner>) {
 }
 
 async fn blocking<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    host::spawn_blocking(job).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    host::blocking(job).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 /// The index behind a position.

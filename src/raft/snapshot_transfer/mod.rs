@@ -4,8 +4,8 @@
 //! Guarantees: a transfer that was cut goes on behind the last byte that arrived, so that a cut costs less than one part; one
 //! that was begun goes to its end with the file it began with, also if newer ones are made meanwhile, as long as the log
 //! continues that file; all transfers of a node together keep to one limit; parts travel on a channel of their own and are
-//! read, summed and written on threads that no request waits for; a file is only installed after its SHA-256, its own
-//! checksums and its state hash were verified. Leaves out: when a snapshot is needed (openraft).
+//! read, summed and written on threads that no request waits for; a file is only installed if it has the SHA-256 of the
+//! one that its sender verified. Leaves out: when a snapshot is needed (openraft).
 //!
 //! Parts are not compressed once more: the file is made of zstd frames already (`state::snapshot`), and a second pass finds
 //! nothing (`a_part_does_not_shrink_by_compressing_it_once_more` holds that).

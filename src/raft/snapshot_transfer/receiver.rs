@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::TransferMetrics;
 use crate::encryption::DataFile;
-use crate::host::spawn_blocking;
+use crate::host;
 use crate::raft::messages::{SnapshotOffer, SnapshotPart};
 use crate::types::LogPosition;
 
@@ -68,7 +68,7 @@ pub(in crate::raft) fn is_incoming(name: &str) -> bool {
 
 /// Runs file operations where they may block.
 async fn off_the_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    spawn_blocking(work).await.map_err(io::Error::from)?
+    host::blocking(work).await.map_err(io::Error::from)?
 }
 
 impl Receiver {
@@ -138,6 +138,7 @@ impl Receiver {
             let sound = crc32c::crc32c(&part.bytes) == part.crc;
             if sound && is_next {
                 file.write_all_at(&part.bytes, offset)?;
+                file.write_back(offset..end);
                 if syncs {
                     file.sync_data()?;
                 }

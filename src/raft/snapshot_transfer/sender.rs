@@ -17,7 +17,7 @@ use super::holds::Hold;
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
-use crate::host::spawn_blocking;
+use crate::host;
 use crate::raft::background;
 use crate::raft::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::network::{PeerClient, PeerError, unexpected};
@@ -256,7 +256,7 @@ impl<'a> Transfer<'a> {
             let crc = crc32c::crc32c(&bytes);
             std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes: Bytes::from(bytes) })
         };
-        Ok(spawn_blocking(read).await.map_err(std::io::Error::from)??)
+        Ok(host::blocking(read).await.map_err(std::io::Error::from)??)
     }
 
     fn count(&mut self, part: &SnapshotPart) {

@@ -71,11 +71,12 @@ impl Draft {
     /// # Errors
     /// The file can't be made.
     pub fn create(temporary: &Path) -> io::Result<Self> {
-        let mut file = DataFile::create(temporary)?;
+        // No log of this node waits behind it.
+        let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
         file.write_all(&vec![0; HEADER_ROOM])?;
         Ok(Self {
             temporary: Some(temporary.to_owned()),
-            out: BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file)),
+            out: BufWriter::with_capacity(WRITE_BUFFER_BYTES, file),
             at: HEADER_ROOM as u64,
             heads: Vec::new(),
             compressor: compressor()?,

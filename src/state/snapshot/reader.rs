@@ -275,9 +275,9 @@ impl<R: Read> SnapshotReader<R> {
             return Ok(plain.into());
         }
         self.source.fill_checked(&mut self.stored, head, at_byte)?;
-        // The decompressor writes at most what the slice holds, whatever the compressed bytes say.
-        let mut plain = vec![0; plain_len];
-        match self.decompressor.decompress_to_buffer(&self.stored, &mut plain[..]) {
+        // The decompressor writes at most what there is room for, whatever the compressed bytes say.
+        let mut plain = Vec::with_capacity(plain_len);
+        match self.decompressor.decompress_to_buffer(&self.stored, &mut plain) {
             Ok(len) if len == plain_len => Ok(plain.into()),
             Ok(len) => {
                 let what = format!("the block decompresses to {len} bytes instead of {plain_len}");

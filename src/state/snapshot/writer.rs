@@ -29,7 +29,7 @@ pub(super) const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// The file is synced each time this many bytes were written, so that the last sync, and whoever else syncs on that
 /// disk meanwhile (the log), never waits for the whole file.
-const SYNC_EVERY_BYTES: usize = 4 * 1024 * 1024;
+const SYNC_EVERY_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The fastest level of zstd that is not a trade of ratio for nothing.
 const ZSTD_LEVEL: i32 = 1;
@@ -74,7 +74,7 @@ fn write_temporary<E>(
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<SnapshotSummary, WriteError<E>> {
     let file = DataFile::create(temporary).map_err(|source| failed("create", temporary, source))?;
-    let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file));
+    let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file, Some(SYNC_EVERY_BYTES)));
     let (written, out) = encode(out, meta, keys, records).map_err(|error| match error {
         WriteError::Io { source, .. } => failed("write", temporary, source),
         error => error,
@@ -267,28 +267,37 @@ pub(super) fn pack<'a>(
     Ok(if worth_it { (FLAG_ZSTD, packed) } else { (0, plain) })
 }
 
-/// A file that is synced while it grows.
+/// A file that goes to the disk while it grows.
 pub(super) struct SyncingFile {
     pub(super) file: DataFile,
-    /// Bytes since the last sync.
-    unsynced: usize,
+    /// After so many bytes it waits until they are there.
+    sync_every: Option<u64>,
+    /// Its length, and how much of it has set out for the disk, and is synced.
+    end: u64,
+    sent: u64,
+    synced: u64,
 }
 
 impl SyncingFile {
-    pub(super) fn new(file: DataFile) -> Self {
-        Self { file, unsynced: 0 }
+    /// Of an empty file.
+    pub(super) fn new(file: DataFile, sync_every: Option<u64>) -> Self {
+        Self { file, sync_every, end: 0, sent: 0, synced: 0 }
     }
 }
 
 impl Write for SyncingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Before the write, not behind it: an interrupted sync may be tried again, a write that was done may not.
-        if self.unsynced >= SYNC_EVERY_BYTES {
+        if self.sync_every.is_some_and(|every| self.end - self.synced >= every) {
             self.file.sync_data()?;
-            self.unsynced = 0;
+            self.synced = self.end;
         }
         let len = self.file.write(bytes)?;
-        self.unsynced += len;
+        self.end += len as u64;
+        if self.end - self.sent >= WRITE_BUFFER_BYTES as u64 {
+            self.file.write_back(self.sent.max(self.synced)..self.end);
+            self.sent = self.end;
+        }
         Ok(len)
     }
 

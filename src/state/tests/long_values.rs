@@ -131,6 +131,24 @@ fn a_crash_at_any_step_of_writing_removing_and_moving_loses_no_value_and_no_coun
 }
 
 #[test]
+fn a_load_that_fails_at_any_value_or_row_tells_that_failure_and_leaves_no_marker() {
+    let mut source = Harness::new();
+    entries().into_iter().for_each(|entry| drop(source.enter(entry)));
+    let pinned = source.machine.pin();
+    for nth in 1.. {
+        let engine = crate::storage::MemoryEngine::new();
+        engine.fail(FaultPoint::Commit, nth);
+        let Err(refused) = load(&engine, pinned.applied(), pinned.records()) else {
+            assert!(nth > 20 && !led_to(&engine).is_empty(), "{nth}");
+            return check_counts(&engine);
+        };
+        assert!(matches!(refused, LoadError::Engine(Error::Io { .. })), "write {nth}: {refused}");
+        engine.crash(usize::MAX);
+        assert_eq!(engine.get(&StorageKey::Applied.encode()).unwrap(), None);
+    }
+}
+
+#[test]
 fn of_a_file_that_is_mostly_waste_the_rest_is_moved_and_the_file_removed() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::VALUE_FILES)));

@@ -2,9 +2,8 @@
 
 import plot
 import report
-from cluster import NODES
 from growth import (
-    CLIENTS, KINDS, LATENCY_PANEL, VALUE_BYTES, Section, Watcher, count_name, filled_bytes, latency_lines, line,
+    CLIENTS, KINDS, LATENCY_PANEL, VALUE_BYTES, Section, Watcher, filled_bytes, latency_lines, line,
     verdict, written_bytes,
 )  # fmt: skip
 
@@ -31,34 +30,6 @@ def sweep_figure(file, title, x, ticks, x_label, by_kind, panels=(), rate_log=Tr
         one for kind, results in by_kind.items() for one in latency_lines(kind, x, results, COLORS[kind])
     ]
     return {"file": file, "title": title, "panels": [rate, latency, *(axis | panel for panel in panels)]}
-
-
-def keys(bench):
-    """Gets and puts on more and more keys."""
-    counts = bench.options.keys
-    written = written_bytes(bench.options.seconds * len(counts), VALUE_BYTES)
-    bench.need_disk(filled_bytes(max(counts), VALUE_BYTES) + written)
-    by_kind, rows, memory = {"get": [], "put": []}, [], []
-    with bench.cluster() as (quorate, processes):
-        filled = 0
-        for count in counts:
-            bench.fill(quorate, processes, filled, count, VALUE_BYTES)
-            filled = count
-            for kind, results in by_kind.items():
-                results.append(bench.cell(quorate, kind, count))
-            memory.append(processes.memory_mib())
-            get, put = (by_kind[kind][-1] for kind in ("get", "put"))
-            disk = report.figure(processes.disk_bytes() / len(NODES) / (1 << 20))
-            rows.append([f"{count:,}", *figures_of(get), *figures_of(put), *map(report.figure, memory[-1]), disk])
-    head = ["keys", "gets/s", "p50 ms", "p99 ms", "puts/s", "p50 ms", "p99 ms", "RSS MiB", "at most", "disk MiB a node"]
-    resident = {"title": "Resident memory of the largest node", "y_label": "MiB", "series": [
-        line("after the loads", counts, [now for now, _ in memory], plot.BLUE),
-        line("most so far", counts, [most for _, most in memory], plot.GREY, dashed=True),
-    ]}  # fmt: skip
-    names = [count_name(count) for count in counts]
-    figure = sweep_figure("growth-keys.svg", "By number of keys", counts, names, "keys", by_kind, [resident], rate_log=False)
-    about = f"{CLIENTS} clients, {VALUE_BYTES}-byte values; one cluster that is filled further each time. RSS is that of the largest node"
-    return Section(about, report.table(head, rows), [figure], {"counts": counts, "by_kind": by_kind, "memory": memory})
 
 
 def clients(bench):

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::TryStreamExt as _;
-use sha2::{Digest as _, Sha256};
 
 use super::catalogue::{Catalogue, CatalogueError};
 use super::layout::{self, Kind};
@@ -23,6 +22,7 @@ use super::repository::{PART_BYTES, Repository, StoreError, part_bytes};
 use super::seal::{Identities, Recipients};
 use super::transfer::{self, FetchError, StoreDataError};
 use crate::clock;
+use crate::codec::sha256::Sha256;
 use crate::types::{ClusterId, WallTime};
 
 /// A manifest of the copy names so many new objects at most, so that an interruption costs little.
@@ -306,7 +306,7 @@ async fn as_it_is(
         Ok::<(), CopyError>(())
     };
     let copied = copied.await;
-    let whole = Sha(hash.finalize().into()) == object.sha256 && bytes == object.bytes;
+    let whole = Sha(hash.finalize()) == object.sha256 && bytes == object.bytes;
     match copied {
         Ok(()) if whole => upload.complete().await.map_err(CopyError::TargetStore)?,
         Ok(()) => {
@@ -343,7 +343,7 @@ async fn sha_of(repository: &Repository, name: &str) -> Result<Sha, StoreError> 
     while let Some(piece) = stream.try_next().await? {
         hash.update(&piece);
     }
-    Ok(Sha(hash.finalize().into()))
+    Ok(Sha(hash.finalize()))
 }
 
 /// A file that is removed when it is let go.

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use age::secrecy::ExposeSecret as _;
-use sha2::{Digest, Sha256};
 
 use super::written;
+use crate::codec::sha256::Sha256;
 
 /// Compression of what is archived. Blocks of snapshots are compressed already; on these it costs little.
 const ZSTD_LEVEL: i32 = 3;
@@ -269,7 +269,7 @@ impl<W: Write> SealWriter<W> {
             Cipher::Age(out) => out.finish()?,
         };
         out.flush()?;
-        let sealed = Sealed { bytes: out.bytes, sha256: out.hash.finalize().into(), plain_bytes: self.plain_bytes };
+        let sealed = Sealed { bytes: out.bytes, sha256: out.hash.finalize(), plain_bytes: self.plain_bytes };
         Ok((sealed, out.inner))
     }
 }
@@ -356,7 +356,7 @@ mod tests {
         writer.write_all(content).unwrap();
         let (sealed, bytes) = writer.finish().unwrap();
         assert_eq!(sealed.bytes, bytes.len() as u64);
-        assert_eq!(sealed.sha256, <[u8; 32]>::from(Sha256::digest(&bytes)));
+        assert_eq!(sealed.sha256[..], <sha2::Sha256 as sha2::Digest>::digest(&bytes)[..]);
         assert_eq!(sealed.plain_bytes, content.len() as u64);
         bytes
     }

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -21,6 +20,7 @@ use super::repository::{PART_BYTES, Repository, StoreError, part_bytes};
 use super::seal::{Identities, OpenError, OpenReader, Recipients, SealWriter, Sealed};
 use super::segment::{SegmentHeader, SegmentWriter, StateMark};
 use super::times;
+use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::host;
 use crate::state::LogEntry;
@@ -376,7 +376,7 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
 /// to the object as well.
 fn is_whole<R: Read>(object: &Object, mut hashed: Hashing<R>) -> Result<(), FetchError> {
     io::copy(&mut hashed, &mut io::sink()).map_err(|error| damaged(object, error.to_string()))?;
-    if Sha(hashed.hash.finalize().into()) == object.sha256 {
+    if Sha(hashed.hash.finalize()) == object.sha256 {
         return Ok(());
     }
     Err(damaged(object, "its SHA-256 is not that of the manifest".into()))

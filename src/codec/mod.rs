@@ -13,5 +13,6 @@ pub(crate) mod golden;
 pub mod ordered;
 #[cfg(test)]
 pub(crate) mod pages;
+pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;

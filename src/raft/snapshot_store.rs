@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 
 use super::clocks::Clocks;
 use super::membership::{MembershipError, decode_membership};
 use super::retention::is_outgrown;
 use super::snapshot_transfer::is_incoming;
 use super::types::SnapshotMeta;
+use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::state::PinnedState;
 use crate::state::snapshot::{self, SnapshotError};
@@ -210,7 +210,7 @@ impl SnapshotHandle {
 fn digest_of(path: &Path) -> io::Result<(u64, [u8; 32])> {
     let mut digest = Sha256::new();
     let bytes = io::copy(&mut io::BufReader::with_capacity(DIGEST_BUFFER_BYTES, DataFile::open(path)?), &mut digest)?;
-    Ok((bytes, digest.finalize().into()))
+    Ok((bytes, digest.finalize()))
 }
 
 /// What the file of a snapshot is called.

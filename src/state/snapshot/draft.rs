@@ -71,7 +71,7 @@ impl Draft {
     /// # Errors
     /// The file can't be made.
     pub fn create(temporary: &Path) -> io::Result<Self> {
-        // No log of this node waits behind it.
+        // Synced only at its end: somebody waits for the cluster, and the disk keeps up by itself.
         let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
         file.write_all(&vec![0; HEADER_ROOM])?;
         Ok(Self {

@@ -9,7 +9,6 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Decompressor;
 
@@ -21,6 +20,7 @@ use super::format::{
 use super::tally::{RecordOrder, Tally};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
+use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
 
@@ -322,7 +322,7 @@ impl<R: Read> SnapshotReader<R> {
             records: footer.records,
             keys: footer.keys,
             file_bytes: footer.file_bytes,
-            sha256: self.source.sha256.take().map(|sha256| sha256.finalize().into()).unwrap_or_default(),
+            sha256: self.source.sha256.take().map(|sha256| sha256.finalize()).unwrap_or_default(),
         });
         Ok(())
     }

@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
 use zstd::bulk::Compressor;
 use zstd::zstd_safe;
 
@@ -19,8 +18,9 @@ use super::format::{
     SECTION_RECORDS, encode_preamble, put_record, record_bytes_max, section_of,
 };
 use super::tally::{RecordOrder, Tally};
-use super::{SnapshotMeta, SnapshotSummary, WriteError, reader};
+use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::codec::framed;
+use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::state::{Level, VersionedRecord};
 
@@ -81,8 +81,9 @@ fn write_temporary<E>(
     })?;
     let file = out.into_inner().map_err(|error| failed("write", temporary, error.into_error()))?.file;
     file.sync_all().map_err(|source| failed("sync", temporary, source))?;
-    let found = reader::verify(temporary).map_err(WriteError::ReadBack)?;
-    if found != written {
+    // Checksums cover each byte, and the state hash each record; the SHA-256 would take longer than all of that.
+    let found = SnapshotReader::open(temporary).and_then(|reader| reader.without_sha256().finish());
+    if (SnapshotSummary { sha256: written.sha256, ..found.map_err(WriteError::ReadBack)? }) != written {
         return Err(WriteError::ReadBackDiffers);
     }
     Ok(written)
@@ -150,13 +151,13 @@ pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteErro
     let later = &meta.targets.later;
     if later.level > Level::COMPACTION {
         version = FORMAT_VERSION;
-        body = postcard::to_extend(&(&meta.targets, later, later.internal, &later.quotas), body).map_err(mismatch)?;
+        body = postcard::to_io(&(&meta.targets, later, later.internal, &later.quotas), body).map_err(mismatch)?;
     } else if later.level > Level::FIRST {
         version = FORMAT_LEVELS;
-        body = postcard::to_extend(&(&meta.targets, later), body).map_err(mismatch)?;
+        body = postcard::to_io(&(&meta.targets, later), body).map_err(mismatch)?;
     } else if !meta.targets.is_empty() {
         version = FORMAT_TARGETS;
-        body = postcard::to_extend(&meta.targets, body).map_err(mismatch)?;
+        body = postcard::to_io(&meta.targets, body).map_err(mismatch)?;
     }
     let frame = framed::seal(HEADER_MAGIC, version, &body);
     if frame.len() > HEADER_BYTES_MAX {
@@ -235,7 +236,7 @@ impl<W: Write> Encoder<W> {
             records: tally.records,
             keys,
             file_bytes: self.at,
-            sha256: self.sha256.finalize().into(),
+            sha256: self.sha256.finalize(),
         };
         Ok((summary, self.out))
     }

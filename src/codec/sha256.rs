@@ -1,0 +1,34 @@
+//! SHA-256 of snapshots and archives, which pass through it whole: by ring, since the crate sha2 is far slower on a processor without
+//! instructions for it.
+
+use std::io;
+
+use ring::digest::{Context, SHA256};
+
+/// A digest in the making.
+pub(crate) struct Sha256(Context);
+
+impl Sha256 {
+    pub(crate) fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    pub(crate) fn update(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.update(bytes.as_ref());
+    }
+
+    pub(crate) fn finalize(self) -> [u8; 32] {
+        self.0.finish().as_ref().try_into().expect("256 bits")
+    }
+}
+
+impl io::Write for Sha256 {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -198,7 +198,7 @@ impl Call {
             return None;
         }
         let (id, leader) = api.node().leader()?;
-        if id == api.node().status().id || leader.client_url.is_empty() {
+        if id == api.node().status_without_sizes().id || leader.client_url.is_empty() {
             return None;
         }
         let path = self.head.uri.path_and_query().map_or("/", |path| path.as_str());
@@ -244,7 +244,7 @@ impl Call {
     }
 
     fn details(&self, api: &Api, headers: &mut HeaderMap) {
-        let status = api.node().status();
+        let status = api.node().status_without_sizes();
         let mut set = |name: &'static str, value: HeaderValue| headers.insert(HeaderName::from_static(name), value);
         set("quorate-term", status.term.get().into());
         set("quorate-cluster", status.cluster_id.get().into());

@@ -11,7 +11,7 @@ use super::level::Levels;
 use super::neighbours::Neighbour;
 use crate::clock;
 use crate::raft::SnapshotHandle;
-use crate::raft::{RaftRole, RaftStatus};
+use crate::raft::{RaftNode, RaftRole, RaftStatus};
 use crate::state::Quota;
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
@@ -164,6 +164,23 @@ impl Node {
     /// This node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
+        self.status_with(|raft| {
+            let reader = raft.reader();
+            Sizes {
+                log_bytes: raft.log_bytes(),
+                state_bytes: reader.engine_bytes().unwrap_or(0),
+                overlay_bytes: reader.overlay_bytes() as u64,
+                snapshot_bytes: raft.snapshot_bytes(),
+            }
+        })
+    }
+
+    /// As [`Self::status`] with sizes of zero: they take a look at each file of the state, which no request should wait for.
+    pub(crate) fn status_without_sizes(&self) -> NodeStatus {
+        self.status_with(|_| Sizes::default())
+    }
+
+    fn status_with(&self, sizes: fn(&RaftNode) -> Sizes) -> NodeStatus {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let timers = self.0.timers;
         let identity = self.0.desk.identity();
@@ -223,12 +240,7 @@ impl Node {
         status.revision = applied.revision;
         status.compacted_revision = applied.compacted;
         status.state_hash = format!("{:032x}", applied.hash);
-        status.sizes = Sizes {
-            log_bytes: raft.log_bytes(),
-            state_bytes: reader.engine_bytes().unwrap_or(0),
-            overlay_bytes: reader.overlay_bytes() as u64,
-            snapshot_bytes: raft.snapshot_bytes(),
-        };
+        status.sizes = sizes(raft);
         status.readiness = self.believed_ready(&status, &of_raft);
         status
     }

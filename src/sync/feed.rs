@@ -53,7 +53,7 @@ impl Line {
 impl Keeper {
     /// Does what comes next, until something else does.
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
-        let own = self.node.status().cluster_id;
+        let own = self.node.status_without_sizes().cluster_id;
         let teller = Teller::new(own, declaration.data.clone());
         let mut line = Line { declaration: declaration.clone(), files: self.files.clone(), teller, taker: None };
         // It falls behind also while the sink is away.
@@ -101,7 +101,7 @@ impl Keeper {
         let gap = line.teller.sign(Sign::Gap(at.revision, to));
         self.deliver(line, vec![gap]).await;
         let comparing = (!line.declaration.changes_only).then(Comparing::default);
-        let now = Progress { source: Some(self.node.status().cluster_id), revision: to, comparing };
+        let now = Progress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
         self.note(&mut at, now).await?;
         Err(Stop::Changed)
     }

@@ -38,7 +38,7 @@ impl Keeper {
         let source = self.source(declaration).map_err(Stop::Trouble)?;
         let parts = &declaration.data;
         let (cluster, newest) = self.look(&source, parts).await?;
-        sound(&mirror.progress, self.node.status().cluster_id, cluster, newest).map_err(Stop::Trouble)?;
+        sound(&mirror.progress, self.node.status_without_sizes().cluster_id, cluster, newest).map_err(Stop::Trouble)?;
         if !mirror.is_switching {
             self.refuse_loop(declaration).await?;
         }
@@ -97,7 +97,7 @@ impl Keeper {
     /// look.
     async fn refuse_loop(&mut self, declaration: &SyncDeclaration) -> Result<(), Stop> {
         let Ok(theirs) = self.their_syncs(declaration).await else { return Ok(()) };
-        let own = self.node.status().cluster_id.get();
+        let own = self.node.status_without_sizes().cluster_id.get();
         let overlap = |one: &str, other: &str| one.starts_with(other) || other.starts_with(one);
         let is_of_it = |sync: &SyncInfo| {
             let is_active = !matches!(sync.state, SyncState::Paused | SyncState::Switching);

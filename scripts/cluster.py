@@ -162,13 +162,15 @@ class Processes:
 
     def disk_bytes(self, pattern="*"):
         """What all files below the folder take, or those that a pattern names and what lies below them."""
-        total = 0
+        # By inode: log and state share files.
+        sizes = {}
         for top in self.folder.glob(pattern):
             for file in [top, *(os.path.join(folder, name) for folder, _, names in os.walk(top) for name in names)]:
                 # Files come and go while nodes run.
                 with contextlib.suppress(OSError):
-                    total += os.lstat(file).st_blocks * 512
-        return total
+                    found = os.lstat(file)
+                    sizes[found.st_ino] = found.st_blocks * 512
+        return sum(sizes.values())
 
     def stop(self, name, how):
         """Sends a signal and waits for the end."""

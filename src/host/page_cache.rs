@@ -4,22 +4,10 @@
 
 use std::fs::File;
 use std::ops::Range;
-use std::path::Path;
-
-/// The first bytes of a file, which are on the disk, will not be read soon. A page that reaches beyond them stays.
-pub(crate) fn release(path: &Path, bytes: u64) {
-    if let Ok(file) = File::open(path) {
-        not_needed(&file, 0..bytes);
-    }
-}
 
 /// Has the disk begin with bytes that were just written, so that it works while the writer does, and a sync finds little left.
 pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
     // Linux begins to write such pages, and keeps those that are not written at once; no safe call does only the first.
-    not_needed(file, bytes);
-}
-
-fn not_needed(file: &File, bytes: Range<u64>) {
     #[cfg(target_os = "linux")]
     if let Some(len) = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start)) {
         let _ = rustix::fs::fadvise(file, bytes.start, Some(len), rustix::fs::Advice::DontNeed);

@@ -15,7 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use crate::encryption;
-use crate::storage::{self, Batch, Engine, Location, MemoryEngines, Order, Owner, Scan, SledConfig, Values};
+use crate::storage::{
+    self, Batch, Chunk, Engine, Linked, Location, Logged, MemoryEngines, Order, Owner, Scan, SledConfig, Values,
+};
 
 /// The part of an engine's memory that is for pages which were only read; the rest is for freshly written ones, and a
 /// checkpoint that finds more of those closes the engine and opens it again, which takes 0.1 to 0.2 s.
@@ -284,6 +286,14 @@ impl Generation {
 impl Values for Generation {
     fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, storage::Error> {
         self.with_values(|files| files.append(values))
+    }
+
+    fn link(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, storage::Error> {
+        self.with_values(|files| files.link(chunk, values))
+    }
+
+    fn linked(&self) -> Result<BTreeMap<u64, Linked>, storage::Error> {
+        self.with_values(|files| files.linked())
     }
 
     fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, storage::Error> {

@@ -121,8 +121,9 @@ impl LogKeeper {
                 self.holds.removed(index);
             }
             let mut due = written().saturating_sub(covered) >= due_bytes;
-            if !due && clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
-                due = newest.is_some_and(|newest| self.is_outgrown(&newest));
+            if clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
+                self.state.reader().look_for_purged_chunks();
+                due = due || newest.is_some_and(|newest| self.is_outgrown(&newest));
                 looked_at = clock::now();
             }
             if !due {

@@ -525,7 +525,7 @@ async fn open_state(
     let home = EngineHome::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
-    Ok(StateStore::new(started, home, config.state.clone(), snapshots, state_metrics, fatal.clone())?)
+    Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
 }
 
 /// Has the figures of the log told, and those that are looked up when somebody asks. Behind all that may find data to be lost: the

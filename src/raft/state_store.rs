@@ -18,6 +18,7 @@ use super::background;
 use super::checkpoint::CheckpointThread;
 use super::engine_home::{EngineHome, Generation};
 use super::fatal::Fatal;
+use super::log_store::Origins;
 use super::membership::{decode_membership, encode_membership};
 use super::metrics::StateMetrics;
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
@@ -105,6 +106,7 @@ pub(super) struct StateStore {
     generation: Arc<Generation>,
     checkpoint: CheckpointThread,
     home: EngineHome,
+    origins: Arc<Origins>,
     config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
     applied: watch::Sender<AppliedTo>,
@@ -123,6 +125,7 @@ impl StateStore {
     pub(super) fn new(
         started: Started,
         home: EngineHome,
+        origins: Arc<Origins>,
         config: StateConfig,
         snapshots: Arc<SnapshotStore>,
         metrics: StateMetrics,
@@ -158,6 +161,7 @@ impl StateStore {
                 generation,
                 checkpoint,
                 home,
+                origins,
                 config,
                 reader,
                 applied,
@@ -184,10 +188,10 @@ impl StateStore {
                 self.machine.apply_membership(position, encode_membership(&self.membership));
             }
             EntryPayload::Normal(batch) => {
-                let commands = batch.decode().map_err(io::Error::other)?;
+                let (commands, origins) = batch.decode_logged(self.origins.take(position)).map_err(io::Error::other)?;
                 self.metrics.commands_per_entry.observe(commands.len() as f64);
                 self.metrics.commands.inc_by(commands.len() as u64);
-                let outcomes = self.machine.apply(position, &commands).map_err(io::Error::other)?;
+                let outcomes = self.machine.apply_logged(position, &commands, origins).map_err(io::Error::other)?;
                 return Ok(ApplyReply(outcomes));
             }
         }
@@ -287,6 +291,24 @@ impl StateStore {
     #[cfg(test)]
     pub(super) async fn checkpoint_now(&self) {
         self.checkpoint.make_room().await;
+    }
+
+    /// The same, and removes all that can go.
+    #[cfg(test)]
+    pub(super) fn settle(&self) {
+        let checkpointer = self.machine.checkpointer();
+        checkpointer.run().unwrap();
+        // Twice in a row: each step waits for the one that the thread is at, which may bring more.
+        let mut idle = 0;
+        while idle < 2 {
+            checkpointer.compact().unwrap();
+            idle = if checkpointer.work_now() == Some(None) { idle + 1 } else { 0 };
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn size_on_disk(&self) -> u64 {
+        crate::storage::Engine::size_on_disk(&*self.generation).unwrap()
     }
 
     /// Lets go of the engine, so that it can be opened again.

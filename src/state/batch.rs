@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Command, Operation};
 use super::level::Level;
+use super::origins::ValueOrigins;
 use crate::codec::shared;
+use crate::storage::{LINKED_BYTES_MIN, Origin};
 use crate::types::WallTime;
 
 impl Operation {
@@ -101,7 +103,7 @@ impl Batch {
         let format = formats.max().unwrap_or(BATCH_OF_TXNS);
         out.push(format);
         let encoded =
-            if format < BATCH_OF_KINDS { postcard::to_extend(commands, out) } else { encode_kinds(commands, out) };
+            if format < BATCH_OF_KINDS { postcard::to_io(commands, out) } else { encode_kinds(commands, out) };
         // An empty batch in its place would end every replica that applies it.
         Self(Bytes::from(encoded.expect("plain data into a growing vector can't fail")))
     }
@@ -111,9 +113,20 @@ impl Batch {
     /// # Errors
     /// [`BatchError`] if the bytes are no batch or from a newer format.
     pub fn decode(&self) -> Result<Vec<Command>, BatchError> {
+        shared::from(&self.0, || self.commands())
+    }
+
+    /// As [`Self::decode`], and tells where their long values stand, if it is known where the batch does.
+    pub(crate) fn decode_logged(&self, origin: Option<Origin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
+        let Some(origin) = origin else { return Ok((self.decode()?, ValueOrigins::default())) };
+        let (commands, found) = shared::finding(&self.0, LINKED_BYTES_MIN, || self.commands());
+        Ok((commands?, ValueOrigins::new(&origin, found)))
+    }
+
+    fn commands(&self) -> Result<Vec<Command>, BatchError> {
         let commands: Vec<Command> = match self.0.split_first() {
-            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => shared::from(&self.0, || postcard::from_bytes(body))?,
-            Some((&BATCH_OF_KINDS, body)) => shared::from(&self.0, || decode_kinds(body))?,
+            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => postcard::from_bytes(body)?,
+            Some((&BATCH_OF_KINDS, body)) => decode_kinds(body)?,
             Some((&version, _)) if version > BATCH_VERSION => return Err(BatchError::Newer(version)),
             _ => return Err(BatchError::Malformed("no version".into())),
         };
@@ -162,9 +175,9 @@ impl Batch {
 }
 
 fn encode_kinds(commands: &[Command], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    commands.iter().try_fold(postcard::to_extend(&commands.len(), out)?, |out, command| {
+    commands.iter().try_fold(postcard::to_io(&commands.len(), out)?, |out, command| {
         let head = (command.operation.kind(), postcard::experimental::serialized_size(command)?);
-        postcard::to_extend(command, postcard::to_extend(&head, out)?)
+        postcard::to_io(command, postcard::to_io(&head, out)?)
     })
 }
 

@@ -106,7 +106,7 @@ impl Checkpointer {
         if self.is_wanted(signal) && self.lateness() < 100 {
             return Some(Work::Checkpoint);
         }
-        self.store.compaction.lock().has_work().then_some(Work::Compaction)
+        (signal.is_look_due || self.store.compaction.lock().has_work()).then_some(Work::Compaction)
     }
 
     /// How far compaction is behind what is written, in percent: at 0 it has time, from 100 on it must neither rest nor wait for the
@@ -206,8 +206,8 @@ impl From<LayerError> for Error {
 }
 
 /// Writes the records of a layer whose long values are `filed`. `chain` tells how the versions of a key hang together that
-/// stand before them; it is asked once for each key, in their order. Gives the pointers that lead to them, by key, to be written behind them: who sees a pointer sees what it
-/// leads to.
+/// stand before them; it is asked once for each key. Gives the pointers that lead to them, by key, to be written behind them: who
+/// sees a pointer sees what it leads to.
 pub(super) fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,

@@ -177,6 +177,7 @@ pub enum TxnOp {
         /// The key. It must be there if something is kept.
         key: Key,
         /// Its new value; `None` keeps the one that it has.
+        #[serde(default, deserialize_with = "shared::optional")]
         value: Option<Bytes>,
         /// The lease it is attached to, zero for none; `None` keeps the one that it has.
         lease: Option<LeaseId>,

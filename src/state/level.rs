@@ -9,6 +9,7 @@
 //! | 5 | users, and whose a lease is |
 //! | 6 | mirrors of other clusters |
 //! | 7 | feeds, which are mirrors without prefixes |
+//! | 8 | long values that stay where the log has written them |
 //!
 //! Guarantees: it stands in the state and only rises, by a command, so that it is the same on every member behind the same entry;
 //! below level 2 every byte is written as the first version writes it. Leaves out: when it is raised (`node`).
@@ -45,8 +46,10 @@ impl Level {
     pub const MIRRORS: Self = Self(6);
     /// The first with feeds.
     pub const FEEDS: Self = Self(7);
+    /// The first whose files of values may be chunks of the log.
+    pub const LINKED_VALUES: Self = Self(8);
     /// The newest that this program knows.
-    pub const NEWEST: Self = Self(7);
+    pub const NEWEST: Self = Self(8);
 
     /// Wraps a plain number.
     #[must_use]

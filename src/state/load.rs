@@ -256,10 +256,7 @@ fn make_rows(
     let mut writer = BatchWriter::new(|batch| hand_on(Rows::Batch(batch)));
     let (mut pointers, mut seen) = (Pointers::default(), Seen::default());
     for (chunk, filed) in chunks {
-        // All keys first: so the processor waits for many words of the filter at once.
-        let hashes: Vec<u64> = chunk.iter().map(|(key, _)| xxh3_64(key)).collect();
-        let mut are_new = hashes.into_iter().map(|hash| seen.insert(hash)).collect::<Vec<_>>().into_iter();
-        let chain = |key: &Bytes| if are_new.next() == Some(true) { Ok(Chain::default()) } else { pointers.chain(key) };
+        let chain = |key: &Bytes| if seen.insert(xxh3_64(key)) { Ok(Chain::default()) } else { pointers.chain(key) };
         for (key, row) in write_records(&mut writer, &chunk, level, chain, &filed)? {
             pointers.hold(key, row);
         }

@@ -4,7 +4,8 @@
 //! records say where they stand. How many bytes of each file count stands in the engine: what a checkpoint adds is written with
 //! its marker, what compaction frees with the removal. So a crash leaves at most values that nothing leads to, and that no
 //! count knows. A file with nothing left that counts is removed behind the next flush. Of one that is mostly waste the rest is
-//! moved, a few values at a time; who held the old place finds the new one in the record (`history`).
+//! moved, a few values at a time; who held the old place finds the new one in the record (`history`). From
+//! [`Level::LINKED_VALUES`] on a chunk of the log may be such a file; all that it has beside its long values is waste.
 //!
 //! Guarantees: what the engine's marker covers has its values, whole, whenever the power goes; counts are exact, so that a file
 //! that is walked through and has anything left is damaged. Leaves out: when all this is done (`checkpoint`, `compaction`).
@@ -21,8 +22,13 @@ use super::overlay::LongValue;
 use super::rows::{Filed, decode_filed, refile};
 use super::schema::{StorageKey, decode_file_key, decode_owner, owner};
 use super::store::Store;
-use crate::storage::{Engine, Error, Location, Order, Owner, Scan, Values, Write};
+use crate::storage::{
+    BATCH_OPERATIONS_MAX, Engine, Error, Linked, Location, Logged, Order, Owner, Scan, Values, Write,
+};
 use crate::types::Revision;
+
+/// The most chunks that one checkpoint links: each file takes a write in the batch of the marker.
+const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
 
 /// The format byte of what is known of a file.
 const USE_FORMAT: u8 = 1;
@@ -50,7 +56,7 @@ impl Use {
         if self.live == 0 {
             return Write::Delete(key);
         }
-        let row = postcard::to_extend(&self, vec![USE_FORMAT]);
+        let row = postcard::to_io(&self, vec![USE_FORMAT]);
         Write::Put(key, row.expect("plain data is always serialized").into())
     }
 
@@ -108,12 +114,14 @@ impl Uses {
     }
 }
 
-/// The files, as the engine's rows have them. Changed only by who holds the store's durable marker.
+/// The files, as the engine's rows have them. Counts are changed only by who holds the store's durable marker.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     files: BTreeMap<u64, Use>,
     /// The file that is being cleared out, and how far.
     walk: Option<(u64, u64)>,
+    /// Those that the log has written, as they were last seen: it makes them grow, and lets go of them, without a word.
+    linked: BTreeMap<u64, Linked>,
 }
 
 impl Files {
@@ -131,14 +139,16 @@ impl Files {
             limit: usize::MAX,
             bytes_max: usize::MAX,
         })?;
+        let linked = values.linked()?;
         for (key, row) in rows {
             let (file, Use { live, bytes }) = (decode_file_key(&key)?, Use::decode(&row)?);
             let Some(found) = files.get_mut(&file).filter(|found| found.bytes >= bytes) else {
                 return Err(Error::Damaged(format!("file {file} of values is gone, or shorter than {bytes} bytes")));
             };
-            found.live = live;
+            // The log vouches for the rest of a chunk.
+            *found = Use { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
         }
-        Ok(Self { files, walk: None })
+        Ok(Self { files, walk: None, linked })
     }
 
     /// What the files have once these changes are made.
@@ -174,12 +184,22 @@ impl Files {
         empty
     }
 
-    /// A file of which less than half counts.
+    /// A file of which less than half counts. Not while the log has it: to move the rest would take room, and give none back.
     fn wasteful(&self) -> Option<u64> {
-        let waste = |used: &Use| used.bytes.saturating_sub(used.live);
-        let is_mostly = |used: &Use| used.live > 0 && waste(used) > used.live && waste(used) >= WASTE_BYTES_MIN;
-        let found = self.files.iter().find(|(_, used)| is_mostly(used));
-        found.map(|(file, _)| *file)
+        let is_mostly = |file, used: &Use| {
+            let own =
+                self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
+            let waste = own.saturating_sub(used.live);
+            used.live > 0 && waste > used.live && waste >= WASTE_BYTES_MIN
+        };
+        self.files.iter().find(|(file, used)| is_mostly(*file, used)).map(|(file, _)| *file)
+    }
+
+    /// The bytes in these files that are there for the log alone; `None` if it has none of them.
+    pub(super) fn bytes_of_the_log(&self) -> Option<u64> {
+        let shared = self.linked.iter().filter(|(_, linked)| linked.is_shared);
+        let live = |file| self.files.get(file).map_or(0, |used| used.live);
+        shared.map(|(file, linked)| linked.bytes.saturating_sub(live(file))).reduce(|sum, bytes| sum + bytes)
     }
 }
 
@@ -199,29 +219,62 @@ impl<'a> Filing<'a> {
     /// Writes values, and tells where they stand.
     pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<Place, Filed>, Error> {
         let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
-        let owned: Vec<_> = long.iter().map(|long| (owner(long.place), long.value.clone())).collect();
-        let locations = values.append(&owned)?;
-        locations.iter().for_each(|location| self.changes.add(location));
-        let filed = long.iter().zip(locations);
-        Ok(filed.map(|(long, location)| (long.place, Filed { location, hash: long.hash })).collect())
+        let mut filed = link(values, long)?;
+        let rest: Vec<_> = long.iter().filter(|long| !filed.contains_key(&long.place)).collect();
+        let owned: Vec<_> = rest.iter().map(|long| (owner(long.place), long.value.clone())).collect();
+        filed.extend(rest.into_iter().zip(values.append(&owned)?).map(filed_at));
+        filed.values().for_each(|filed| self.changes.add(&filed.location));
+        Ok(filed)
     }
 }
 
+fn filed_at((long, location): (&LongValue, Location)) -> (Place, Filed) {
+    (long.place, Filed { location, hash: long.hash })
+}
+
+/// Leaves as many values as can be where the log has them.
+fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<Place, Filed>, Error> {
+    let mut logged: Vec<_> = long.iter().filter_map(|long| Some((long, long.origin.as_ref()?))).collect();
+    logged.sort_unstable_by_key(|(_, origin)| (origin.chunk.start, origin.offset));
+    let mut filed = BTreeMap::new();
+    for run in logged.chunk_by(|one, next| one.1.chunk.start == next.1.chunk.start).take(LINKED_CHUNKS_MAX) {
+        let offered = run.iter().map(|(long, origin)| Logged {
+            owner: owner(long.place),
+            value: &long.value,
+            offset: origin.offset,
+        });
+        let locations = values.link(&run[0].1.chunk, &offered.collect::<Vec<_>>())?;
+        filed.extend(run.iter().map(|(long, _)| *long).zip(locations).map(filed_at));
+    }
+    Ok(filed)
+}
+
 impl Store {
+    fn look_at_linked(&self) -> Result<(), Error> {
+        let linked = self.engine.values().map(Values::linked).transpose()?.unwrap_or_default();
+        let files = &mut self.compaction.lock().files;
+        files.linked = linked;
+        *self.bytes_of_the_log.lock() = files.bytes_of_the_log();
+        Ok(())
+    }
+
     /// Flushes the engine, and removes the files in which nothing counts any more: nothing on the disk leads there now. The caller
     /// holds the durable marker.
     pub(super) fn flush(&self) -> Result<(), Error> {
         self.engine.flush()?;
         let empty = self.compaction.lock().files.take_empty();
-        match self.engine.values() {
-            Some(values) => empty.into_iter().try_for_each(|file| values.remove(file)),
-            None => Ok(()),
+        if let Some(values) = self.engine.values() {
+            empty.into_iter().try_for_each(|file| values.remove(file))?;
         }
+        self.look_at_linked()
     }
 
     /// Moves a few values out of a file that is mostly waste. `durable` is the revision of the engine's marker, which the caller
     /// holds.
     pub(super) fn clear_out(&self, durable: Revision) -> Result<(), Error> {
+        if std::mem::take(&mut self.signal.lock().is_look_due) {
+            self.look_at_linked()?;
+        }
         let engine = &*self.engine;
         let (file, from) = {
             let compaction = self.compaction.lock();

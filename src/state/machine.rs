@@ -16,6 +16,7 @@ use super::internal::{self, InternalChanges, InternalKey};
 use super::leases;
 use super::level::Level;
 use super::mirrors;
+use super::origins::ValueOrigins;
 use super::pinned::PinnedState;
 use super::reader::StateReader;
 use super::record::VersionedRecord;
@@ -223,6 +224,16 @@ impl StateMachine {
     /// # Errors
     /// The local disk failed. The machine is of no use then: drop it, and open the engine again.
     pub fn apply(&mut self, position: LogPosition, commands: &[Command]) -> Result<Vec<Outcome>, Error> {
+        self.apply_logged(position, commands, ValueOrigins::default())
+    }
+
+    /// As [`Self::apply`], for commands whose long values may stay where the log has them.
+    pub(crate) fn apply_logged(
+        &mut self,
+        position: LogPosition,
+        commands: &[Command],
+        origins: ValueOrigins,
+    ) -> Result<Vec<Outcome>, Error> {
         let soft = self.store.config.overlay_bytes_soft;
         let mut outcomes = Vec::with_capacity(commands.len());
         let mut boundary = self.store.boundary.lock();
@@ -230,6 +241,9 @@ impl StateMachine {
         let had_room = self.store.active_bytes() < soft;
         for command in commands {
             outcomes.push(carry_out(&self.store, &mut self.applied, position.term, command)?);
+        }
+        if self.applied.level >= Level::LINKED_VALUES && !origins.is_empty() {
+            self.store.users.note_origins(boundary.revision, origins);
         }
         self.applied.position = Some(position);
         boundary.clone_from(&self.applied);

@@ -22,6 +22,7 @@ mod log_entry;
 mod long_values;
 mod machine;
 mod mirrors;
+mod origins;
 mod overlay;
 mod pinned;
 mod query;

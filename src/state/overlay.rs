@@ -10,9 +10,10 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::chain::Place;
+use super::origins::ValueOrigins;
 use super::record::{Change, VersionedRecord};
 use super::rows::FILED_BYTES_MIN;
-use crate::storage::Order;
+use crate::storage::{Order, Origin};
 use crate::types::Revision;
 
 /// What one record costs beside key and value, in bytes: tree node, version, index row, reference counts (measured: 190 to
@@ -108,6 +109,8 @@ pub(super) struct LongValue {
     pub(super) place: Place,
     pub(super) hash: u128,
     pub(super) value: Bytes,
+    /// Where the log has it, if that is known.
+    pub(super) origin: Option<Origin>,
 }
 
 impl Layer {
@@ -122,7 +125,8 @@ impl Layer {
         if let Change::Put { value, .. } = &change
             && value.len() >= FILED_BYTES_MIN
         {
-            self.long_values.push(LongValue { place, hash, value: value.clone() });
+            self.bytes += size_of::<LongValue>();
+            self.long_values.push(LongValue { place, hash, value: value.clone(), origin: None });
         }
         let version = Version { revision, sub, change };
         match self.keys.entry(key) {
@@ -130,6 +134,13 @@ impl Layer {
                 entry.insert(Versions::One(version));
             }
             std::collections::btree_map::Entry::Occupied(mut entry) => entry.get_mut().push(version),
+        }
+    }
+
+    /// Notes where the log has the long values that came behind a revision.
+    pub(super) fn note_origins(&mut self, behind: Revision, mut origins: ValueOrigins) {
+        for long in self.long_values.iter_mut().rev().take_while(|long| long.place.revision > behind) {
+            long.origin = origins.take(&long.value);
         }
     }
 

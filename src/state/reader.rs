@@ -81,12 +81,21 @@ impl StateReader {
         self.store.overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
 
-    /// Bytes that the engine takes on disk.
+    /// Bytes that the engine takes on disk; of files that it shares with the log, its values.
     ///
     /// # Errors
     /// The local disk failed.
     pub fn engine_bytes(&self) -> Result<u64, Error> {
-        self.store.engine.size_on_disk()
+        let bytes = self.store.engine.size_on_disk()?;
+        Ok(bytes.saturating_sub(self.store.bytes_of_the_log.lock().unwrap_or(0)))
+    }
+
+    /// Has the checkpointer look whether the log has let go of files that it shared with the state: their room may be given back then.
+    pub(crate) fn look_for_purged_chunks(&self) {
+        if self.store.bytes_of_the_log.lock().is_some() {
+            self.store.signal.lock().is_look_due = true;
+            self.store.signalled.notify_all();
+        }
     }
 
     /// The changes of the revisions `from` to `to`, both included and as far as published, in order of

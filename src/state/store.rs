@@ -18,6 +18,7 @@ use super::command::RecordMeta;
 use super::compaction::{Compaction, Era};
 use super::history;
 use super::machine::StateConfig;
+use super::origins::ValueOrigins;
 use super::overlay::{Layer, Version};
 use super::record::{Change, VersionedRecord};
 use super::rows::Pointer;
@@ -45,6 +46,9 @@ pub(super) struct Store {
     pub(super) signalled: Condvar,
     /// Held while versions are removed, and to begin a copy. Taken behind `durable` and `signal`, never before.
     pub(super) compaction: Mutex<Compaction>,
+    /// What files of values hold for the log alone, as last seen; `None` if it shares none. Apart from `compaction`, which is held
+    /// while the engine writes.
+    pub(super) bytes_of_the_log: Mutex<Option<u64>>,
     /// Taken by readers before they look at `published`.
     era: ArcSwap<Era>,
 }
@@ -61,6 +65,8 @@ pub(super) struct Space {
 pub(super) struct Signal {
     /// A checkpoint is wanted whatever the size of the overlay.
     pub(super) requested: bool,
+    /// It is to be looked whether the log still has the files that it shared.
+    pub(super) is_look_due: bool,
     /// No checkpoint will follow.
     pub(super) closed: bool,
 }
@@ -153,6 +159,7 @@ impl Store {
             durable: Mutex::new(shared),
             signal: Mutex::new(Signal::default()),
             signalled: Condvar::new(),
+            bytes_of_the_log: Mutex::new(compaction.files.bytes_of_the_log()),
             compaction: Mutex::new(compaction),
             era: ArcSwap::from_pointee(Era(own)),
         }
@@ -310,6 +317,11 @@ impl Space {
             layers.active.insert(record, *hash);
         }
         hashes.into_iter().fold(0, u128::wrapping_add)
+    }
+
+    /// See [`Layer::note_origins`]. Only the writer calls it, within the entry.
+    pub(super) fn note_origins(&self, behind: Revision, origins: ValueOrigins) {
+        self.layers.write().active.note_origins(behind, origins);
     }
 
     fn freeze(&self, applied: &Arc<Applied>) -> Arc<Frozen> {

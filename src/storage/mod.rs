@@ -23,4 +23,4 @@ pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub use section::Section;
 pub use sled::{SledConfig, SledEngine};
 pub use spill::Spill;
-pub use values::{Location, Owner, Values};
+pub use values::{Chunk, LINKED_BYTES_MIN, Linked, Location, Logged, Origin, Owner, Values};

@@ -8,7 +8,10 @@
 //! Numbers are little-endian. Guarantees: a value is written by one call of the system, together with others where there are
 //! some, and read by one; no memory is copied on the way; what differs from what was written is [`Error::Damaged`]. A file is open
 //! only while it is written or was read last, so that a large store takes no more of them than a small one. Each opening begins a new
-//! file: behind what a crash cut off nothing is appended. Leaves out: when the last of it is synced (`sled`).
+//! file: behind what a crash cut off nothing is appended. Leaves out: when the last of it is synced (`sled`), and files that
+//! the log has written (`linked`).
+
+mod linked;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::engine::Error;
-use super::values::{HEAD_BYTES, Location, Owner, PREAMBLE_BYTES, Values};
+use super::values::{Chunk, HEAD_BYTES, Linked, Location, Logged, Owner, PREAMBLE_BYTES, Values};
 use crate::host::page_cache;
 
 /// The directory, in that of the store.
@@ -44,13 +47,30 @@ pub(super) struct ValueFiles {
     directory: PathBuf,
     writing: Mutex<Writing>,
     /// Snapshots and watchers read value after value.
-    last_read: Mutex<Option<(u64, Arc<File>)>>,
+    last_read: Mutex<Option<Arc<Opened>>>,
+}
+
+/// A file that is open to be read.
+struct Opened {
+    number: u64,
+    file: File,
+    /// Where it is linked.
+    heads: Option<File>,
+}
+
+impl Opened {
+    /// Reads a head and its value.
+    fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(into, offset)?;
+        self.heads.as_ref().map_or(Ok(()), |heads| linked::read_head(heads, offset + HEAD_BYTES, &mut into[..HEAD]))
+    }
 }
 
 struct Writing {
     /// The number of the next file.
     next: u64,
     current: Option<Current>,
+    link: Option<linked::Link>,
     /// What was written to since the last sync.
     unsynced: Vec<Arc<File>>,
     /// Why a sync on the way has failed: the system tells that only once.
@@ -69,8 +89,10 @@ struct Current {
 impl ValueFiles {
     /// Those in the directory of a store, which this process has locked.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
-        let writing = Mutex::new(Writing { next: 1, current: None, unsynced: Vec::new(), failed: None });
+        let writing = Mutex::new(Writing { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
         let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
+        linked::remove_strays(&files.directory)
+            .map_err(|source| Error::Io { action: format!("tidy {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
         }
@@ -93,23 +115,28 @@ impl ValueFiles {
     }
 
     /// Opens a file to read; `None` if there is none.
-    fn opened(&self, number: u64) -> io::Result<Option<Arc<File>>> {
+    fn opened(&self, number: u64) -> io::Result<Option<Arc<Opened>>> {
         let mut last = self.last_read.lock();
-        if last.as_ref().is_none_or(|last| last.0 != number) {
-            match File::open(self.path(number)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                opened => *last = Some((number, Arc::new(opened?))),
-            }
+        if last.as_ref().is_none_or(|last| last.number != number) {
+            // First, since they are removed last: a linked file is never taken for another.
+            let heads = unless_gone(File::open(linked::heads_of(&self.path(number))))?;
+            let Some(file) = unless_gone(File::open(self.path(number)))? else { return Ok(None) };
+            *last = Some(Arc::new(Opened { number, file, heads }));
         }
-        Ok(last.as_ref().map(|(_, file)| Arc::clone(file)))
+        Ok(last.clone())
+    }
+
+    fn create_directory(&self) -> io::Result<()> {
+        if self.directory.exists() {
+            return Ok(());
+        }
+        fs::create_dir(&self.directory)?;
+        self.directory.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())
     }
 
     /// Begins a file whose name is durable on return.
     fn begin(&self, number: u64) -> io::Result<Current> {
-        if !self.directory.exists() {
-            fs::create_dir(&self.directory)?;
-            self.directory.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())?;
-        }
+        self.create_directory()?;
         let mut file = File::create_new(self.path(number))?;
         file.write_all(&PREAMBLE)?;
         File::open(&self.directory)?.sync_all()?;
@@ -117,7 +144,20 @@ impl ValueFiles {
     }
 }
 
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl Writing {
+    /// A file takes no further value.
+    fn close(&mut self, file: u64) {
+        self.current.take_if(|current| current.number == file);
+        self.link.take_if(|link| link.number == file);
+    }
+
     /// Writes as many of the values as the file takes, and one sync: at least one.
     fn write(current: &mut Current, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
@@ -195,12 +235,21 @@ impl Values for ValueFiles {
         Ok(locations)
     }
 
+    fn link(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+        self.link_chunk(chunk, values)
+    }
+
+    fn linked(&self) -> Result<BTreeMap<u64, Linked>, Error> {
+        linked::all(&self.directory)
+            .map_err(|source| Error::Io { action: format!("list {}", self.directory.display()), source })
+    }
+
     fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
         let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
         let mut bytes = vec![0; stored];
-        let is_whole = match file.read_exact_at(&mut bytes, at.offset) {
+        let is_whole = match file.read(&mut bytes, at.offset) {
             Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
             Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
             Err(source) => return Err(error(source)),
@@ -214,12 +263,8 @@ impl Values for ValueFiles {
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
         let list = || -> io::Result<BTreeMap<u64, u64>> {
-            let entries = match fs::read_dir(&self.directory) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-                entries => entries?,
-            };
             let mut files = BTreeMap::new();
-            for entry in entries {
+            for entry in unless_gone(fs::read_dir(&self.directory))?.into_iter().flatten() {
                 let entry = entry?;
                 if let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
                     files.insert(number, entry.metadata()?.len());
@@ -231,14 +276,17 @@ impl Values for ValueFiles {
     }
 
     fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error> {
-        self.writing.lock().current.take_if(|current| current.number == file);
+        self.writing.lock().close(file);
         let error = |source| self.error("read", file, source);
         let (mut found, mut offset) = (Vec::new(), from.max(PREAMBLE_BYTES));
         let Some(opened) = self.opened(file).map_err(error)? else { return Ok(found) };
-        let length = opened.metadata().map_err(error)?.len();
+        if let Some(heads) = &opened.heads {
+            return linked::list(heads, file, from, limit).map_err(error);
+        }
+        let length = opened.file.metadata().map_err(error)?.len();
         while found.len() < limit && offset + HEAD_BYTES <= length {
             let mut head = [0; HEAD];
-            opened.read_exact_at(&mut head, offset).map_err(error)?;
+            opened.file.read_exact_at(&mut head, offset).map_err(error)?;
             let Some((owner, len)) = decode_head(&head) else { break };
             let location = Location { file, offset, len };
             offset = location.end();
@@ -250,14 +298,12 @@ impl Values for ValueFiles {
     }
 
     fn remove(&self, file: u64) -> Result<(), Error> {
-        self.writing.lock().current.take_if(|current| current.number == file);
-        let removed = fs::remove_file(self.path(file));
+        self.writing.lock().close(file);
+        let paths = [self.path(file), linked::heads_of(&self.path(file))];
+        let removed = paths.iter().try_for_each(|path| unless_gone(fs::remove_file(path)).map(drop));
         // Now nobody can open it again. Closed behind the lock: that frees its room, and takes a while.
-        let _open = self.last_read.lock().take_if(|last| last.0 == file);
-        match removed {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(self.error("remove", file, source)),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        let _open = self.last_read.lock().take_if(|last| last.number == file);
+        removed.map_err(|source| self.error("remove", file, source))
     }
 }
 

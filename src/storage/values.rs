@@ -5,6 +5,9 @@
 //! whole files. Leaves out: which values are long, and which of them still count (`state`).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,6 +19,9 @@ pub(super) const HEAD_BYTES: u64 = 24;
 
 /// What a file begins with, in bytes.
 pub(super) const PREAMBLE_BYTES: u64 = 8;
+
+/// The shortest value that may stay where the log has it, in bytes. Part of the stored format.
+pub const LINKED_BYTES_MIN: usize = 2048;
 
 /// Whose value it is, in bytes of the caller's choice: stored beside it, and compared when it is read.
 pub type Owner = [u8; 12];
@@ -45,6 +51,58 @@ impl Location {
     }
 }
 
+/// A file of the log. What is synced of it never changes.
+#[derive(Debug)]
+pub struct Chunk {
+    /// Its name, until it is purged.
+    pub path: PathBuf,
+    /// Where it begins in the stream of all chunks.
+    pub start: u64,
+    /// Up to where that stream is on the disk.
+    pub synced: Arc<AtomicU64>,
+}
+
+impl Chunk {
+    pub(super) fn synced_bytes(&self) -> u64 {
+        self.synced.load(Ordering::Acquire).saturating_sub(self.start)
+    }
+}
+
+/// Where bytes stand in the log.
+#[derive(Debug, Clone)]
+pub struct Origin {
+    /// The file.
+    pub chunk: Arc<Chunk>,
+    /// Where they begin in it.
+    pub offset: u64,
+}
+
+/// A value that stands in a chunk.
+#[derive(Debug, Clone, Copy)]
+pub struct Logged<'a> {
+    /// Whose it is.
+    pub owner: Owner,
+    /// The same bytes.
+    pub value: &'a [u8],
+    /// Where it begins there.
+    pub offset: u64,
+}
+
+impl Logged<'_> {
+    pub(super) fn end(&self) -> u64 {
+        self.offset + self.value.len() as u64
+    }
+}
+
+/// How a file stands that the log has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Linked {
+    /// Its length; a crash may take what the log has not synced of that.
+    pub bytes: u64,
+    /// Whether it has another name still, so that to remove it frees nothing.
+    pub is_shared: bool,
+}
+
 /// Long values in files that only grow. Shared by many threads; every method may block on the disk.
 pub trait Values: Send + Sync {
     /// Writes values, in order. They can be read on return, and are durable no later than any batch that the engine commits
@@ -53,6 +111,23 @@ pub trait Values: Send + Sync {
     /// # Errors
     /// [`Error`], local and fatal.
     fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error>;
+
+    /// As [`Self::append`] without writing them again: the chunk becomes a file of values, which grows for as long as the log writes to
+    /// it. They come by rising offset. Takes the first so many, or none; the others are to be appended.
+    ///
+    /// # Errors
+    /// [`Error`], local and fatal.
+    fn link(&self, _chunk: &Chunk, _values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+        Ok(Vec::new())
+    }
+
+    /// The files that [`Self::link`] has made, by number.
+    ///
+    /// # Errors
+    /// [`Error`], local and fatal.
+    fn linked(&self) -> Result<BTreeMap<u64, Linked>, Error> {
+        Ok(BTreeMap::new())
+    }
 
     /// The value at a location; `None` if its file was removed.
     ///

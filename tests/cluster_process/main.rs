@@ -23,6 +23,7 @@ mod hand_over;
 mod links;
 mod load;
 mod local_reads;
+mod long_values;
 mod membership;
 mod moving;
 mod old_data;

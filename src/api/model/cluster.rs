@@ -80,7 +80,7 @@ impl From<(NodeId, Member)> for LeaderInfo {
 pub struct SizesInfo {
     /// The Raft log on disk.
     pub log_bytes: u64,
-    /// The store on disk.
+    /// The store on disk; values that it shares with the log count for both.
     pub state_bytes: u64,
     /// Applied records that wait in memory to be moved to the store.
     pub overlay_bytes: u64,

@@ -42,8 +42,11 @@ pub(super) const ENTRY_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What stands before the body of a payload, in bytes.
 const HEAD_BYTES: usize = 10;
 
+/// Where the body begins in the record of an entry: behind type, log id and head.
+pub(super) const BODY_AT: u64 = 4 + 24 + HEAD_BYTES as u64;
+
 /// An upper bound for what a record takes beside its body, in bytes: type, log id, head, checksum; a vote takes less.
-pub(super) const RECORD_OVERHEAD_BYTES: u64 = 4 + 24 + HEAD_BYTES as u64 + 8;
+pub(super) const RECORD_OVERHEAD_BYTES: u64 = BODY_AT + 8;
 
 /// Why a record can't be decoded, beside being cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

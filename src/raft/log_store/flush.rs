@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::end_mark::EndMark;
 use super::metrics::LogMetrics;
-use super::release::Released;
+use super::origins::Origins;
 use crate::clock::{self, Instant};
 use crate::raft::types::TypeConfig;
 use crate::watch;
@@ -28,7 +28,7 @@ pub(super) struct FlushContext {
     pub(super) fatal: watch::Sender<Option<Arc<str>>>,
     /// `None` for a log in memory, or where the mark can't be written.
     pub(super) mark: Option<EndMark>,
-    pub(super) released: Released,
+    pub(super) origins: Arc<Origins>,
 }
 
 impl FlushContext {
@@ -82,6 +82,9 @@ impl Flushed {
 
     fn tell(&mut self, result: io::Result<()>) {
         let Some(waiter) = self.waiter.take() else { return };
+        if result.is_ok() {
+            self.context.origins.reach(self.end);
+        }
         match (&result, &self.context.mark) {
             // Before anything is acknowledged that hangs on it. Of pieces that one sync has served each moves the mark: which
             // one is the last, and how far the sync went, raft-log does not tell.
@@ -108,9 +111,7 @@ impl Flushed {
 
 impl raft_log::Callback for Flushed {
     fn send(mut self, result: io::Result<()>) {
-        let synced = if result.is_ok() { self.end } else { 0 };
         self.tell(result);
-        self.context.released.advance(synced);
     }
 }
 

@@ -12,6 +12,7 @@ use raft_log::{RaftLog, Segment};
 use super::codec::{WalPayload, WalTypes, WalVote};
 use super::flush::Flushed;
 use super::memory::MemoryLog;
+use super::origins::Appended;
 use super::wal::next_index;
 use crate::raft::types::Vote;
 use crate::types::LogPosition;
@@ -89,14 +90,32 @@ impl Journal {
         }
     }
 
-    pub(super) fn append(&mut self, entries: Vec<(LogPosition, WalPayload)>) -> io::Result<u64> {
+    /// `tell` hears where each stands on the disk; the open chunk begins at `chunk`.
+    pub(super) fn append(
+        &mut self,
+        entries: Vec<(LogPosition, WalPayload)>,
+        mut chunk: u64,
+        tell: impl Fn(Appended),
+    ) -> io::Result<u64> {
         let kept = self.kept_marks();
         if kept.ends_in_what_is_gone() {
             // Otherwise nothing could ever follow.
             self.truncate(next_index(kept.purged.as_ref()))?;
+            chunk = self.open_chunk().start;
         }
         match self {
-            Self::Disk(log) => log.append(entries).map(|last| end(&last)),
+            Self::Disk(log) => {
+                // raft-log answers with its last record: behind an entry that fills a chunk, the first of the next.
+                let mut offset = end(&log.append([])?);
+                for (position, payload) in entries {
+                    let body_bytes = payload.len();
+                    let last = log.append([(position, payload)])?;
+                    tell(Appended { position, body_bytes, offset, chunk });
+                    chunk = if last.offset == offset { chunk } else { last.offset };
+                    offset = end(&last);
+                }
+                Ok(offset)
+            }
             Self::Memory(log) => log.append(entries).map(|()| 0),
         }
     }

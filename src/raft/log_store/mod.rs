@@ -43,7 +43,7 @@ mod flush;
 mod journal;
 mod memory;
 mod metrics;
-mod release;
+mod origins;
 mod scan;
 mod storage;
 #[cfg(test)]
@@ -66,6 +66,7 @@ pub use scan::LostEnd;
 
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
+pub(super) use origins::Origins;
 
 use crate::encryption;
 use crate::raft::types::Entry;
@@ -74,7 +75,6 @@ use crate::watch;
 use end_mark::EndMark;
 use flush::FlushContext;
 use journal::Journal;
-use release::Released;
 use scan::Expected;
 use wal::{Inner, Wal};
 
@@ -302,8 +302,8 @@ impl LogStore {
             LogMedium::Disk => EndMark::open(dir),
             LogMedium::Memory(_) => None,
         };
-        let released = Released::new(dir, found_end);
-        let context = FlushContext { metrics: LogMetrics::default(), fatal: watch::Sender::new(None), mark, released };
+        let origins = Arc::new(Origins::new(dir));
+        let context = FlushContext { metrics: LogMetrics::default(), fatal: watch::Sender::new(None), mark, origins };
         let inner = Inner {
             dir: dir.to_owned(),
             created: !exists,
@@ -327,6 +327,11 @@ impl LogStore {
     #[must_use]
     pub fn fatal(&self) -> Fatal {
         self.inner.context.fatal.subscribe()
+    }
+
+    /// Where entries stand in its files. It does not keep the log open.
+    pub(super) fn origins(&self) -> Arc<Origins> {
+        Arc::clone(&self.inner.context.origins)
     }
 
     /// The figures.

@@ -62,10 +62,10 @@ const VOTE: u8 = 0;
 const KEPT_EXTENSION: &str = "lost-end";
 
 /// One chunk file.
-pub(super) struct Chunk {
+struct Chunk {
     /// Its place in the stream of all chunks, from its name.
-    pub(super) start: u64,
-    pub(super) path: PathBuf,
+    start: u64,
+    path: PathBuf,
 }
 
 /// What a chunk holds.
@@ -293,7 +293,7 @@ fn sync_and_forget(path: &Path) -> Result<File, LogError> {
 }
 
 /// The chunk files, oldest first.
-pub(super) fn list(dir: &Path) -> Result<Vec<Chunk>, LogError> {
+fn list(dir: &Path) -> Result<Vec<Chunk>, LogError> {
     let mut chunks = Vec::new();
     for entry in fs::read_dir(dir).map_err(LogError::io("list", dir))? {
         let path = entry.map_err(LogError::io("list", dir))?.path();

@@ -126,12 +126,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let bytes: u64 = records.iter().map(|(_position, payload)| payload.len() as u64).sum();
         self.metrics().appended_entries.inc_by(count);
         self.metrics().appended_bytes.inc_by(bytes);
+        let origins = self.inner.keyring.is_none().then(|| self.origins());
         self.inner
-            .write(bytes + count * RECORD_OVERHEAD_BYTES, move |wal| match wal.log.append(records) {
-                Ok(end) => {
-                    wal.ends_at(end);
-                    wal.flush(true, Some(told))
-                }
+            .write(bytes + count * RECORD_OVERHEAD_BYTES, move |wal| match wal.append(records, origins.as_deref()) {
+                Ok(()) => wal.flush(true, Some(told)),
                 Err(error) => {
                     told.refuse(&error);
                     Err(error)

@@ -157,45 +157,6 @@ async fn old_entries_are_streamed_from_disk_in_order() {
 }
 
 #[tokio::test]
-async fn only_entries_in_memory_are_read_on_the_thread_that_serves() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
-    for last in 0..60 {
-        append(&mut store, [entry(1, last)]).await.unwrap();
-        let cached = store.inner.wal.read().log.figures().cached_entries;
-        let before = store.metrics().cold_reads.get();
-        for index in 0..=last {
-            assert_eq!(store.try_get_log_entries(index..=index).await.unwrap(), [entry(1, index)]);
-        }
-        assert_eq!(store.metrics().cold_reads.get() - before, last + 1 - cached, "up to entry {last}");
-    }
-}
-
-#[cfg(target_os = "linux")]
-#[tokio::test]
-async fn what_is_synced_leaves_the_page_cache_and_is_still_read() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = LogConfig { chunk_bytes: release::STEP_BYTES * 3 / 2, ..small() };
-    let mut store = LogStore::open(dir.path(), config).unwrap();
-    let large = |index| Entry { log_id: id(1, index), payload: Payload::Normal(Bytes::from(vec![7; 1 << 20]).into()) };
-    for index in 0..18 {
-        append(&mut store, [large(index)]).await.unwrap();
-    }
-    let from_disk = || -> Option<u64> {
-        // Other file systems may be memory, or have a cache of their own.
-        rustix::fs::statfs(dir.path()).ok().filter(|system| system.f_type == libc::EXT4_SUPER_MAGIC)?;
-        let counts = std::fs::read_to_string("/proc/thread-self/io").ok()?;
-        counts.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
-    };
-    for chunk in &chunk_files(dir.path())[..2] {
-        let (before, bytes) = (from_disk(), std::fs::read(chunk).unwrap().len() as u64);
-        let read = from_disk().zip(before).map(|(now, before)| now - before);
-        assert!(read.is_none_or(|read| read > bytes / 2), "{read:?} of {bytes} bytes");
-    }
-    assert!(all(&mut store).await == (0..18).map(large).collect::<Vec<_>>());
-}
-
-#[tokio::test]
 async fn a_committed_mark_reaches_the_disk_without_an_append() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());

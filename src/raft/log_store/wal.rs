@@ -17,9 +17,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
-use super::codec::RECORD_OVERHEAD_BYTES;
+use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
 use super::flush::{FlushContext, Flushed, Waiter};
 use super::journal::Journal;
+use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
@@ -128,7 +129,18 @@ impl Wal {
         self.log.flush(sync, told)
     }
 
-    /// Notes where an entry or a vote ends.
+    /// Appends entries, and tells `origins` where they stand.
+    pub(super) fn append(
+        &mut self,
+        entries: Vec<(LogPosition, WalPayload)>,
+        origins: Option<&Origins>,
+    ) -> io::Result<()> {
+        let tell = |appended| origins.map_or((), |origins| origins.note(appended));
+        self.end = self.log.append(entries, self.open_start, tell)?;
+        Ok(())
+    }
+
+    /// Notes where a vote ends.
     pub(super) fn ends_at(&mut self, end: u64) {
         self.end = end;
     }

@@ -4,7 +4,9 @@
 //! Method: a directory is filled through the stores as openraft would, parts of it are set back to an earlier copy or
 //! damaged (what crashes, power cuts and disks do), and then it is opened, once by recovery and once by a whole node.
 
-use std::fs::{self, File};
+mod long_values;
+
+use std::fs;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use crate::raft::metrics::StateMetrics;
 use crate::raft::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Entry, LeaderId, Payload, TypeConfig};
 use crate::raft::{Fatal, RaftConfig, RaftIdentity, RaftNode};
-use crate::state::{Batch, Command, Level, Operation, Principal, Txn, TxnOp};
+use crate::state::{Batch, Command, Operation, Principal, Txn, TxnOp};
 use crate::storage::{Engine as _, Order, Scan, Write};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
@@ -41,15 +43,19 @@ struct Pair {
 
 impl Pair {
     async fn open(dir: &Path) -> Result<Self, StartupError> {
+        Self::open_with(dir, LogConfig::default()).await
+    }
+
+    async fn open_with(dir: &Path, log: LogConfig) -> Result<Self, StartupError> {
         let config = RaftConfig::small(dir);
-        let mut log = LogStore::open(&dir.join("log"), config.log).unwrap();
+        let mut log = LogStore::open(&dir.join("log"), log).unwrap();
         let snapshots = Arc::new(SnapshotStore::open(&dir.join("snapshots"), CLUSTER).unwrap());
         let home = EngineHome::new(&dir.join("state"), config.engine_cache_bytes);
         let started = open_machine(home.clone(), &snapshots, &mut log, config.state.clone()).await?;
         let generation = started.generation.number();
         let metrics = Metrics::new().register(StateMetrics::register);
         let (state, access) =
-            StateStore::new(started, home, config.state, snapshots, metrics, Fatal::default()).unwrap();
+            StateStore::new(started, home, log.origins(), config.state, snapshots, metrics, Fatal::default()).unwrap();
         Ok(Self { log, state, access, generation })
     }
 
@@ -417,49 +423,6 @@ async fn damage_that_is_met_while_the_state_is_used_has_it_rebuilt_at_the_next_s
     assert!(pair.generation > generation);
     assert_eq!((pair.applied(), pair.revision()), (Some(19), Revision::new(20)));
     pair.close().await;
-}
-
-/// The entry that makes revision `index`, with a value that stands in a file: the first raises the format level for it.
-fn long_entry(index: u64) -> Entry {
-    let operation = if index == 0 {
-        Operation::Raise(Level::NEWEST)
-    } else {
-        let (key, value) = (Key::new(format!("key-{index}")).unwrap(), Bytes::from(format!("{index} ").repeat(2_000)));
-        Operation::Txn(Txn { success: vec![TxnOp::Put { key, value, lease: LeaseId::ZERO }], ..Txn::default() })
-    };
-    let command = Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation };
-    Entry { log_id: id(1, index), payload: Payload::Normal(Batch::encode(&[command])) }
-}
-
-#[tokio::test]
-async fn damage_in_a_file_of_long_values_has_the_state_rebuilt_with_all_of_them() {
-    for damage in [damage as fn(&Path), |file| File::options().write(true).open(file).unwrap().set_len(9_000).unwrap()]
-    {
-        let dir = tempfile::tempdir().unwrap();
-        let mut pair = Pair::open(dir.path()).await.unwrap();
-        pair.write((0..20).map(long_entry), 19).await;
-        pair.snapshot().await;
-        pair.state.checkpoint_now().await;
-        let generation = pair.generation;
-        pair.close().await;
-        damage(&dir.path().join(format!("state/{generation}/values/1")));
-        let mut pair = Pair::open(dir.path()).await.unwrap();
-        if pair.generation == generation {
-            // Bytes that rot are met when they are read, and the next start heals them.
-            let met = pair.access.reader().pin().records().find_map(Result::err);
-            assert!(matches!(met, Some(storage::Error::Damaged(_))), "{met:?}");
-            pair.close().await;
-            pair = Pair::open(dir.path()).await.unwrap();
-        }
-        assert!(pair.generation > generation);
-        let view = pair.access.reader().view();
-        for index in 1..20 {
-            let found = view.get(&Key::new(format!("key-{index}")).unwrap()).unwrap().unwrap();
-            assert_eq!(found.value, format!("{index} ").repeat(2_000));
-        }
-        drop(view);
-        pair.close().await;
-    }
 }
 
 #[tokio::test]

@@ -1,0 +1,167 @@
+//! Files of values that are chunks of the log under a second name (a hard link), so that their values are written once.
+//!
+//! ```text
+//! values/<number>        the chunk
+//! values/<number>.heads  "QHED" | version 1 (1) | zeros (27) | a slot for each 2,048 bytes of the chunk
+//! slot: zeros, or of the value that begins in these bytes: its head (24) | its offset in the chunk (8)
+//! ```
+//!
+//! A [`Location`] there reads as if the head stood before the value. Guarantees: the chunk is only read, and only where the log has
+//! synced it, which never changes or cuts that; its bytes stay until both have removed their names. Leaves out: which values count, and
+//! moving the last of them out (`state`).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use super::{HEAD, Head, ValueFiles, decode_head, head, unless_gone};
+use crate::storage::engine::Error;
+use crate::storage::values::{Chunk, HEAD_BYTES, LINKED_BYTES_MIN, Linked, Location, Logged, Owner};
+
+const EXTENSION: &str = "heads";
+const PREAMBLE: &[u8] = b"QHED\x01";
+const SLOT_BYTES: usize = HEAD + 8;
+
+/// Fewer bytes are copied: that is quick, and holds no chunk.
+const WORTH_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
+
+/// At most this part of a chunk so far may be something else, as a divisor: from a half on its values would be moved out again.
+const OTHER_PART: u64 = 3;
+
+/// The chunk that was linked last: the next checkpoint brings the rest of its values.
+pub(super) struct Link {
+    pub(super) number: u64,
+    chunk: PathBuf,
+    /// Where its last value ends.
+    end: u64,
+}
+
+/// Where the heads of a file are, if it is linked.
+pub(super) fn heads_of(file: &Path) -> PathBuf {
+    file.with_extension(EXTENSION)
+}
+
+/// Where the slot of a value begins, by its offset in the chunk. No two begin in the bytes of one: none is shorter.
+fn slot(offset: u64) -> u64 {
+    (1 + offset / LINKED_BYTES_MIN as u64) * SLOT_BYTES as u64
+}
+
+/// The head of the value at an offset of the chunk.
+pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    heads.read_exact_at(into, slot(offset))
+}
+
+/// The values that begin at an offset of the chunk or behind it.
+pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Result<Vec<(Owner, Location)>> {
+    let mut slots = vec![0; heads.metadata()?.len().saturating_sub(slot(from)) as usize];
+    heads.read_exact_at(&mut slots, slot(from))?;
+    let value = |slot: &[u8]| {
+        let (head, offset): (&Head, _) = slot.split_first_chunk()?;
+        let offset = Some(u64::from_le_bytes(offset.try_into().ok()?)).filter(|offset| *offset >= from)?;
+        let (offset, (owner, len)) = (offset.checked_sub(HEAD_BYTES)?, decode_head(head)?);
+        Some((owner, Location { file, offset, len }))
+    };
+    Ok(slots.chunks(SLOT_BYTES).filter_map(value).take(limit).collect())
+}
+
+/// The numbers that have heads, each with its file unless that is gone.
+fn with_heads(directory: &Path) -> io::Result<Vec<(u64, Option<fs::Metadata>)>> {
+    let mut found = Vec::new();
+    for entry in unless_gone(fs::read_dir(directory))?.into_iter().flatten() {
+        let path = entry?.path();
+        if path == heads_of(&path)
+            && let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok())
+        {
+            found.push((number, unless_gone(path.with_extension("").metadata())?));
+        }
+    }
+    Ok(found)
+}
+
+/// The linked files of a directory.
+pub(super) fn all(directory: &Path) -> io::Result<BTreeMap<u64, Linked>> {
+    let linked = |file: fs::Metadata| Linked { bytes: file.len(), is_shared: file.nlink() > 1 };
+    Ok(with_heads(directory)?.into_iter().filter_map(|(number, file)| Some((number, linked(file?)))).collect())
+}
+
+/// Removes heads whose file is gone, which a crash may leave: its number may be given again.
+pub(super) fn remove_strays(directory: &Path) -> io::Result<()> {
+    let mut strays = with_heads(directory)?.into_iter().filter(|(_, file)| file.is_none());
+    strays.try_for_each(|(number, _)| fs::remove_file(heads_of(&directory.join(number.to_string()))))
+}
+
+impl ValueFiles {
+    /// See [`Values::link`](crate::storage::Values::link).
+    pub(super) fn link_chunk(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+        let mut writing = self.writing.lock();
+        let known = writing.link.take_if(|link| link.chunk == chunk.path);
+        let (mut end, synced) = (known.as_ref().map_or(HEAD_BYTES, |link| link.end), chunk.synced_bytes());
+        let mut taken = 0;
+        for logged in values {
+            // A follower applies what it has not synced yet.
+            if logged.offset < end || logged.end() > synced || logged.value.len() < LINKED_BYTES_MIN {
+                break;
+            }
+            (end, taken) = (logged.end(), taken + 1);
+        }
+        let values = &values[..taken];
+        let number = if let Some(link) = known {
+            link.number
+        } else {
+            let (number, bytes) = (writing.next, values.iter().map(|logged| logged.value.len() as u64).sum::<u64>());
+            let is_worth_it = bytes >= WORTH_BYTES_MIN && end - bytes <= end / OTHER_PART;
+            if !is_worth_it {
+                return Ok(Vec::new());
+            }
+            writing.next += 1;
+            if !self.begin_link(&chunk.path, number).map_err(|source| self.error("link", number, source))? {
+                return Ok(Vec::new());
+            }
+            number
+        };
+        let written = write_heads(&heads_of(&self.path(number)), number, values);
+        let locations = written.map_err(|source| self.error("write the heads of", number, source))?;
+        writing.link = Some(Link { number, chunk: chunk.path.clone(), end });
+        Ok(locations)
+    }
+
+    /// Gives a chunk a name that is durable on return; `false` where it is purged by now, on another file system, or on one without links.
+    fn begin_link(&self, chunk: &Path, number: u64) -> io::Result<bool> {
+        // Two names here, one of them from before a restart, would each wait for the other to go.
+        if chunk.metadata().is_ok_and(|chunk| chunk.nlink() > 1) {
+            return Ok(false);
+        }
+        self.create_directory()?;
+        if let Err(error) = fs::hard_link(chunk, self.path(number)) {
+            tracing::debug!(chunk = %chunk.display(), %error, "can't link a chunk of the log; its values are copied");
+            return Ok(false);
+        }
+        fs::write(heads_of(&self.path(number)), PREAMBLE)?;
+        // The count of its names is the file's own.
+        File::open(self.path(number))?.sync_all()?;
+        File::open(&self.directory)?.sync_all()?;
+        Ok(true)
+    }
+}
+
+/// Fills the slots of values, in rising order, durably.
+fn write_heads(path: &Path, file: u64, values: &[Logged<'_>]) -> io::Result<Vec<Location>> {
+    let Some(first) = values.first().map(|first| slot(first.offset)) else { return Ok(Vec::new()) };
+    let (mut slots, mut locations) = (Vec::new(), Vec::with_capacity(values.len()));
+    for Logged { owner, value, offset } in values {
+        let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
+        slots.resize((slot(*offset) - first) as usize, 0);
+        slots.extend(head(owner, len, value));
+        slots.extend(offset.to_le_bytes());
+        locations.push(Location { file, offset: offset - HEAD_BYTES, len });
+    }
+    let heads = File::options().write(true).open(path)?;
+    heads.write_all_at(&slots, first)?;
+    heads.sync_data()?;
+    Ok(locations)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,69 @@
+//! Long values that stand once for log and state: kills, and the loss or damage of either, cost none of them.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
+use crate::rebuilding::flip;
+use crate::returning::returned;
+
+/// Checkpoints and chunks of 8 MiB, and every read from the files.
+const SMALL: [&str; 3] = ["--write-buffer-bytes=32MiB", "--snapshot-log-bytes=32MiB", "--value-cache-bytes=1MiB"];
+
+fn value(number: usize) -> String {
+    format!("{number:09} ").repeat(30_000)
+}
+
+/// The files of values that the log has written and that have so many names: two while it has them itself.
+fn linked(node: &Member, names: u64) -> Vec<PathBuf> {
+    let heads = files(&node.dir.join("state")).into_iter().filter(|file| file.extension() == Some("heads".as_ref()));
+    let chunks = heads.map(|heads| heads.with_extension(""));
+    chunks.filter(|chunk| chunk.metadata().is_ok_and(|chunk| chunk.nlink() == names)).collect()
+}
+
+async fn put_until(cluster: &Cluster, written: &mut usize, done: impl Fn(&Member) -> bool) {
+    let client = http();
+    while !cluster.nodes.iter().all(&done) {
+        let put = client.put(cluster.nodes[*written % 3].url(&format!("/v1/kv/{written}"))).body(value(*written));
+        let answer = put.header("quorate-timeout", "60s").timeout(PATIENCE).send().await.unwrap();
+        let status = answer.status();
+        // A busy machine may have an election, or be behind with its checkpoints.
+        assert!(status.is_success() || [429, 503, 504].contains(&status.as_u16()), "{status}");
+        *written += usize::from(status.is_success());
+    }
+}
+
+async fn check(cluster: &Cluster, written: usize) {
+    cluster.converged().await;
+    let client = http();
+    for node in &cluster.nodes {
+        for number in 0..written {
+            let found = client.get(node.url(&format!("/v1/kv/{number}"))).timeout(PATIENCE).send().await.unwrap();
+            assert!(found.text().await.unwrap() == value(number), "value {number} of {}", node.name);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_that_stand_once_outlast_kills_the_log_a_deleted_state_and_damage() {
+    let (mut cluster, mut written) = (Cluster::start(&Settings::flags(&SMALL)).await, 0);
+    let mut is_spoilt = false;
+    while !is_spoilt {
+        let has_both = |node: &Member| !linked(node, 1).is_empty() && !linked(node, 2).is_empty();
+        let writing = put_until(&cluster, &mut written, has_both);
+        tokio::time::timeout(3 * PATIENCE, writing).await.expect("chunks are linked, and purged");
+        let old = cluster.nodes[2].status().await.unwrap().id;
+        cluster.nodes.iter_mut().for_each(Member::kill);
+        fs::remove_dir_all(cluster.nodes[1].dir.join("state")).unwrap();
+        // It is the log's as well, unless that was purged just now.
+        is_spoilt = linked(&cluster.nodes[2], 2).last().map(|shared| flip(shared)).is_some();
+        cluster.start_all().await;
+        if is_spoilt {
+            returned(&cluster, 2, old).await;
+        }
+        check(&cluster, written).await;
+    }
+    let said = cluster.nodes[0].said();
+    assert!(!said.contains("of values"), "{said}");
+}

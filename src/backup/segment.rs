@@ -115,7 +115,7 @@ impl<W: Write> SegmentWriter<W> {
             return Err(io::Error::other(format!("entry {} does not follow {:?}", entry.position, self.last)));
         }
         self.body.clear();
-        self.body = postcard::to_extend(entry, std::mem::take(&mut self.body)).map_err(io::Error::other)?;
+        self.body = postcard::to_io(entry, std::mem::take(&mut self.body)).map_err(io::Error::other)?;
         let length = u32::try_from(self.body.len()).ok().filter(|_| self.body.len() <= ENTRY_BYTES_MAX);
         let length = length.ok_or_else(|| io::Error::other("an entry is too large for the archive"))?;
         self.out.write_all(&length.to_le_bytes())?;

@@ -452,7 +452,7 @@ pub(super) fn random_cluster_id() -> ClusterId {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![FORMING, VERSION]);
+    let out = postcard::to_io(value, vec![FORMING, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

@@ -230,7 +230,7 @@ pub(super) async fn ask(
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![GROUP, VERSION]);
+    let out = postcard::to_io(value, vec![GROUP, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

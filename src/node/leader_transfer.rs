@@ -278,7 +278,7 @@ impl Node {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![TRANSFER, VERSION]);
+    let out = postcard::to_io(value, vec![TRANSFER, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

@@ -400,7 +400,7 @@ impl Node {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![LEASE, VERSION]);
+    let out = postcard::to_io(value, vec![LEASE, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

@@ -34,7 +34,7 @@ pub enum MembershipError {
 
 /// Encodes a membership.
 pub(super) fn encode_membership(membership: &StoredMembership) -> Bytes {
-    let out = postcard::to_extend(membership, vec![MEMBERSHIP_VERSION]);
+    let out = postcard::to_io(membership, vec![MEMBERSHIP_VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

@@ -298,7 +298,7 @@ pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
 fn encode<T: Serialize>(value: &T, expected_bytes: usize) -> Result<Bytes, MessageError> {
     let mut out = Vec::with_capacity(HEAD_BYTES + expected_bytes);
     out.extend_from_slice(&head(Form::Plain));
-    let out = postcard::to_extend(value, out).map_err(|error| MessageError::Malformed(error.to_string()))?;
+    let out = postcard::to_io(value, out).map_err(|error| MessageError::Malformed(error.to_string()))?;
     Ok(Bytes::from(out))
 }
 

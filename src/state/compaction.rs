@@ -100,7 +100,7 @@ struct Progress {
 
 impl Progress {
     fn encode(self) -> Bytes {
-        let row = postcard::to_extend(&self, vec![PROGRESS_FORMAT]);
+        let row = postcard::to_io(&self, vec![PROGRESS_FORMAT]);
         row.expect("plain data is always serialized").into()
     }
 

@@ -53,7 +53,7 @@ impl Lease {
     fn encode(&self) -> Bytes {
         let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
         match &self.owner {
-            Some(owner) => postcard::to_extend(owner, plain).expect("plain data is always serialized").into(),
+            Some(owner) => postcard::to_io(owner, plain).expect("plain data is always serialized").into(),
             None => plain.into(),
         }
     }

@@ -274,7 +274,7 @@ fn begun(format: u8, room: usize) -> Vec<u8> {
 /// Appends the postcard form of plain data.
 fn serialize_into(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Encoding into a growing vector can only fail on types that refuse to be serialized; these don't.
-    postcard::to_extend(value, out).expect("plain data is always serialized")
+    postcard::to_io(value, out).expect("plain data is always serialized")
 }
 
 #[cfg(test)]

@@ -195,13 +195,13 @@ impl Applied {
         let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
         let (version, body) = if self.level > Level::COMPACTION {
             let body = (self.targets.written(), self.level, &self.timeline, self.internal.turn, &self.quotas);
-            (MARKER_VERSION, postcard::to_extend(&body, plain))
+            (MARKER_VERSION, postcard::to_io(&body, plain))
         } else if self.level > Level::FIRST {
-            (MARKER_LEVELS, postcard::to_extend(&(&self.targets, self.level, &self.timeline), plain))
+            (MARKER_LEVELS, postcard::to_io(&(&self.targets, self.level, &self.timeline), plain))
         } else if self.targets.is_empty() {
             (MARKER_PLAIN, Ok(plain))
         } else {
-            (MARKER_TARGETS, postcard::to_extend(&self.targets, plain))
+            (MARKER_TARGETS, postcard::to_io(&self.targets, plain))
         };
         framed::seal(MARKER_MAGIC, version, &body.expect("plain data is always serialized"))
     }

@@ -148,7 +148,7 @@ pub struct Trouble {
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![ARCHIVE, VERSION]);
+    let out = postcard::to_io(value, vec![ARCHIVE, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

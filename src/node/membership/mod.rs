@@ -434,7 +434,7 @@ pub(super) fn not_ready(why: &str) -> Bytes {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_extend(value, vec![MEMBERSHIP, VERSION]);
+    let out = postcard::to_io(value, vec![MEMBERSHIP, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 

@@ -65,8 +65,7 @@ impl Output {
             }
         }
         for row in rows {
-            let cells: Vec<_> =
-                row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}", width = *width)).collect();
+            let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| padded(cell, *width)).collect();
             self.line(cells.join("  ").trim_end())?;
         }
         Ok(())
@@ -76,6 +75,11 @@ impl Output {
     pub(super) fn finish(mut self) -> Result<(), Failure> {
         Ok(self.out.flush()?)
     }
+}
+
+/// Not by a width of `format!`, which panics above 65,535: the rights of a role can be longer.
+fn padded(cell: &str, width: usize) -> String {
+    format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
 }
 
 /// A value as JSON text.
@@ -101,7 +105,13 @@ pub(super) fn readable(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::readable;
+    use super::{padded, readable};
+
+    #[test]
+    fn a_column_may_be_of_any_width() {
+        assert_eq!(padded("grüße", 7), "grüße  ");
+        assert_eq!(padded("a", 70_000).len(), 70_000);
+    }
 
     #[test]
     fn readable_text_stays_on_one_line_and_hides_nothing() {

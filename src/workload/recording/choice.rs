@@ -157,7 +157,9 @@ impl Memory {
     /// A value that nobody else writes, of at least this size.
     fn value(&mut self, size: usize) -> String {
         self.values += 1;
-        format!("{:.<size$}", format!("{}.{}", self.client, self.values))
+        let own = format!("{}.{}", self.client, self.values);
+        // Not by a width of `format!`, which panics above 65,535.
+        format!("{own}{}", ".".repeat(size.saturating_sub(own.len())))
     }
 
     /// A key with a revision that it had, of this group if possible.
@@ -207,4 +209,17 @@ fn remember<T>(memory: &mut VecDeque<T>, new: T) {
         memory.pop_front();
     }
     memory.push_back(new);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::recording::RECORDED_VALUE_BYTES_MAX;
+
+    #[test]
+    fn values_have_their_least_size_up_to_the_greatest_that_is_allowed() {
+        let mut memory = Memory::new(7);
+        assert_eq!([memory.value(0), memory.value(5)], ["7.1", "7.2.."]);
+        assert_eq!(memory.value(RECORDED_VALUE_BYTES_MAX).len(), RECORDED_VALUE_BYTES_MAX);
+    }
 }

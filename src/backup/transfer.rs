@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
 
 use super::layout::{Kind, Layout, is_encrypted};
 use super::manifest::{Object, Sha};
@@ -291,11 +291,16 @@ pub async fn fetch(
         return Err(damaged(object, format!("it has {bytes} bytes, not {}", object.bytes)));
     }
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
+    let (hashed, sha256) = oneshot::channel();
+    let arriving = Arriving { parts: arrived, rest: Bytes::new(), sha256 };
     let (what, keys, to) = (object.clone(), identities.clone(), path.to_owned());
-    let unpacking = host::blocking(move || unpack(&what, Arriving::new(arrived), &keys, &to));
+    let unpacking = host::blocking(move || unpack(&what, arriving, &keys, &to));
+    // Here, beside the thread that unpacks: on some processors it takes longer than all that one does.
+    let mut hash = Sha256::new();
     let received = async {
         while let Some(part) = stream.try_next().await? {
             seen(part.len());
+            hash.update(&part);
             if parts.send(part).await.is_err() {
                 break;
             }
@@ -304,6 +309,8 @@ pub async fn fetch(
     };
     let received = received.await;
     drop(parts);
+    // Who no longer listens has failed, and tells why.
+    let _ = hashed.send(Sha(hash.finalize()));
     let unpacked = unpacking.await.map_err(|error| local(path)(io::Error::other(error)));
     // What the store says explains a file that ends early.
     received?;
@@ -336,19 +343,18 @@ fn local(path: &Path) -> impl FnOnce(io::Error) -> FetchError {
 }
 
 /// Unpacks what arrives into a file.
-fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &Path) -> Result<(), FetchError> {
+fn unpack(object: &Object, mut arriving: Arriving, identities: &Identities, path: &Path) -> Result<(), FetchError> {
     let name = || object.name.clone();
-    let mut hashed = Hashing { inner: arriving, hash: Sha256::new() };
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
     let temporary = PathBuf::from(temporary);
     let mut out =
         BufWriter::with_capacity(UNPACKED_BYTES / 2, DataFile::create(&temporary).map_err(local(&temporary))?);
-    let opened = OpenReader::new(&mut hashed, is_encrypted(&object.name), identities);
+    let opened = OpenReader::new(&mut arriving, is_encrypted(&object.name), identities);
     if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
         drop(opened);
         // What it is encrypted to stands at its beginning, and may be what is damaged.
-        is_whole(object, hashed)?;
+        is_whole(object, arriving)?;
         return Err(FetchError::Open { name: name(), source: OpenError::WrongIdentity });
     }
     let mut reader = opened.map_err(|source| FetchError::Open { name: name(), source })?;
@@ -366,7 +372,7 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
         out.write_all(&buffer[..read]).map_err(local(&temporary))?;
     }
     drop(reader);
-    is_whole(object, hashed)?;
+    is_whole(object, arriving)?;
     let file = out.into_inner().map_err(|error| local(&temporary)(error.into_error()))?;
     file.sync_all().map_err(local(&temporary))?;
     fs::rename(&temporary, path).map_err(local(path))
@@ -374,9 +380,9 @@ fn unpack(object: &Object, arriving: Arriving, identities: &Identities, path: &P
 
 /// Reads what is left, and looks whether it is what the manifest tells of: what the packed formats did not need to read belongs
 /// to the object as well.
-fn is_whole<R: Read>(object: &Object, mut hashed: Hashing<R>) -> Result<(), FetchError> {
-    io::copy(&mut hashed, &mut io::sink()).map_err(|error| damaged(object, error.to_string()))?;
-    if Sha(hashed.hash.finalize()) == object.sha256 {
+fn is_whole(object: &Object, mut arriving: Arriving) -> Result<(), FetchError> {
+    io::copy(&mut arriving, &mut io::sink()).map_err(|error| damaged(object, error.to_string()))?;
+    if arriving.sha256.blocking_recv().is_ok_and(|sha256| sha256 == object.sha256) {
         return Ok(());
     }
     Err(damaged(object, "its SHA-256 is not that of the manifest".into()))
@@ -386,12 +392,8 @@ fn is_whole<R: Read>(object: &Object, mut hashed: Hashing<R>) -> Result<(), Fetc
 struct Arriving {
     parts: mpsc::Receiver<Bytes>,
     rest: Bytes,
-}
-
-impl Arriving {
-    fn new(parts: mpsc::Receiver<Bytes>) -> Self {
-        Self { parts, rest: Bytes::new() }
-    }
+    /// Of all of them, behind the last.
+    sha256: oneshot::Receiver<Sha>,
 }
 
 impl Read for Arriving {
@@ -405,19 +407,6 @@ impl Read for Arriving {
         let taken = buf.len().min(self.rest.len());
         buf[..taken].copy_from_slice(&self.rest.split_to(taken));
         Ok(taken)
-    }
-}
-
-struct Hashing<R> {
-    inner: R,
-    hash: Sha256,
-}
-
-impl<R: Read> Read for Hashing<R> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buf)?;
-        self.hash.update(&buf[..read]);
-        Ok(read)
     }
 }
 

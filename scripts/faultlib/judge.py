@@ -33,13 +33,14 @@ class Load:
     """A running `quorate workload` with its history. A history that was found right is removed, others stay."""
 
     def __init__(self, binary, folder, urls, seed, clients=8, rate=300, keys=50, mix="default", deadline_ms=1000,
-                 seconds=LOAD_SECONDS_MAX):
+                 seconds=LOAD_SECONDS_MAX, value_bytes=0):
         self.binary = binary
         self.history = folder / f"history-{next(NUMBERS)}.jsonl"
         self.command = [
             binary, "workload", "--endpoint", ",".join(urls), "--history", self.history, "--clients", clients,
             "--duration", f"{seconds}s", "--keys", keys, "--mix", mix, "--rate", rate, "--seed", seed % (1 << 32),
             "--deadline", f"{deadline_ms}ms", "--final-timeout", f"{FINAL_SECONDS_MAX}s", "--output", "json",
+            *(["--value-size", value_bytes] if value_bytes else []),
         ]
         self.child = None
 

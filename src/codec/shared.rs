@@ -68,7 +68,7 @@ pub(crate) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes,
     })
 }
 
-/// As [`bytes`], of one that may be absent.
+/// As [`bytes()`], of one that may be absent.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
     Ok(Option::<Run>::deserialize(deserializer)?.map(|run| run.0))
 }

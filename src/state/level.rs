@@ -10,6 +10,7 @@
 //! | 6 | mirrors of other clusters |
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay where the log has written them |
+//! | 9 | commands that carry their caller, and stricter checks when they are applied |
 //!
 //! Guarantees: it stands in the state and only rises, by a command, so that it is the same on every member behind the same entry;
 //! below level 2 every byte is written as the first version writes it. Leaves out: when it is raised (`node`).
@@ -48,8 +49,10 @@ impl Level {
     pub const FEEDS: Self = Self(7);
     /// The first whose files of values may be chunks of the log.
     pub const LINKED_VALUES: Self = Self(8);
+    /// The first whose commands carry their caller, and are checked more strictly when they are applied.
+    pub const CHECKED_APPLY: Self = Self(9);
     /// The newest that this program knows.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
 
     /// Wraps a plain number.
     #[must_use]

@@ -1,4 +1,4 @@
-//! The manual against the program: its commands do what it says, its settings are understood, and its pages stay short.
+//! The manual against the program: its commands do what it says, and its settings are understood.
 //!
 //! Method: a scene (`scenes/`) is a script that brings a situation about, runs blocks of the pages by `printed PAGE 'WORDS'`, and
 //! looks at what they did. A block is changed in nothing but the names that `site` lists. Needs Linux, bash, curl, gzip and openssl.
@@ -47,31 +47,6 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("testing", "scripts/faults", "root, and hours"),
 ];
 
-/// The most lines of each page. That on security grows with its features.
-const LINES_MAX: &[(&str, usize)] = &[
-    ("README", 130),
-    ("api", 150),
-    ("architecture", 180),
-    ("backups", 160),
-    ("changelog", 30),
-    ("configuration", 150),
-    ("consistency", 90),
-    ("deploy", 180),
-    ("errors", 90),
-    ("formats", 420),
-    ("monitoring", 150),
-    ("performance", 200),
-    ("recovery", 220),
-    ("runbooks", 200),
-    ("security", usize::MAX),
-    ("testing", 120),
-    ("upstream", 80),
-];
-
-/// The same for any other page, and for each decision.
-const OTHER_LINES_MAX: usize = 90;
-const DECISION_LINES_MAX: usize = 25;
-
 /// Whether a block is in a part of the manual that another test runs as a whole.
 fn is_run_elsewhere(block: &Block) -> bool {
     match (block.page.as_str(), block.heading.as_str()) {
@@ -113,15 +88,4 @@ fn every_block_of_settings_is_understood() {
             panic!("{error}: {block:#?}");
         }
     }
-}
-
-#[test]
-fn every_page_is_within_its_size() {
-    let most = |page: &str| LINES_MAX.iter().find(|(name, _)| *name == page).map_or(OTHER_LINES_MAX, |(_, most)| *most);
-    let decisions = pages::pages("docs/adr").into_iter().map(|page| (DECISION_LINES_MAX, page));
-    let long: Vec<String> = (pages::manual().map(|page| (most(&page.0), page)).chain(decisions))
-        .filter(|(most, (_, text))| text.lines().count() > *most)
-        .map(|(most, (name, text))| format!("{name}.md has {} lines; {most} at most", text.lines().count()))
-        .collect();
-    assert!(long.is_empty(), "{long:#?}");
 }

@@ -1,5 +1,7 @@
 //! Quorate: a strongly consistent key-value store.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod api;
 pub mod audit;
 pub mod backup;

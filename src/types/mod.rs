@@ -10,6 +10,7 @@ pub mod limits;
 mod member;
 mod place;
 mod prefixes;
+mod redact;
 mod sink;
 
 pub use ids::{ClusterId, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, Turn, WallTime};
@@ -17,4 +18,5 @@ pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
 pub use member::{Member, MemberV1, Wish};
 pub use place::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use prefixes::prefixes_of;
+pub use redact::{redact_url, redact_url_and_path, redact_urls};
 pub use sink::{Brokers, Sink, SinkKind};

@@ -79,7 +79,7 @@ impl fmt::Debug for MirrorCollector {
 
 impl Collector for MirrorCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(node) = self.0.upgrade().map(Node) else { return Ok(()) };
+        let Some(node) = self.0.upgrade().map(Node::from_inner) else { return Ok(()) };
         let mirrors = node.mirrors();
         let here = |name: &str| mirrors.get(name).map(|mirror| node.mirror_reached(name, mirror).get() as f64);
         let seen = |name: &str| node.source_seen(name).filter(|seen| seen.at.is_some());

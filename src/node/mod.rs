@@ -6,6 +6,7 @@
 mod alarms;
 mod archiving;
 mod aside;
+mod auth_status;
 mod changes;
 mod directory;
 mod exchange;
@@ -77,12 +78,17 @@ use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::{Fatal, Leader, RaftNode, SnapshotHandle, Timers};
+use crate::state::Principal;
 use crate::transport::{PeerHandler, Transport};
 use crate::types::{Member, NodeId, Revision};
 
 /// One running member of the group: a cheap handle.
 #[derive(Clone)]
-pub struct Node(Arc<Inner>);
+pub struct Node(
+    Arc<Inner>,
+    /// The caller that commands proposed through this handle carry; `None` for the node's own commands.
+    Option<Arc<Principal>>,
+);
 
 struct Inner {
     member: Member,
@@ -120,9 +126,26 @@ struct Inner {
     audit: OnceLock<AuditLog>,
     /// Whether clients are served on another address than loopback.
     is_exposed: std::sync::atomic::AtomicBool,
+    /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
+    auth_confirmed: crate::watch::Sender<bool>,
 }
 
 impl Node {
+    /// A handle for the node's own work.
+    const fn from_inner(inner: Arc<Inner>) -> Self {
+        Self(inner, None)
+    }
+
+    /// A handle whose admin commands carry `principal` and are authorized as that caller's.
+    pub(crate) fn on_behalf_of(&self, principal: Principal) -> Self {
+        Self(Arc::clone(&self.0), Some(Arc::new(principal)))
+    }
+
+    /// The caller that admin commands proposed through this handle carry.
+    fn principal(&self) -> Principal {
+        self.1.as_deref().cloned().unwrap_or(Principal::System)
+    }
+
     /// Raft, once it runs and as long as this is a member; otherwise why not.
     fn raft(&self) -> Result<&RaftNode, String> {
         if let Some(why) = self.0.removal.get() {

@@ -271,7 +271,7 @@ impl fmt::Debug for QuotaCollector {
 impl Collector for QuotaCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Some(node) = self.0.upgrade() else { return Ok(()) };
-        let quotas = Node(node).quotas_here();
+        let quotas = Node::from_inner(node).quotas_here();
         let figures: [(_, _, Figure); 2] = [
             ("quota_limit", "What a quota allows", |quota| Some(quota.limit_bytes)),
             ("quota_used", "Keys and values that it counts", |quota| quota.used_bytes),

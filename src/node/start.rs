@@ -193,8 +193,9 @@ impl Node {
             counting: tokio::sync::Mutex::default(),
             audit: OnceLock::new(),
             is_exposed: AtomicBool::new(false),
+            auth_confirmed: crate::watch::Sender::new(false),
         };
-        Ok(Self(Arc::new(inner)))
+        Ok(Self::from_inner(Arc::new(inner)))
     }
 
     /// Forms the cluster if that was not done yet (waiting for the other first members as long as it takes), then starts
@@ -256,6 +257,7 @@ impl Node {
         let (me, removal) = (self.0.member.clone(), self.0.removal.clone());
         host::spawn(background, watch_removal(membership.clone(), me, removal, stopping.clone()));
         self.mark_levels(raft);
+        self.keep_auth_current(raft);
         self.count_quotas(raft);
         self.end_leases(leases);
         self.tell_changes(raft);

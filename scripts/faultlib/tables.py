@@ -98,8 +98,9 @@ def into(document, results, runs):
     whole = document.read_text() if document.exists() else ""
     found = re.search(rf"<!-- {SECTION}: begin.*?<!-- {SECTION}: end -->", whole, re.S)
     rows = {match[1]: match[0] for match in re.finditer(r"^\| ([A-Z]\d) \|.*$", found[0] if found else "", re.M)}
-    rows |= {result.id: "| " + " | ".join(cells(result, runs)) + " |" for result in results}
-    lines = [report.table(HEAD, []), *(rows[name] for name in sorted(rows, key=order))]
+    # The manual describes the present, so it has no column for the build.
+    rows |= {result.id: "| " + " | ".join(cells(result, runs)[:-1]) + " |" for result in results}
+    lines = [report.table(HEAD[:-1], []), *(rows[name] for name in sorted(rows, key=order))]
     report.write_section(document, SECTION, "\n".join(lines))
 
 

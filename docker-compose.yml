@@ -1,13 +1,14 @@
-# Five nodes in three "data centres", two, two and one: whichever is lost, a majority is left. Each data centre has a
-# network of its own, where its clients are, and all nodes share `wan`, where members talk to each other under names of
-# their own (n1.wan); cutting nodes off `wan` is a network partition.
+# Five nodes in three simulated data centres (2+2+1), so a majority survives the loss of any one of them. Each data
+# centre has its own network for its clients. All nodes also share the network `wan`, where members reach each other
+# under names like n1.wan. Disconnect nodes from `wan` to simulate a network partition.
 #
 #     docker compose up --build --detach --wait         (docker-compose up --build -d with the older tool)
 #     curl http://127.0.0.1:7480/v1/cluster
-#     docker compose down                               (--volumes to forget the data as well)
+#     docker compose down                               (--volumes also deletes the data)
 #
-# There is no TLS and no authentication yet, so the published ports are bound to loopback. On a machine without an image
-# registry, scripts/compose-smoke shows how the image is made from local files.
+# This example enables neither TLS nor authentication, so it publishes its ports on loopback only. docs/security.md
+# shows how to enable both. On a machine without an image registry, scripts/compose-smoke shows how to build the image
+# from local files.
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:latest}
@@ -15,7 +16,7 @@ x-node: &node
     context: .
     dockerfile: scripts/Dockerfile
   restart: unless-stopped
-  # A stopping node hands its work over and flushes; the default of 10 s would cut that short on a slow disk.
+  # A stopping node transfers leadership and flushes; the default of 10 s would cut that short on a slow disk.
   stop_grace_period: 30s
   healthcheck:
     # bash speaks TCP itself, so the image needs no HTTP client.

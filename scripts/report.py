@@ -3,6 +3,7 @@
 import datetime
 import os
 import platform
+import re
 import shlex
 import shutil
 import statistics
@@ -102,8 +103,10 @@ def machine_lines(machine, versions):
 def write_method(document, what, how, machine, versions, figures):
     """Notes in a document how the figures of a section were made. `figures` are names and files of plots beside it."""
     appends = ", ".join(f"{ms:.2f}" for ms in machine["append_p50_ms"].values())
+    # The manual describes the present, so it names versions but no commits.
+    programs = re.sub(r" \([0-9a-f]{10,}(-changed)?\)", "", ", ".join(versions))
     made_with = (
-        f"{', '.join(versions)}; {machine['cores']} cores ({machine['cpu']}), {machine['memory_gib']} GiB, {machine['kernel']}, "
+        f"{programs}; {machine['cores']} cores ({machine['cpu']}), {machine['memory_gib']} GiB, {machine['kernel']}, "
         f"{machine['filesystem']}; appends {appends} ms; load {machine['load_average']}"
     )
     plots = ", ".join(f"[{name}]({document.stem}/{file})" for name, file in figures) or "–"

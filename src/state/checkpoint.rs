@@ -80,6 +80,11 @@ impl Checkpointer {
         self.wait_until(|signal| self.work(signal))
     }
 
+    /// As [`Self::next_work`], but returns `Some(None)` if there is nothing to do but [`Self::sweep`].
+    pub(crate) fn wait_for_work_or_sweep(&self) -> Option<Option<Work>> {
+        self.wait_until(|signal| self.work(signal).map(Some).or_else(|| self.store.is_sweep_due().then_some(None)))
+    }
+
     /// What there is to do now, as for [`Self::next_work`], but without waiting; `None` once closed.
     #[must_use]
     pub fn work_now(&self) -> Option<Option<Work>> {

@@ -28,7 +28,8 @@ impl Scratch<'_> {
             };
         };
         let range = KeyRange::new(key.clone(), end.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
-        let mut scan = LiveScan::new(self.store, &range, self.current, Order::Ascending, usize::MAX);
+        // The first key may decide it.
+        let mut scan = LiveScan::new(self.store, &range, self.current, Order::Ascending, 1);
         let mut is_empty = true;
         while let Some((key, live)) = scan.next()? {
             is_empty = false;

@@ -12,9 +12,12 @@ mod checkpoint;
 mod command;
 mod compaction;
 mod compare;
+mod cost;
 mod form;
+mod gaps;
 mod history;
 mod internal;
+mod interval;
 mod leases;
 mod level;
 mod load;
@@ -27,6 +30,7 @@ mod overlay;
 mod pinned;
 mod query;
 mod quotas;
+mod read_only;
 mod reader;
 mod record;
 mod rejection;
@@ -36,6 +40,7 @@ mod scan;
 mod schema;
 pub mod snapshot;
 mod store;
+mod sweep;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -51,6 +56,7 @@ pub use command::{
     RecordMeta, Reply, RequestId, SortBy, Span, Txn, TxnOp, TxnReply,
 };
 pub use compaction::{CompactionReport, Removed};
+pub(crate) use cost::INLINE_COST_MAX;
 pub use form::TxnSize;
 pub use internal::{InternalKey, InternalMark};
 pub use leases::Lease;

@@ -10,6 +10,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::chain::Place;
+use super::interval::Interval;
 use super::origins::ValueOrigins;
 use super::record::{Change, VersionedRecord};
 use super::rows::FILED_BYTES_MIN;
@@ -157,13 +158,13 @@ impl Layer {
     /// The keys of a range with their versions, in order.
     pub(super) fn range<'a>(
         &'a self,
-        bounds: &Bounds,
+        interval: &Interval,
         order: Order,
     ) -> Box<dyn Iterator<Item = (&'a Bytes, &'a Versions)> + 'a> {
         if self.keys.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let range = self.keys.range::<[u8], _>(as_slices(bounds));
+        let range = self.keys.range::<[u8], _>(interval.bounds());
         match order {
             Order::Ascending => Box::new(range),
             Order::Descending => Box::new(range.rev()),
@@ -187,6 +188,11 @@ impl Layer {
     /// The first place; `None` if there are no records.
     pub(super) fn first(&self) -> Option<Place> {
         self.changes.first().map(|row| row.0)
+    }
+
+    /// The revision of the last record; `None` if there are none.
+    pub(super) fn last_revision(&self) -> Option<Revision> {
+        self.changes.last().map(|row| row.0.revision)
     }
 
     /// How many records there are.

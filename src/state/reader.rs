@@ -18,7 +18,7 @@ use crate::types::{LeaseId, Revision, Turn};
 /// Reads the state while it is written. Cheap to clone.
 #[derive(Clone)]
 pub struct StateReader {
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
 }
 
 impl fmt::Debug for StateReader {

@@ -3,16 +3,17 @@
 //! Both scans read in chunks: first the layers under a short lock, then, without it, the engine. Guarantees: exact at the
 //! revision asked for, though neither the engine's scan nor the whole read is a snapshot (records never change, and go
 //! from overlay to engine, in which order they are looked at); a range of the newest state costs the same whatever the
-//! lengths of its histories, one of an older state a search in the history of each key that changed since. Leaves out:
-//! pages (`view`).
+//! lengths of its histories, one of an older state a search in the history of each key that changed since. Runs of deleted
+//! keys are read once, and skipped from then on (`gaps`). Leaves out: pages (`view`).
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 
 use super::chain::Place;
+use super::gaps::{DeletedRun, DeletedSince, Gap};
 use super::history;
-use super::overlay::Bounds;
+use super::interval::{Interval, edge_after};
 use super::record::VersionedRecord;
 use super::rows::{Pointer, decode_links, decode_record};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
@@ -35,6 +36,8 @@ enum Candidate {
     Known(Option<Live>),
     /// The engine's pointer, not yet looked into.
     Pointer(Pointer),
+    /// It is in a gap and may be live.
+    InGap,
 }
 
 /// The keys of a range that have a value at a revision, in order.
@@ -43,117 +46,215 @@ pub(super) struct LiveScan<'a> {
     at: Revision,
     order: Order,
     /// What was not read yet; `None` at the end.
-    rest: Option<Bounds>,
+    rest: Option<Interval>,
     /// The next chunk's size, in keys.
     chunk: usize,
     ready: std::vec::IntoIter<(Bytes, Candidate)>,
+    run: DeletedRun<'a>,
+    deleted_since: DeletedSince,
+    rows: usize,
 }
 
 impl<'a> LiveScan<'a> {
     /// Starts. `expected` is how many keys the caller is likely to take.
     pub(super) fn new(store: &'a Space, range: &KeyRange, at: Revision, order: Order, expected: usize) -> Self {
-        let end = range.end().map_or(Bound::Unbounded, |end| Bound::Excluded(end.clone()));
-        let rest = Some((Bound::Included(range.start().clone()), end));
-        let chunk = expected.saturating_add(1).clamp(CHUNK_KEYS_MIN, CHUNK_KEYS_MAX);
-        Self { store, at, order, rest, chunk, ready: Vec::new().into_iter() }
+        Self::over(store, range.into(), at, order, expected)
+    }
+
+    fn over(store: &'a Space, interval: Interval, at: Revision, order: Order, expected: usize) -> Self {
+        Self {
+            store,
+            at,
+            order,
+            rest: (!interval.is_empty()).then_some(interval),
+            chunk: expected.saturating_add(1).clamp(CHUNK_KEYS_MIN, CHUNK_KEYS_MAX),
+            ready: Vec::new().into_iter(),
+            run: DeletedRun::new(store, at, order),
+            deleted_since: DeletedSince::new(at),
+            rows: 0,
+        }
+    }
+
+    /// Reads about `rows` rows from the start of an interval, only to find gaps. Returns what is left, and the rows read.
+    pub(super) fn sweep(
+        store: &'a Space,
+        interval: Interval,
+        at: Revision,
+        rows: usize,
+    ) -> Result<(Option<Interval>, usize), Error> {
+        let start = interval.start.clone();
+        let mut scan = Self::over(store, interval, at, Order::Ascending, rows);
+        // The step before may have ended in the middle of a run, and so may this one.
+        scan.run.start_at_gap(start);
+        while let Some(rest) = scan.rest.take() {
+            if scan.rows >= rows {
+                scan.run.end_at_gap(&rest.start);
+                return Ok((Some(rest), scan.rows));
+            }
+            scan.fill(rest)?;
+            while scan.next_ready()?.is_some() {}
+        }
+        scan.run.end();
+        Ok((None, scan.rows))
+    }
+
+    /// How many rows were read so far. Replicas differ in this, so it must never decide the outcome of a command.
+    pub(super) fn rows(&self) -> usize {
+        self.rows
     }
 
     /// The next key.
     pub(super) fn next(&mut self) -> Result<Option<(Bytes, Live)>, Error> {
         loop {
-            let Some((key, candidate)) = self.ready.next() else {
-                let Some(rest) = self.rest.take() else { return Ok(None) };
-                self.fill(rest)?;
-                continue;
-            };
-            let live = match candidate {
-                Candidate::Known(live) => live,
-                Candidate::Pointer(pointer) => self.store.resolve(&key, pointer, self.at, None)?,
-            };
-            if let Some(live) = live {
-                return Ok(Some((key, live)));
+            if let Some(found) = self.next_ready()? {
+                return Ok(Some(found));
             }
+            let Some(rest) = self.rest.take() else {
+                self.run.end();
+                return Ok(None);
+            };
+            self.fill(rest)?;
         }
     }
 
-    /// Reads the next chunk.
-    fn fill(&mut self, mut bounds: Bounds) -> Result<(), Error> {
-        let rest = bounds.clone();
-        let mut found: Vec<(Bytes, Candidate)> = Vec::new();
-        // Up to which key, inclusive, every source was read; each may bring it nearer.
-        let mut last: Option<Bytes> = None;
-        {
-            let layers = self.store.layers();
-            for layer in layers.newest_first() {
-                for (passed, (key, versions)) in (1..).zip(layer.range(&bounds, self.order)) {
-                    if let Some(version) = versions.at(self.at) {
-                        let live = Live::from_version(version.revision, &version.change);
-                        found.push((key.clone(), Candidate::Known(live)));
-                    }
-                    // The keys passed over count: they too keep the writer waiting.
-                    if passed == self.chunk {
-                        last = Some(key.clone());
-                        break;
-                    }
-                }
-                if let Some(last) = &last {
-                    narrow(&mut bounds, last.clone(), self.order);
-                }
+    /// The next live key of the current chunk.
+    fn next_ready(&mut self) -> Result<Option<(Bytes, Live)>, Error> {
+        for (key, candidate) in self.ready.by_ref() {
+            let live = match candidate {
+                Candidate::Known(live) => live,
+                Candidate::Pointer(pointer) => self.store.resolve(&key, pointer, self.at, None)?,
+                Candidate::InGap => match self.store.find(&key, self.at)? {
+                    Some(live) => return Ok(Some((key, live))),
+                    None => continue,
+                },
+            };
+            if let Some(live) = live {
+                self.run.end();
+                return Ok(Some((key, live)));
             }
+            self.run.extend(key);
         }
-        let pairs = self.scan_pointers(&bounds)?;
-        let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let cut = pairs.len() >= self.chunk || bytes >= POINTER_CHUNK_BYTES_MAX;
-        found.reserve(pairs.len());
-        for (key, value) in &pairs {
-            found.push((decode_latest_key(key)?, Candidate::Pointer(Pointer::decode(value)?)));
-        }
-        if cut && let Some((key, _)) = pairs.last() {
-            last = Some(decode_latest_key(key)?);
-        }
+        Ok(None)
+    }
+
+    /// Reads the next chunk: a part of a gap, or rows up to the next gap.
+    fn fill(&mut self, rest: Interval) -> Result<(), Error> {
+        let (store, order) = (self.store, self.order);
+        let layers = store.layers();
+        let mut covered = match layers.gaps.first_in(&rest, order) {
+            None => rest.clone(),
+            Some((part, gap)) => match part.front_edge(order).filter(|edge| Some(*edge) != rest.front_edge(order)) {
+                Some(edge) => rest.before(edge.clone(), order),
+                None if layers.gaps.can_skip(gap, &rest, &mut self.deleted_since, self.rows) => {
+                    let keys = self.keys_in_gap(gap, &part);
+                    // Adding the run as a gap takes the same lock.
+                    drop(layers);
+                    self.skip_gap(rest, &part, keys);
+                    return Ok(());
+                }
+                None => part.clone(),
+            },
+        };
+        let mut found = self.read_layers(&layers, &mut covered);
+        drop(layers);
+        self.read_pointers(&mut covered, &mut found)?;
         // Of equal keys the first one stays, which came from the newest source: the sort is stable.
-        match self.order {
+        match order {
             Order::Ascending => found.sort_by(|a, b| a.0.cmp(&b.0)),
             Order::Descending => found.sort_by(|a, b| b.0.cmp(&a.0)),
         }
         found.dedup_by(|later, kept| later.0 == kept.0);
-        if let Some(last) = last {
-            found.retain(|(key, _)| match self.order {
-                Order::Ascending => *key <= last,
-                Order::Descending => *key >= last,
-            });
-            self.rest = Some(match self.order {
-                Order::Ascending => (Bound::Excluded(last), rest.1),
-                Order::Descending => (rest.0, Bound::Excluded(last)),
-            });
+        while found.last().is_some_and(|(key, _)| !covered.contains(key)) {
+            found.pop();
         }
-        self.ready = found.into_iter();
-        self.chunk = (self.chunk * 2).min(CHUNK_KEYS_MAX);
+        self.advance(rest, &covered, found);
         Ok(())
     }
 
-    fn scan_pointers(&self, bounds: &Bounds) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let encode = |bound: &Bound<Bytes>| bound.as_ref().map(|key| StorageKey::Latest { key }.encode());
-        let start = encode(&bounds.0);
-        let end = match encode(&bounds.1) {
-            Bound::Unbounded => Bound::Excluded(StorageKey::LatestEnd.encode()),
-            bound => bound,
+    fn advance(&mut self, rest: Interval, covered: &Interval, found: Vec<(Bytes, Candidate)>) {
+        self.rest = rest.after(covered, self.order);
+        self.ready = found.into_iter();
+        self.chunk = (self.chunk * 2).min(CHUNK_KEYS_MAX);
+    }
+
+    /// The first keys in a part of a gap that may be live, up to a chunk.
+    fn keys_in_gap(&self, gap: &Gap, part: &Interval) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for listed in [gap.live(), self.deleted_since.keys()] {
+            let listed = listed.range::<[u8], _>(part.bounds()).cloned();
+            match self.order {
+                Order::Ascending => keys.extend(listed.take(self.chunk)),
+                Order::Descending => keys.extend(listed.rev().take(self.chunk)),
+            }
+        }
+        keys.sort();
+        keys.dedup();
+        if self.order == Order::Descending {
+            keys.reverse();
+        }
+        keys.truncate(self.chunk);
+        keys
+    }
+
+    /// Takes [`Self::keys_in_gap`] as the next chunk.
+    fn skip_gap(&mut self, rest: Interval, part: &Interval, keys: Vec<Bytes>) {
+        let order = self.order;
+        let covered = match keys.last().filter(|_| keys.len() == self.chunk) {
+            Some(last) => part.before(edge_after(last, order), order),
+            None => part.clone(),
         };
-        self.store.engine.scan(Scan {
-            start: start.as_ref().map(|key| &key[..]),
-            end: end.as_ref().map(|key| &key[..]),
+        if let Some(edge) = part.front_edge(order) {
+            self.run.end_at_gap(edge);
+        }
+        if let Some(edge) = covered.back_edge(order) {
+            self.run.start_at_gap(edge.clone());
+        }
+        self.rows += keys.len();
+        self.advance(rest, &covered, keys.into_iter().map(|key| (key, Candidate::InGap)).collect());
+    }
+
+    /// Reads up to a chunk of each layer, and cuts `covered` where one has more.
+    fn read_layers(&mut self, layers: &Layers, covered: &mut Interval) -> Vec<(Bytes, Candidate)> {
+        let mut found = Vec::new();
+        for layer in layers.newest_first() {
+            for (passed, (key, versions)) in (1..).zip(layer.range(covered, self.order)) {
+                self.rows += 1;
+                if let Some(version) = versions.at(self.at) {
+                    let live = Live::from_version(version.revision, &version.change);
+                    found.push((key.clone(), Candidate::Known(live)));
+                }
+                // The keys passed over count: they too keep the writer waiting.
+                if passed == self.chunk {
+                    *covered = covered.before(edge_after(key, self.order), self.order);
+                    break;
+                }
+            }
+        }
+        found
+    }
+
+    /// Reads up to a chunk of the engine's pointers, and cuts `covered` if there may be more.
+    fn read_pointers(&mut self, covered: &mut Interval, found: &mut Vec<(Bytes, Candidate)>) -> Result<(), Error> {
+        let start = StorageKey::Latest { key: &covered.start }.encode();
+        let end = covered.end.as_deref().map_or(StorageKey::LatestEnd, |key| StorageKey::Latest { key }).encode();
+        let pairs = self.store.engine.scan(Scan {
+            start: Bound::Included(&start),
+            end: Bound::Excluded(&end),
             order: self.order,
             limit: self.chunk,
             bytes_max: POINTER_CHUNK_BYTES_MAX,
-        })
-    }
-}
-
-/// Lets the range end with a key that lies in it.
-fn narrow(bounds: &mut Bounds, last: Bytes, order: Order) {
-    match order {
-        Order::Ascending => bounds.1 = Bound::Included(last),
-        Order::Descending => bounds.0 = Bound::Included(last),
+        })?;
+        self.rows += pairs.len();
+        found.reserve(pairs.len());
+        for (key, value) in &pairs {
+            found.push((decode_latest_key(key)?, Candidate::Pointer(Pointer::decode(value)?)));
+        }
+        let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let is_cut = pairs.len() >= self.chunk || bytes >= POINTER_CHUNK_BYTES_MAX;
+        if is_cut && let Some((last, _)) = found.last() {
+            *covered = covered.before(edge_after(last, self.order), self.order);
+        }
+        Ok(())
     }
 }
 

@@ -10,21 +10,28 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::cache::{CachedRecord, LatestCache};
 use super::chain::Place;
 use super::command::RecordMeta;
 use super::compaction::{Compaction, Era};
+use super::gaps::{Gap, Gaps};
 use super::history;
+use super::interval::Interval;
 use super::machine::StateConfig;
 use super::origins::ValueOrigins;
 use super::overlay::{Layer, Version};
 use super::record::{Change, VersionedRecord};
 use super::rows::Pointer;
 use super::schema::{Applied, StorageKey};
-use crate::storage::{Engine, Error};
+use super::sweep::SweepPlan;
+use crate::storage::{Engine, Error, Order};
 use crate::types::Revision;
+
+/// The writer lets readers into the overlay after so many records: a point read on the serving thread must not wait for all of a
+/// large command.
+const INSERT_STEP: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Everything that writer, readers and checkpointer share.
 pub(super) struct Store {
@@ -85,6 +92,10 @@ pub(super) struct Layers {
     frozen: Option<Arc<Frozen>>,
     /// Counts the layers that have arrived in the engine; see `cache`.
     generation: u64,
+    /// Every record after this revision is in a layer; `None` while the store is being opened.
+    complete_after: Option<Revision>,
+    /// Under the same lock as the layers, so that it always agrees with them.
+    pub(super) gaps: Gaps,
 }
 
 impl Layers {
@@ -149,6 +160,8 @@ impl Store {
         own: Weak<Self>,
     ) -> Self {
         let shared = Arc::new(applied.clone());
+        users.open_at(applied.revision);
+        internal.open_at(applied.internal.revision());
         Self {
             engine: Arc::clone(&users.engine),
             config,
@@ -220,6 +233,35 @@ impl Space {
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
         Self { engine, cache, layers: RwLock::new(Layers::default()) }
+    }
+
+    fn open_at(&self, revision: Revision) {
+        let mut layers = self.layers.write();
+        (layers.complete_after, layers.gaps) = (Some(revision), Gaps::new(revision));
+    }
+
+    /// Adds an interval to the gap index in which a scan at `at` has passed `deleted` keys and no live one. Does nothing if the
+    /// overlay no longer has all that changed there since.
+    pub(super) fn add_gap(&self, start: &Bytes, end: &Bytes, at: Revision, deleted: usize) {
+        let mut layers = self.layers.write();
+        if layers.complete_after.is_none_or(|revision| revision > at) {
+            return;
+        }
+        let interval = Interval { start: start.clone(), end: Some(end.clone()) };
+        let mut gap = Gap::new(end, at, deleted);
+        for layer in layers.oldest_first().filter(|layer| layer.last_revision() > Some(at)) {
+            for (key, versions) in layer.range(&interval, Order::Ascending) {
+                let versions = versions.as_slice();
+                for version in &versions[versions.partition_point(|version| version.revision <= at)..] {
+                    gap.note(key, version.revision, &version.change);
+                }
+            }
+        }
+        layers.gaps.add(start, gap);
+    }
+
+    pub(super) fn plan_sweep<T>(&self, change: impl FnOnce(&mut SweepPlan) -> T) -> T {
+        change(&mut self.layers.write().gaps.sweep)
     }
 
     /// The overlay, to read. Hold it briefly: the writer waits.
@@ -308,13 +350,18 @@ impl Space {
         Ok(value)
     }
 
-    /// Takes the records of one command, all at once, and gives the sum of their hashes. Only the writer calls it.
+    /// Takes the records of one command, and gives the sum of their hashes. Only the writer calls it. Readers ignore the records
+    /// until their revision is published.
     pub(super) fn insert(&self, records: Vec<VersionedRecord>) -> u128 {
         // Before the lock: readers wait for that.
         let hashes: Vec<u128> = records.iter().map(VersionedRecord::hash).collect();
         let mut layers = self.layers.write();
-        for (record, hash) in records.into_iter().zip(&hashes) {
+        for (count, (record, hash)) in (1_usize..).zip(records.into_iter().zip(&hashes)) {
+            layers.gaps.note(record.key.as_bytes(), record.revision, &record.change);
             layers.active.insert(record, *hash);
+            if count.is_multiple_of(INSERT_STEP) {
+                RwLockWriteGuard::bump(&mut layers);
+            }
         }
         hashes.into_iter().fold(0, u128::wrapping_add)
     }
@@ -351,7 +398,10 @@ impl Space {
             }
         }
         // Taken out under the lock, but freed behind it: that takes a while.
-        let released = self.layers.write().frozen.take();
+        let mut layers = self.layers.write();
+        layers.complete_after = layers.complete_after.max(frozen.layer.last_revision());
+        let released = layers.frozen.take();
+        drop(layers);
         drop(released);
         self.cache.tend();
     }

@@ -4,6 +4,7 @@
 mod compaction;
 mod concurrency;
 mod crash;
+mod deleted_keys;
 mod golden;
 mod harness;
 mod internal;

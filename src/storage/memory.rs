@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -78,6 +79,7 @@ struct State {
     values: LongValues,
     faults: Faults,
     broken: Option<&'static str>,
+    rows_read: AtomicU64,
 }
 
 /// Long values by file and offset. A file that is removed is gone at once: the worst that a disk may do to who removes it early.
@@ -130,6 +132,12 @@ impl MemoryEngine {
     #[must_use]
     pub fn unflushed(&self) -> usize {
         self.state.read().unflushed.len()
+    }
+
+    /// How many rows were looked up or returned by scans so far: a measure of work that does not depend on time.
+    #[must_use]
+    pub fn rows_read(&self) -> u64 {
+        self.state.read().rows_read.load(Ordering::Relaxed)
     }
 
     /// What a power cut leaves: the last flushed state and the first `keep` batches committed after it (all of them if
@@ -247,7 +255,9 @@ fn take<'a>(pairs: impl Iterator<Item = (&'a Bytes, &'a Bytes)>, scan: &Scan<'_>
 impl Engine for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.count_read()?;
-        Ok(self.state.read().visible.get(key).cloned())
+        let state = self.state.read();
+        state.rows_read.fetch_add(1, Ordering::Relaxed);
+        Ok(state.visible.get(key).cloned())
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
@@ -257,10 +267,12 @@ impl Engine for MemoryEngine {
         }
         let state = self.state.read();
         let range = state.visible.range::<[u8], (Bound<&[u8]>, Bound<&[u8]>)>((scan.start, scan.end));
-        Ok(match scan.order {
+        let page = match scan.order {
             Order::Ascending => take(range, &scan),
             Order::Descending => take(range.rev(), &scan),
-        })
+        };
+        state.rows_read.fetch_add(page.len() as u64, Ordering::Relaxed);
+        Ok(page)
     }
 
     fn commit(&self, batch: Batch) -> Result<(), Error> {

@@ -130,6 +130,51 @@ fn readers_stay_exact_over_sled_while_a_writer_and_a_checkpointer_run() {
     readers_stay_exact(Arc::new(engine), 1_500);
 }
 
+/// Revision `r` puts a key and deletes the one of three revisions before, so that gaps change while they are read and found.
+#[test]
+fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
+    let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
+    let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
+    let of = |revision: u64| name(revision * 37 % 100);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while let Some(work) = checkpointer.wait_for_work_or_sweep() {
+                if work.is_some() {
+                    checkpointer.run().unwrap();
+                }
+                checkpointer.sweep().unwrap();
+            }
+        });
+        for order in [Order::Ascending, Order::Descending] {
+            let (reader, done) = (&reader, &done);
+            scope.spawn(move || {
+                let read =
+                    RangeRead { range: KeyRange::all(), order, limit: 9, bytes_max: usize::MAX, keys_only: true };
+                while !done.load(Ordering::Relaxed) {
+                    let view = reader.view();
+                    let at = view.revision().get();
+                    let records = view.range(&read).unwrap().records;
+                    let mut found: Vec<_> = records.iter().map(|record| record.meta.mod_revision.get()).collect();
+                    found.sort_unstable();
+                    assert_eq!(found, (at.saturating_sub(2).max(1)..=at).collect::<Vec<_>>());
+                }
+            });
+        }
+        for revision in 1..=3_000 {
+            assert!(machine.wait_for_room());
+            let gone = TxnOp::Delete { selector: Selector::Key(key(of(revision + 97))) };
+            // A third record, so that the writer lets readers in before the revision is complete.
+            let short_lived = TxnOp::Delete { selector: Selector::Key(key("a")) };
+            let success = vec![put_op(of(revision), "v"), gone, put_op("a", "v"), short_lived];
+            machine.apply(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
+            machine.publish();
+        }
+        done.store(true, Ordering::Relaxed);
+        checkpointer.close();
+    });
+}
+
 /// Holds the first look-up of a version until it is told to go on.
 struct Gate {
     engine: MemoryEngine,

@@ -144,6 +144,11 @@ impl Harness {
         Ok(())
     }
 
+    /// Finds all gaps that the background sweep would find now.
+    pub(super) fn sweep(&self) {
+        while self.machine.checkpointer().sweep().unwrap() {}
+    }
+
     /// Cuts the power, with the first `keep` unflushed batches on the disk, and opens again at the marker.
     pub(super) fn crash(&mut self, keep: usize) {
         self.engine.crash(keep);

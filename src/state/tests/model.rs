@@ -125,6 +125,8 @@ enum Step {
     /// The leader says that these leases have run out.
     Expire(Vec<LeaseId>),
     Checkpoint,
+    /// The background sweep looks for gaps.
+    Sweep,
     /// The disk fails at the nth batch of a checkpoint, the power goes with some of the batches kept, the log is replayed.
     Interrupted {
         batch: u64,
@@ -295,6 +297,7 @@ fn steps() -> impl Strategy<Value = Step> {
         5 => target_changes().prop_map(Step::Target),
         2 => prop::collection::vec(lease_ids(), 0..3).prop_map(Step::Expire),
         2 => Just(Step::Checkpoint),
+        1 => Just(Step::Sweep),
         3 => (1..12u64, 0..12usize).prop_map(|(batch, keep)| Step::Interrupted { batch, keep }),
         1 => (0..30usize).prop_map(|keep| Step::FlushFails { keep }),
         1 => Just(Step::Crash),
@@ -415,6 +418,7 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
             let expected: Vec<Outcome> = txns.iter().map(|txn| model.apply(txn)).collect();
             prop_assert_eq!(harness.enter(Entry::Commands(txns.into_iter().map(command).collect())), expected);
         }
+        Step::Sweep => harness.sweep(),
         Step::Blank => drop(harness.enter(Entry::Blank)),
         Step::Membership(byte) => drop(harness.enter(Entry::Membership(Bytes::copy_from_slice(&[byte])))),
         Step::Raise(level) => {
@@ -474,6 +478,28 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
     Ok(())
 }
 
+/// Puts and deletes of many keys, so that gaps form, join, fill up and are evicted.
+fn churn() -> impl Strategy<Value = Step> {
+    let name = |number: u8| Bytes::from(vec![b'a' + number / 16, number % 16]);
+    let put = (0..64u8, 1..8u8).prop_map(move |(first, count)| {
+        let put = |number| TxnOp::Put { key: key(name(number)), value: "v".into(), lease: LeaseId::ZERO };
+        (first..first + count).map(put).collect::<Vec<_>>()
+    });
+    let delete = (0..64u8, 1..20u8).prop_map(move |(first, count)| {
+        let range = KeyRange::new(name(first), Some(name(first + count))).unwrap();
+        vec![TxnOp::Delete { selector: Selector::Range(range) }]
+    });
+    let txn = prop_oneof![put, delete].prop_map(|success| Txn { success, ..Txn::default() });
+    prop_oneof![
+        12 => prop::collection::vec(txn, 1..4).prop_map(Step::Entry),
+        2 => Just(Step::Checkpoint),
+        2 => Just(Step::Sweep),
+        1 => (1..12u64, 0..12usize).prop_map(|(batch, keep)| Step::Interrupted { batch, keep }),
+        1 => any::<prop::sample::Index>().prop_map(Step::Compact),
+        1 => Just(Step::Remove { alone: false }),
+    ]
+}
+
 fn reads() -> impl Strategy<Value = RangeRead> {
     let order = prop_oneof![Just(Order::Ascending), Just(Order::Descending)];
     let bytes_max = prop_oneof![Just(usize::MAX), 0..12usize];
@@ -509,6 +535,46 @@ proptest! {
             for (view, revision, internal) in &held {
                 check_view(view, &model.states[*revision], &reads)?;
                 check_internal(view, internal)?;
+            }
+        }
+    }
+
+    #[test]
+    fn ranges_over_many_deleted_keys_read_like_a_map_in_old_and_new_views(
+        script in prop::collection::vec((churn(), reads(), any::<prop::sample::Index>()), 1..40),
+    ) {
+        let (mut harness, mut model) = (Harness::new(), Model::new());
+        run(&mut harness, &mut model, Step::Raise(Level::NEWEST.get()))?;
+        let mut views: Vec<StateView> = Vec::new();
+        for (step, read, which) in script {
+            if let Step::Interrupted { .. } = step {
+                views.clear();
+            }
+            run(&mut harness, &mut model, step)?;
+            views.push(harness.machine.reader().view());
+            // One view a step, mostly a recent one: which view finds a gap matters.
+            let recent = &views[views.len().saturating_sub(4)..];
+            let view = if read.keys_only && read.order == Order::Ascending { which.get(&views) } else { which.get(recent) };
+            prop_assert_eq!(view.range(&read).unwrap(), page(&model.states[view.revision().get() as usize], &read));
+        }
+        for view in &views {
+            prop_assert_eq!(view.count(&KeyRange::all()).unwrap(), model.states[view.revision().get() as usize].len() as u64);
+        }
+    }
+
+    #[test]
+    fn a_read_only_transaction_has_the_same_outcome_without_the_log(
+        txns in prop::collection::vec(prop_oneof![txns(), wide_txns()], 1..12),
+    ) {
+        let mut harness = Harness::new();
+        harness.done(operation(Operation::Raise(Level::NEWEST)));
+        for txn in txns {
+            let read = harness.machine.reader().read_txn(&txn, &Principal::Anonymous).unwrap();
+            if txn.is_read_only() {
+                prop_assert_eq!(read.map(Reply::Txn), harness.run(command(txn)));
+            } else {
+                prop_assert!(matches!(read, Err(Rejection::Malformed(_))));
+                let _ = harness.run(command(txn));
             }
         }
     }

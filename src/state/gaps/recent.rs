@@ -1,0 +1,96 @@
+//! The keys that were deleted last, for views from before those deletes.
+//!
+//! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. Guarantees: at most
+//! [`BYTES_MAX`] of memory; a view that is older than the oldest delete kept here reads the rows of a gap instead.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::KEY_OVERHEAD_BYTES;
+use crate::state::interval::Interval;
+use crate::types::Revision;
+
+/// The most memory for one space, in bytes by estimate: about 200,000 keys of 20 bytes.
+const BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 16 * 1024 * 1024 };
+
+/// A scan goes through this many deletes at once, and [`DELETES_PER_ROW`] more for each row that it has read in vain. So it never
+/// spends much more on the deletes than it would on the rows.
+const DELETES_MIN: usize = if cfg!(test) { 4 } else { 256 };
+const DELETES_PER_ROW: usize = 8;
+
+/// The newest deletes, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentDeletes {
+    deletes: VecDeque<(Revision, Bytes)>,
+    bytes: usize,
+    /// How many were dropped from the front.
+    dropped: usize,
+    /// Every delete after this revision is here.
+    complete_after: Revision,
+}
+
+impl RecentDeletes {
+    pub(super) fn after(revision: Revision) -> Self {
+        Self { complete_after: revision, ..Self::default() }
+    }
+
+    /// Adds a delete, and returns the copy of its key.
+    pub(super) fn push(&mut self, revision: Revision, key: &[u8]) -> Bytes {
+        let key = Bytes::copy_from_slice(key);
+        self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        self.deletes.push_back((revision, key.clone()));
+        while self.bytes > BYTES_MAX
+            && let Some((revision, key)) = self.deletes.pop_front()
+        {
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+            self.dropped += 1;
+            self.complete_after = revision;
+        }
+        key
+    }
+
+    /// How many of the deletes here are at or before a revision.
+    fn count_until(&self, revision: Revision) -> usize {
+        self.deletes.partition_point(|(at, _)| *at <= revision)
+    }
+}
+
+/// The keys of one scan that were deleted after its revision, as far as it has needed them.
+#[derive(Debug)]
+pub(in crate::state) struct DeletedSince {
+    revision: Revision,
+    /// How many deletes, dropped ones included, the scan has gone through. A revision would not do: the writer adds the deletes of
+    /// a large transaction in several steps.
+    seen: usize,
+    keys: BTreeSet<Bytes>,
+}
+
+impl DeletedSince {
+    pub(in crate::state) fn new(revision: Revision) -> Self {
+        Self { revision, seen: 0, keys: BTreeSet::new() }
+    }
+
+    pub(in crate::state) fn keys(&self) -> &BTreeSet<Bytes> {
+        &self.keys
+    }
+
+    /// Collects the keys of `rest` that were deleted up to `until`. `false` if some are not kept any more, or they are too many yet.
+    pub(super) fn catch_up(&mut self, recent: &RecentDeletes, until: Revision, rest: &Interval, rows: usize) -> bool {
+        if until <= self.revision {
+            return true;
+        }
+        if recent.complete_after > self.revision {
+            return false;
+        }
+        let from = recent.count_until(self.revision).max(self.seen.saturating_sub(recent.dropped));
+        let to = recent.count_until(until).max(from);
+        if to - from > DELETES_MIN + rows.saturating_mul(DELETES_PER_ROW) {
+            return false;
+        }
+        let keys = recent.deletes.range(from..to).map(|(_, key)| key);
+        self.keys.extend(keys.filter(|key| rest.contains(key)).cloned());
+        self.seen = recent.dropped + to;
+        true
+    }
+}

@@ -1,0 +1,247 @@
+//! Ranges over deleted keys. Method: count the rows that are read, in the engine and by a scan. Random histories are in `model`.
+
+use std::ops::Range;
+
+use super::super::scan::LiveScan;
+use super::super::*;
+use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
+use crate::storage::{FaultPoint, Order};
+use crate::types::{KeyRange, LeaseId, Revision, Selector};
+
+const DELETED: u64 = 400;
+
+/// What a range with a few live keys may read.
+const FEW_ROWS: u64 = 30;
+
+/// Spread over the prefix, as the lease ids in the keys of a lock are.
+fn name(number: u64) -> String {
+    format!("q/{:04}", number * 7_919 % 10_000)
+}
+
+fn prefix() -> KeyRange {
+    KeyRange::prefix("q/").unwrap()
+}
+
+fn at_level(level: Level) -> Harness {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(level)));
+    harness
+}
+
+fn put_all(harness: &mut Harness, numbers: Range<u64>) {
+    harness.enter(Entry::Commands(numbers.map(|number| put(name(number), "v")).collect()));
+}
+
+fn delete_all(harness: &mut Harness, numbers: Range<u64>) {
+    harness.enter(Entry::Commands(numbers.map(|number| delete(name(number))).collect()));
+}
+
+/// All keys but the first are deleted, in the engine.
+fn emptied(level: Level) -> Harness {
+    let mut harness = at_level(level);
+    put_all(&mut harness, 0..DELETED + 1);
+    delete_all(&mut harness, 1..DELETED + 1);
+    harness.checkpoint().unwrap();
+    harness
+}
+
+/// The live keys under the prefix, and the rows that overlay and engine gave for them.
+fn scan(harness: &Harness, view: &StateView, order: Order) -> (usize, u64) {
+    let before = harness.engine.rows_read();
+    let mut scan = LiveScan::new(&view.store.users, &prefix(), view.revision(), order, usize::MAX);
+    let live = std::iter::from_fn(|| scan.next().unwrap()).count();
+    (live, (harness.engine.rows_read() - before).max(scan.rows() as u64))
+}
+
+fn scan_newest(harness: &Harness) -> (usize, u64) {
+    scan(harness, &harness.machine.reader().view(), Order::Ascending)
+}
+
+#[track_caller]
+fn assert_cheap((live, rows): (usize, u64), expected: usize) {
+    assert_eq!(live, expected);
+    assert!(rows <= FEW_ROWS, "{rows} rows for {live} live keys");
+}
+
+#[test]
+fn deleted_keys_are_read_once_wherever_they_are_and_at_every_level() {
+    for level in [Level::FIRST, Level::LINKED_VALUES, Level::NEWEST] {
+        for (checkpoints, first) in [(0, Order::Ascending), (1, Order::Descending), (2, Order::Ascending)] {
+            let mut harness = at_level(level);
+            put_all(&mut harness, 0..DELETED + 3);
+            if checkpoints > 0 {
+                harness.checkpoint().unwrap();
+            }
+            delete_all(&mut harness, 3..DELETED + 3);
+            if checkpoints > 1 {
+                harness.checkpoint().unwrap();
+            }
+            let view = harness.machine.reader().view();
+            let (live, rows) = scan(&harness, &view, first);
+            assert!(live == 3 && rows >= DELETED, "{live} keys, {rows} rows");
+            assert_cheap(scan(&harness, &view, Order::Ascending), 3);
+            assert_cheap(scan(&harness, &view, Order::Descending), 3);
+        }
+    }
+}
+
+#[test]
+fn the_sweep_finds_deleted_keys_before_a_range_does_also_after_a_restart() {
+    let mut harness = emptied(Level::FIRST);
+    harness.sweep();
+    assert_cheap(scan_newest(&harness), 1);
+    harness.crash_and_replay(0);
+    harness.sweep();
+    assert_cheap(scan_newest(&harness), 1);
+    harness.restore();
+    harness.sweep();
+    assert_cheap(scan_newest(&harness), 1);
+}
+
+#[test]
+fn a_few_deletes_among_many_live_keys_cause_a_short_sweep() {
+    let mut harness = at_level(Level::NEWEST);
+    put_all(&mut harness, 0..1_000);
+    delete_all(&mut harness, 0..5);
+    harness.checkpoint().unwrap();
+    let before = harness.engine.rows_read();
+    harness.sweep();
+    let rows = harness.engine.rows_read() - before;
+    assert!((1..100).contains(&rows), "{rows} rows");
+}
+
+#[test]
+fn a_lock_and_a_queue_cost_the_same_however_often_they_were_used() {
+    let in_order = |number: u64| format!("q/{number:04}");
+    for name in [&name as &dyn Fn(u64) -> String, &in_order] {
+        let mut harness = at_level(Level::NEWEST);
+        harness.done(put(name(0), "v"));
+        for holder in 1..DELETED {
+            harness.done(put(name(holder), "v"));
+            // A reader under write load: its view is older than the newest delete.
+            let view = harness.machine.reader().view();
+            harness.done(delete(name(holder - 1)));
+            if holder % 50 == 0 {
+                harness.checkpoint().unwrap();
+            }
+            assert_cheap(scan_newest(&harness), 1);
+            assert_cheap(scan(&harness, &view, Order::Descending), 2);
+        }
+    }
+}
+
+#[test]
+fn a_view_from_before_recent_deletes_and_a_checkpoint_still_skips_the_older_ones() {
+    let mut harness = emptied(Level::NEWEST);
+    put_all(&mut harness, 1_000..1_003);
+    let view = harness.machine.reader().view();
+    delete_all(&mut harness, 1_000..1_003);
+    harness.checkpoint().unwrap();
+    harness.sweep();
+    assert_cheap(scan_newest(&harness), 1);
+    assert_cheap(scan(&harness, &view, Order::Ascending), 4);
+    // Once the deletes since its revision are too many to keep, the view reads the rows again.
+    put_all(&mut harness, 2_000..2_100);
+    delete_all(&mut harness, 2_000..2_100);
+    assert_eq!(scan(&harness, &view, Order::Ascending).0, 4);
+}
+
+#[test]
+fn a_gap_that_an_older_view_finds_lists_the_keys_that_were_put_since() {
+    for is_checkpointed in [false, true] {
+        let mut harness = emptied(Level::NEWEST);
+        let view = harness.machine.reader().view();
+        put_all(&mut harness, 1_000..1_002);
+        if is_checkpointed {
+            harness.checkpoint().unwrap();
+        }
+        assert_eq!(scan(&harness, &view, Order::Ascending).0, 1);
+        assert_eq!(scan_newest(&harness).0, 3);
+        assert_cheap(scan_newest(&harness), 3);
+    }
+}
+
+#[test]
+fn deletes_from_above_the_marker_hide_no_key_during_a_replay() {
+    for batches in 1.. {
+        let mut harness = at_level(Level::NEWEST);
+        put_all(&mut harness, 0..12);
+        harness.checkpoint().unwrap();
+        let mut expected = Vec::new();
+        for number in 0..12 {
+            harness.done(delete(name(number)));
+            expected.push(11 - number);
+        }
+        harness.done(put(name(5), "again"));
+        expected.push(1);
+        harness.engine.fail(FaultPoint::Commit, batches);
+        if harness.checkpoint().is_ok() {
+            assert!(batches > 8, "only {batches} cuts were tried");
+            break;
+        }
+        harness.crash(usize::MAX);
+        harness.sweep();
+        assert_eq!(scan_newest(&harness).0, 12);
+        let mut counts = Vec::new();
+        harness.replay(|machine| counts.push(machine.reader().view().count(&prefix()).unwrap()));
+        assert_eq!(counts, expected, "cut at batch {batches}");
+    }
+}
+
+#[test]
+fn the_most_range_comparisons_read_deleted_keys_once() {
+    let mut harness = emptied(Level::WIDE_TXNS);
+    harness.done(delete(name(0)));
+    let target = CompareTarget::Every { end: prefix().end().cloned(), target: Box::new(CompareTarget::Version(0)) };
+    let compares = vec![Compare { key: key("q/"), target, operator: CompareOperator::Equal }; 1_024];
+    let before = harness.engine.rows_read();
+    let outcome = harness.run(command(Txn { compares, success: vec![put_op("done", "v")], ..Txn::default() }));
+    assert!(matches!(outcome, Ok(Reply::Txn(TxnReply { succeeded: true, .. }))), "{outcome:?}");
+    let rows = harness.engine.rows_read() - before;
+    assert!(rows <= 2 * DELETED, "{rows} rows");
+}
+
+#[test]
+fn revoking_a_lease_reads_a_bounded_number_of_rows_for_each_key() {
+    let rows_to_revoke = |keys: u64| {
+        let (mut harness, lease) = (at_level(Level::LINKED_VALUES), LeaseId::new(7));
+        let run = |operation| command(Txn { success: vec![operation], ..Txn::default() });
+        harness.done(run(TxnOp::Grant { lease, ttl_ms: 1_000 }));
+        let attach = |number| run(TxnOp::Put { key: key(name(number)), value: "v".into(), lease });
+        harness.enter(Entry::Commands((0..keys).map(attach).collect()));
+        harness.checkpoint().unwrap();
+        let before = harness.engine.rows_read();
+        while harness.run(run(TxnOp::Revoke { lease })).is_ok() {}
+        let rows = harness.engine.rows_read() - before;
+        assert_eq!(scan_newest(&harness).0, 0);
+        rows
+    };
+    let (few, many) = (rows_to_revoke(100), rows_to_revoke(1_000));
+    assert!(many <= 12 * few, "{few} rows for 100 keys, {many} for 1,000");
+}
+
+#[test]
+fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
+    let harness = emptied(Level::WIDE_TXNS);
+    let txn = |revision: Revision, times: usize| {
+        let query = Query {
+            selector: Selector::Range(prefix()),
+            limit: 1,
+            keys_only: true,
+            revision,
+            modified: Span::default(),
+            created: Span::default(),
+            sort: SortBy::Key,
+            descending: false,
+        };
+        let inner = Txn { failure: vec![TxnOp::Query(Box::new(query)); times], ..Txn::default() };
+        Txn { success: vec![put_op("k", "v"), TxnOp::Txn(Box::new(inner))], ..Txn::default() }
+    };
+    let (reader, first) = (harness.machine.reader(), Revision::new(1));
+    assert!(!txn(first, 1).repeats_history_reads() && !txn(Revision::ZERO, 9).repeats_history_reads());
+    assert!(txn(first, 2).repeats_history_reads());
+    assert_eq!(reader.check_history_reads(&txn(first, 1)).unwrap(), Ok(()));
+    let refused = reader.check_history_reads(&txn(first, 2)).unwrap();
+    assert!(matches!(refused, Err(Rejection::TooManyKeys { .. })), "{refused:?}");
+    assert_eq!(reader.check_history_reads(&txn(reader.applied().revision, 20)).unwrap(), Ok(()));
+}

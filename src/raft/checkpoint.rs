@@ -77,6 +77,20 @@ impl<C: Fn(&storage::Error)> Maker<C> {
         self.fatal.reason().is_none()
     }
 
+    /// Runs a step of the search for deleted keys, if one is due; returns whether the thread can go on.
+    fn sweep(&self) -> bool {
+        match catch_unwind(AssertUnwindSafe(|| self.checkpointer.sweep())) {
+            Ok(Ok(_)) => {}
+            // No result depends on the sweep. A read or write that meets the same fault reports it.
+            Ok(Err(error)) => tracing::warn!(%error, "indexing deleted keys failed"),
+            Err(_) => {
+                self.fatal.raise("indexing deleted keys panicked; see the message above");
+                return false;
+            }
+        }
+        true
+    }
+
     fn checkpoint(&self) -> Result<(), storage::Error> {
         let started = clock::now();
         let report = self.checkpointer.run()?;
@@ -110,13 +124,13 @@ impl CheckpointThread {
         } else {
             let work = move || {
                 stand_back();
-                while let Some(work) = maker.checkpointer.next_work() {
+                while let Some(work) = maker.checkpointer.wait_for_work_or_sweep() {
                     let started = clock::now();
-                    if !maker.make(work) {
+                    if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
                         return;
                     }
-                    // All members compact at the same time, and as a rule nobody waits for it.
-                    if work == Work::Compaction {
+                    // All members compact and sweep at the same time, and as a rule nobody waits for it.
+                    if work != Some(Work::Checkpoint) {
                         let ease_percent = 100_u32.saturating_sub(maker.checkpointer.lateness());
                         let rest = started.elapsed() * COMPACTION_RESTS * ease_percent / 100;
                         thread::sleep(rest.min(COMPACTION_REST_MAX));
@@ -163,7 +177,7 @@ impl CheckpointThread {
 /// What the thread does, as a task that never waits for a lock.
 async fn make_without_a_thread(maker: Maker<impl Fn(&storage::Error)>) {
     while let Some(work) = maker.checkpointer.work_now() {
-        if work.is_some_and(|work| !maker.make(work)) {
+        if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
             return;
         }
         tokio::time::sleep(SIMULATED_LOOK).await;

@@ -2,7 +2,8 @@
 //!
 //! Guarantees: all entries that are ready are applied together and become visible at once, before their writers are
 //! answered; a snapshot is pinned between two applies and written while writes go on; an installed snapshot replaces the
-//! state by a swap, so that readers keep what they hold. Leaves out: the semantics (`state`), files (`snapshot_store`) and
+//! state by a swap, so that readers keep what they hold; an entry that may take long is applied on a blocking thread, so that
+//! heartbeats and other requests go on. Leaves out: the semantics (`state`), files (`snapshot_store`) and
 //! moving the overlay to disk (`checkpoint`).
 
 use std::io;
@@ -13,6 +14,7 @@ use arc_swap::ArcSwap;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 
 use super::background;
 use super::checkpoint::CheckpointThread;
@@ -25,8 +27,10 @@ use super::snapshot_store::{SnapshotHandle, SnapshotStore};
 use super::startup::{Started, load_snapshot};
 use super::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::clock;
+use crate::host;
 use crate::state::{
-    Applied, Level, Mirrors, PinnedState, Quotas, StateConfig, StateMachine, StateReader, Targets, Users,
+    Applied, Batch, Command, INLINE_COST_MAX, Level, Mirrors, Outcome, PinnedState, Quotas, StateConfig, StateMachine,
+    StateReader, Targets, Users,
 };
 use crate::types::{LogPosition, Revision, Turn};
 use crate::watch;
@@ -101,7 +105,8 @@ impl StateAccess {
 
 /// The single writer of the state.
 pub(super) struct StateStore {
-    machine: StateMachine,
+    /// Shared only with the thread that applies a costly entry, while this waits for it: the lock is never contended.
+    machine: Arc<Mutex<StateMachine>>,
     membership: StoredMembership,
     generation: Arc<Generation>,
     checkpoint: CheckpointThread,
@@ -156,7 +161,7 @@ impl StateStore {
         };
         Ok((
             Self {
-                machine,
+                machine: Arc::new(Mutex::new(machine)),
                 membership,
                 generation,
                 checkpoint,
@@ -179,23 +184,52 @@ impl StateStore {
         ))
     }
 
-    fn apply_entry(&mut self, entry: Entry) -> io::Result<ApplyReply> {
+    /// `spent` is the cost of what this task has applied since it last let others run.
+    async fn apply_entry(&mut self, entry: Entry, spent: &mut usize) -> io::Result<ApplyReply> {
         let position = LogPosition::from(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => self.machine.apply_blank(position),
+            EntryPayload::Blank => self.machine.lock().apply_blank(position),
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                self.machine.apply_membership(position, encode_membership(&self.membership));
+                self.machine.lock().apply_membership(position, encode_membership(&self.membership));
             }
-            EntryPayload::Normal(batch) => {
-                let (commands, origins) = batch.decode_logged(self.origins.take(position)).map_err(io::Error::other)?;
-                self.metrics.commands_per_entry.observe(commands.len() as f64);
-                self.metrics.commands.inc_by(commands.len() as u64);
-                let outcomes = self.machine.apply_logged(position, &commands, origins).map_err(io::Error::other)?;
-                return Ok(ApplyReply(outcomes));
-            }
+            EntryPayload::Normal(batch) => return self.apply_batch(position, batch, spent).await.map(ApplyReply),
         }
         Ok(ApplyReply::default())
+    }
+
+    async fn apply_batch(
+        &mut self,
+        position: LogPosition,
+        batch: Batch,
+        spent: &mut usize,
+    ) -> io::Result<Vec<Outcome>> {
+        let (commands, origins) = batch.decode_logged(self.origins.take(position)).map_err(io::Error::other)?;
+        self.metrics.commands_per_entry.observe(commands.len() as f64);
+        self.metrics.commands.inc_by(commands.len() as u64);
+        let cost: usize = commands.iter().map(Command::cost).sum();
+        if cost > INLINE_COST_MAX {
+            *spent = 0;
+            let machine = Arc::clone(&self.machine);
+            let applying = host::blocking(move || {
+                let mut machine = machine.lock();
+                let outcomes = machine.apply_logged(position, &commands, origins);
+                machine.checkpointer().wake_for_sweep();
+                outcomes
+            });
+            return applying.await?.map_err(io::Error::other);
+        }
+        // A change of threads would cost plain writes more than their own work.
+        *spent += cost;
+        if *spent > INLINE_COST_MAX {
+            *spent = cost;
+            tokio::task::yield_now().await;
+        }
+        self.machine.lock().apply_logged(position, &commands, origins).map_err(io::Error::other)
+    }
+
+    fn has_room(&self) -> bool {
+        self.machine.lock().has_room()
     }
 
     async fn apply_all<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -204,21 +238,21 @@ impl StateStore {
     {
         let started = clock::now();
         let mut replies = Vec::new();
-        let mut count = 0_u32;
+        let (mut count, mut spent) = (0_u32, 0);
         while let Some((entry, responder)) = entries.try_next().await? {
-            while !self.machine.has_room() {
+            while !self.has_room() {
                 // What is applied must be visible before the checkpoint can move it.
-                self.machine.publish();
+                self.machine.lock().publish();
                 self.checkpoint.make_room().await;
                 self.fatal.check()?;
             }
-            let reply = self.apply_entry(entry)?;
+            let reply = self.apply_entry(entry, &mut spent).await?;
             count += 1;
             if let Some(responder) = responder {
                 replies.push((responder, reply));
             }
         }
-        let applied = self.machine.publish();
+        let applied = self.machine.lock().publish();
         self.tell(&applied);
         for (responder, reply) in replies {
             responder.send(reply);
@@ -276,10 +310,10 @@ impl StateStore {
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint = checkpoints_of(&machine, &generation, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
-        self.machine = machine;
         self.membership = membership;
-        self.reader.store(Arc::new(self.machine.reader()));
-        self.tell(self.machine.applied());
+        self.reader.store(Arc::new(machine.reader()));
+        self.tell(machine.applied());
+        self.machine = Arc::new(Mutex::new(machine));
         // The old engine closes, and its directory goes, once the last reader lets go of it.
         replaced.end().await;
         self.generation.retire();
@@ -296,7 +330,7 @@ impl StateStore {
     /// The same, and removes all that can go.
     #[cfg(test)]
     pub(super) fn settle(&self) {
-        let checkpointer = self.machine.checkpointer();
+        let checkpointer = self.machine.lock().checkpointer();
         checkpointer.run().unwrap();
         // Twice in a row: each step waits for the one that the thread is at, which may bring more.
         let mut idle = 0;
@@ -333,7 +367,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.machine.applied().position.map(Into::into), self.membership.clone()))
+        Ok((self.machine.lock().applied().position.map(Into::into), self.membership.clone()))
     }
 
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
@@ -352,7 +386,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.checkpoint.request();
         SnapshotBuilder {
-            pinned: Some(self.machine.pin()),
+            pinned: Some(self.machine.lock().pin()),
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),

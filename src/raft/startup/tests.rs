@@ -4,6 +4,7 @@
 //! Method: a directory is filled through the stores as openraft would, parts of it are set back to an earlier copy or
 //! damaged (what crashes, power cuts and disks do), and then it is opened, once by recovery and once by a whole node.
 
+mod costly_entries;
 mod long_values;
 
 use std::fs;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A shop's catalogue in two data centres: prices change as one, shops in the south read what is near them, and learn of each change. A
-# partner's cluster has the prices, too.
+# A shop's catalogue in two data centres. Prices change atomically. Shops in the south read from their local node and
+# watch for changes. A partner's cluster mirrors the prices.
 #
 #     docs/examples/catalogue.sh
 #
@@ -8,7 +8,7 @@
 # shellcheck source=docs/examples/cluster.sh
 source "$(dirname "$0")/cluster.sh"
 
-# All products and the date of the price list change at one revision, or not at all.
+# All prices and the date of the price list change atomically, at one revision.
 cat >"$DIR/prices.json" <<'JSON'
 {"success": [
   {"put": {"key": "shop/price/tea", "value": "3.20"}},
@@ -18,24 +18,24 @@ cat >"$DIR/prices.json" <<'JSON'
 JSON
 quorate txn "$DIR/prices.json"
 
-# A shop in the south keeps a copy beside its tills. The node there tells it what changes; from the revision of the copy on none is missed.
+# A shop in the south keeps a local copy. It watches from the revision after its listing, so it misses no change.
 south="http://$(client 3)"
 listing=$(quorate list shop/price/ --endpoint "$south" --output json)
 revision=$(sed -E 's/.*"revision":([0-9]+).*/\1/' <<<"${listing%%$'\n'*}")
 quorate watch --prefix shop/price/ --from $((revision + 1)) --endpoint "$south" --output json >"$DIR/changes" &
 
-# The price of tea rises, unless somebody has changed it since it was looked at.
+# Compare-and-set: raise the price of tea, unless it has changed since it was read.
 before=$(quorate get shop/price/tea --output json | sed -E 's/.*"mod_revision":([0-9]+).*/\1/')
 quorate put shop/price/tea 3.40 --if-match "$before"
 quorate put shop/price/tea 2.90 --if-match "$before" && exit 1 || echo "refused: the price is another one by now"
 
-# Reads in the south cross no border if they may be a few seconds old.
+# A bounded read is served in the south without contacting the north.
 quorate get shop/price/tea --consistency bounded --max-staleness 10s --min-revision $((before + 1)) --endpoint "$south"
 echo
 wait_for '"value":"3.40"' "$DIR/changes"
 echo "the shop in the south knows the new price"
 
-# A partner has a cluster of its own, which keeps the prices as they are here.
+# A partner's cluster mirrors the prices.
 partner="http://127.0.0.1:$((PORT + 6))"
 quorate dev --nodes 1 --port $((PORT + 6)) --data-dir "$DIR/partner" >"$DIR/partner.log" 2>&1 &
 for _ in $(seq 600); do

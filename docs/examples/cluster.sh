@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Three nodes on loopback, in two data centres, for the examples beside this file: to be sourced by them.
+# Starts three nodes on loopback, in two data centres. The other examples source this file.
 #
-# PORT is the first of eight free ports. Everything that was started or written goes at the end.
+# PORT is the first of eight free ports. All processes and files are removed on exit.
 set -euo pipefail
 
 PORT=${PORT:-7600}
@@ -11,7 +11,7 @@ PIDS=()
 client() { echo "127.0.0.1:$((PORT + 2 * $1 - 2))"; }
 peer() { echo "127.0.0.1:$((PORT + 2 * $1 - 1))"; }
 
-# Nodes 1 and 2 stand in the north, node 3 in the south.
+# Nodes 1 and 2 are in the north, node 3 in the south.
 start_node() {
     quorate serve --name "n$1" --zone "$([ "$1" = 3 ] && echo south || echo north)" --data-dir "$DIR/n$1" \
         --client-addr "$(client "$1")" --peer-addr "$(peer "$1")" \
@@ -19,7 +19,7 @@ start_node() {
     PIDS[$1]=$!
 }
 
-# As if its machine had lost power.
+# Simulates a crash.
 kill_node() {
     kill -KILL "${PIDS[$1]}"
     wait "${PIDS[$1]}" 2>/dev/null || true
@@ -27,7 +27,7 @@ kill_node() {
 
 wait_ready() {
     for _ in $(seq 600); do
-        # Somebody else may listen there.
+        # If the node has exited, another process may be listening on its port.
         kill -0 "${PIDS[$1]}" 2>/dev/null || break
         curl -sf "http://$(client "$1")/readyz" >/dev/null && return
         sleep 0.1
@@ -35,7 +35,7 @@ wait_ready() {
     echo "node $1 did not come up:" && cat "$DIR/n$1.log" && exit 1
 }
 
-# Waits until a file holds a text.
+# Waits until a file contains a text.
 wait_for() {
     for _ in $(seq 600); do
         grep -q "$1" "$2" && return
@@ -45,7 +45,7 @@ wait_for() {
 }
 
 finish() {
-    # Whoever still works with the cluster ends first.
+    # Stop the clients before the nodes.
     for job in $(jobs -p); do
         [[ " ${PIDS[*]} " == *" $job "* ]] || { kill "$job" 2>/dev/null && wait "$job" 2>/dev/null || true; }
     done

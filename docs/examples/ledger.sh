@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A ledger whose sum never changes: clients transfer money between accounts, all at once, while the node that leads is killed.
+# A ledger whose sum never changes. Clients transfer money between accounts concurrently, while the leader is killed.
 #
-#     docs/examples/ledger.sh [TRANSFERS]         each of three clients makes so many [default: 20]
+#     docs/examples/ledger.sh [TRANSFERS]         transfers by each of three clients [default: 20]
 #
 # Needs bash and curl, and 'quorate' in PATH.
 # shellcheck source=docs/examples/cluster.sh
@@ -11,12 +11,12 @@ TRANSFERS=${1:-20}
 ACCOUNTS=(ann bob cem dora)
 for account in "${ACCOUNTS[@]}"; do quorate put "ledger/$account" 100; done
 
-# The balance of an account, and the revision that it is from.
+# The balance of an account, and its mod_revision.
 balance() { quorate get "ledger/$1" --output json | sed -E 's/.*"value":"(-?[0-9]+)".*/\1/'; }
 revision() { quorate get "ledger/$1" --output json | sed -E 's/.*"mod_revision":([0-9]+).*/\1/'; }
 
-# Both balances change at one revision, and only if neither has changed since it was read; otherwise it is looked at again. Where an
-# answer is lost, the command asks again under the same idempotency key: the transfer is made once.
+# Both balances change at one revision, and only if neither has changed since it was read. Otherwise the loop retries.
+# If a response is lost, the command retries with the same idempotency key, so the transfer is applied once.
 transfer() {
     local from=$1 to=$2 amount=$3 seen_from seen_to has gets answer
     while true; do
@@ -51,7 +51,7 @@ sleep 1
 start_node "$leader"
 for client in "${clients[@]}"; do wait "$client"; done
 
-# One listing is of one revision, so no transfer is half in it.
+# A listing is read at one revision, so it never shows half a transfer.
 sum=0
 while read -r _ value; do
     sum=$((sum + value))

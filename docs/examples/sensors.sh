@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A city's sensors: each is known as long as it reports, one collector at a time writes down what comes, and none of it is missed when the
-# collector is another one. A display in the street is told by a feed.
+# A city's sensors. Each is listed for as long as it reports. One collector at a time records the measurements, and none
+# is missed when the collector changes. A feed sends them to a street display.
 #
 #     docs/examples/sensors.sh
 #
@@ -8,7 +8,7 @@
 # shellcheck source=docs/examples/cluster.sh
 source "$(dirname "$0")/cluster.sh"
 
-# A sensor puts its measurements under a lease. If it falls silent, its key goes with the lease, and everybody who watches learns it.
+# A sensor attaches its measurements to a lease. If it stops, the lease expires and watchers see its key deleted.
 sensor() {
     local lease
     lease=$(quorate lease grant 5s)
@@ -20,7 +20,7 @@ sensor() {
     kill $!
 }
 
-# Who holds the lock collects. The place up to which it came stands in the store, so the next one goes on behind it.
+# The lock holder collects. It stores its position in Quorate, so the next collector resumes from there.
 cat >"$DIR/collect" <<'COLLECT'
 exec 3< <(exec quorate watch --prefix air/ --from "$(quorate get collected 2>/dev/null || echo 1)" --output json)
 trap "kill $!" EXIT
@@ -33,7 +33,7 @@ done
 COLLECT
 collect() { exec quorate lock collector --ttl 10s -- bash "$DIR/collect" "$DIR/measured"; }
 
-# Whoever has no program that watches is sent each change.
+# The display cannot watch, so a feed sends each change to its webhook.
 cat >"$DIR/display.py" <<'DISPLAY'
 import http.server, json
 
@@ -70,7 +70,7 @@ echo "the first collector ends, and the second goes on"
 sensor station "20 22"
 wait_for '"value":"22"' "$DIR/measured"
 
-# A moment after its last word each sensor is gone.
+# Each sensor's key expires shortly after its last keepalive.
 while quorate list air/ --keys-only --output json | grep -q "\"key\""; do sleep 0.2; done
 for value in 12 14 31 35 38 20 22; do grep -q "\"value\":\"$value\"" "$DIR/measured" || exit 1; done
 echo "all measurements were collected, and no sensor reports any more"

@@ -32,6 +32,7 @@ mod restoring;
 mod room;
 mod start;
 mod status;
+mod submit;
 mod unlocking;
 mod users;
 mod whereabouts;
@@ -78,7 +79,7 @@ use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::{Fatal, Leader, RaftNode, SnapshotHandle, Timers};
-use crate::state::Principal;
+use crate::state::{Principal, ResponseUsage};
 use crate::transport::{PeerHandler, Transport};
 use crate::types::{Member, NodeId, Revision};
 
@@ -122,6 +123,8 @@ struct Inner {
     leases: OnceLock<leases::LeaseDesk>,
     /// Held by who counts what is stored.
     counting: tokio::sync::Mutex<()>,
+    /// Each user's stored responses, counted here while the format level has no shares.
+    response_usage: Arc<tokio::sync::Mutex<ResponseUsage>>,
     /// Where it is recorded who did what, if anywhere.
     audit: OnceLock<AuditLog>,
     /// Whether clients are served on another address than loopback.

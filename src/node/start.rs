@@ -191,6 +191,7 @@ impl Node {
             changes: OnceLock::new(),
             leases: OnceLock::new(),
             counting: tokio::sync::Mutex::default(),
+            response_usage: Arc::default(),
             audit: OnceLock::new(),
             is_exposed: AtomicBool::new(false),
             auth_confirmed: crate::watch::Sender::new(false),

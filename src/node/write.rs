@@ -46,7 +46,7 @@ impl Node {
         }
         // The leader stamps the time when it proposes.
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) };
-        match self.propose(command, deadline).await? {
+        match self.submit(command, deadline).await? {
             Reply::Txn(reply) => Ok(reply),
             Reply::Target => Err(WriteError::OutcomeUnknown("the answer is that to another command".into())),
         }
@@ -62,12 +62,12 @@ impl Node {
 
     /// Proposes what is no transaction; it is so on return.
     pub(super) async fn command(&self, operation: Operation, deadline: Instant) -> Result<(), WriteError> {
-        let command =
-            Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation };
-        self.propose(command, deadline).await.map(drop)
+        let command = Command { proposed_at: WallTime::ZERO, principal: self.principal(), request: None, operation };
+        self.submit(command, deadline).await.map(drop)
     }
 
-    async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
+    /// Proposes a command as it is. Only [`Self::submit`] may call this.
+    pub(super) async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
         let outcome = raft.propose(command, deadline).await.map_err(|error| match error {
             ProposeError::NoLeader | ProposeError::NotLeader(_) => WriteError::NoLeader,

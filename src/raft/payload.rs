@@ -4,8 +4,8 @@
 //! really come to is bounded by [`carried_back`]. Leaves out: what is done with the numbers (`proposer`, `server`).
 
 use crate::state::{
-    Command, OpReply, Operation, Outcome, Principal, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply,
-    TXN_REPLY_BYTES_MAX, Txn, TxnOp,
+    Command, OpReply, Operation, Outcome, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply, TXN_REPLY_BYTES_MAX, Txn,
+    TxnOp,
 };
 use crate::types::Selector;
 
@@ -26,7 +26,12 @@ const USER_PARTS_MAX: usize = 256;
 /// What a command counts for in an entry: no less than its encoded form takes. Everything a client chooses the length of
 /// is counted, or a few commands would make an entry too large for a message or for the log.
 pub(super) fn payload_bytes(command: &Command) -> usize {
-    let txn = match &command.operation {
+    let request = command.request.as_ref().map_or(0, |request| request.key.len());
+    command.principal.payload_len() + request + operation_bytes(&command.operation)
+}
+
+fn operation_bytes(operation: &Operation) -> usize {
+    let txn = match operation {
         Operation::Txn(txn) => txn,
         Operation::Target(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
         Operation::Quota(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
@@ -35,10 +40,8 @@ pub(super) fn payload_bytes(command: &Command) -> usize {
         Operation::Raise(_) | Operation::Compact(_) => return PART_OVERHEAD_BYTES,
         Operation::Expire { leases, .. } => return (1 + leases.len()) * PART_OVERHEAD_BYTES,
     };
-    let principal = if let Principal::User(name) = &command.principal { name.len() } else { 0 };
-    let request = command.request.as_ref().map_or(0, |request| request.key.len());
     let size = txn.size();
-    size.bytes + principal + request + PART_OVERHEAD_BYTES * (1 + size.parts)
+    size.bytes + PART_OVERHEAD_BYTES * (1 + size.parts)
 }
 
 /// What the answer of a command counts for: what it is expected to take at most, in bytes, of which branch ever. A client
@@ -159,7 +162,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::state::{Batch, Compare, CompareOperator, CompareTarget, Query, RecordMeta, SortBy, Span, TxnReply};
+    use crate::state::{
+        Batch, Compare, CompareOperator, CompareTarget, Principal, Query, RecordMeta, SortBy, Span, TxnReply,
+    };
     use crate::types::{Key, KeyRange, LeaseId, Revision, WallTime};
 
     fn command(txn: Txn) -> Command {

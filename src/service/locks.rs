@@ -16,7 +16,7 @@ use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{Lost, Wanted, WriteError};
 use crate::state::{
-    Compare, CompareOperator, CompareTarget, OpReply, Query, Record, Rejection, Right, SortBy, Span, Txn, TxnOp,
+    Compare, CompareOperator, CompareTarget, Keys, OpReply, Query, Record, Rejection, Right, SortBy, Span, Txn, TxnOp,
     TxnReply,
 };
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
@@ -60,9 +60,8 @@ pub(crate) enum LockError {
     Taken(Duration),
     #[error("the name is too long for a lock: {0}")]
     Name(String),
-    #[error(
-        "the key '{key}' stands where those who want this lock have theirs, and is no claim to it; choose another name"
-    )]
+    /// Holds only the prefix of the lock if the caller may not read the key.
+    #[error("a key that begins with '{key}' is under the name of this lock and is no claim to it; choose another name")]
     Mixed { key: Key },
     #[error(transparent)]
     Service(#[from] ServiceError),
@@ -147,6 +146,8 @@ impl Service {
             let ask = Txn { success: vec![look.clone(), last_claim(name, before)?], ..Txn::default() };
             // Who else wants it is told to nobody.
             let mut reply = self.step(&Caller::SYSTEM, ask, deadline).await?;
+            // The caller may have lost its credential or permission while it waited.
+            self.check(caller, &[Right::Lock], Keys::one(key.as_ref())).map_err(ServiceError::from)?;
             let seen = reply.revision;
             let Some(OpReply::Found { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
             if own(reply, lease)?.token != mine.token {
@@ -154,7 +155,9 @@ impl Service {
             }
             let Some(other) = records.into_iter().next() else { return Ok(mine) };
             if key_of(name, other.meta.lease)? != other.key {
-                return Err(LockError::Mixed { key: other.key });
+                let may_read = self.check(caller, &[Right::Read], Keys::one(other.key.as_ref())).is_ok();
+                let shown = if may_read { other.key.into_bytes() } else { prefix_of(name) };
+                return Err(Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key }));
             }
             let gone = self.wait_until_gone(other.key, seen, ttl.map(|ttl| (lease, ttl)), until, *wait);
             closing.run_until_cancelled(gone).await.ok_or(WriteError::NotReady("it is stopping".into()))??;

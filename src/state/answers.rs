@@ -1,142 +1,240 @@
-//! The answers to requests that clients have named, so that one which comes again is answered as at first, and does nothing.
+//! Stored responses: a request that is repeated with the same idempotency key gets its first response and changes nothing.
 //!
-//! Guarantees: an answer is there for [`KEPT_MS`] at least, whoever leads and whatever was restarted, copied or restored meanwhile; what was
-//! refused changed nothing and is not kept, so that it may come again. They are bounded in number and size, and the oldest go as new
-//! ones come. Leaves out: how a request is told from another one (`api`).
+//! A response is kept for at least [`KEPT_MS`], across failover, restart and restore. A rejection changes nothing and is not
+//! stored. Responses are bounded in number and size, and expired ones are removed as new ones arrive. From
+//! [`Level::CHECKED_APPLY`] on, each user has a share of that capacity. Finding a response is in `answer_lookup`.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{RequestId, TxnReply};
-use super::internal::{self, InternalChanges, InternalKey};
+use super::command::{Command, RequestId, TxnReply};
+use super::internal::{self, AnswerShareKey, InternalChanges, InternalKey};
 use super::level::Level;
 use super::rejection::Rejection;
 use super::schema::Applied;
 use super::store::Space;
-use super::view::StateView;
 use crate::storage::Error;
-use crate::types::WallTime;
+use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::{Turn, WallTime};
 
-/// How long an answer is kept at least, in milliseconds.
-const KEPT_MS: u64 = 10 * 60 * 1_000;
+/// How long a response is kept at least, in milliseconds.
+pub(super) const KEPT_MS: u64 = 10 * 60 * 1_000;
 
 /// The most that counts of the time between two commands, in milliseconds: a clock that jumps, or that of the next leader, must not
-/// make answers old.
+/// expire responses.
 const PASSED_MS_MAX: u64 = 10_000;
 
-/// The most answers that are kept. Tests meet the bound with few.
-const ANSWERS_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
+/// The most responses of one user; below [`Level::CHECKED_APPLY`], of all users together. Tests meet the bound with few.
+pub(super) const ANSWERS_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
 
-/// The largest answer that is kept, in bytes, and the most that all take. Tests meet the bounds with small ones.
+/// The largest response that is stored, in bytes.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1024 };
-const ANSWERS_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };
 
-/// How many go at most where one comes: more than one, so that they become fewer.
-const FORGOTTEN_AT_ONCE: u64 = 2;
+/// Like [`ANSWERS_MAX`], in bytes.
+pub(super) const ANSWERS_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };
 
-/// An answer as it stands in its record.
+/// The longest name of a response: it must fit into the key of a record, after the byte for its kind.
+pub(super) const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - 1;
+
+/// How many expired responses one command removes: more than one, so that they become fewer.
+const REMOVED_AT_ONCE: usize = 2;
+
+/// How many it removes from [`Level::CHECKED_APPLY`] on if its own response does not fit yet.
+const REMOVED_WHEN_FULL: usize = 256;
+
+/// The record of a stored response.
 #[derive(Serialize, Deserialize)]
-struct Kept {
-    fingerprint: u128,
-    at: WallTime,
-    reply: TxnReply,
+pub(super) struct Kept {
+    pub(super) fingerprint: u128,
+    pub(super) at: WallTime,
+    pub(super) reply: TxnReply,
 }
 
-/// Answers are numbered as they come.
+/// Responses are numbered as they arrive.
 #[derive(Default, Serialize, Deserialize)]
-struct Numbers {
-    oldest: u64,
-    next: u64,
-    /// What those from the one to the other take, in bytes.
-    bytes: u64,
+pub(super) struct Numbers {
+    pub(super) oldest: u64,
+    pub(super) next: u64,
+    /// The size of all stored responses.
+    pub(super) bytes: u64,
     /// The time that has passed for them, in milliseconds, and the stamp of the newest.
     passed: u64,
     newest_at: WallTime,
 }
 
-/// What is known of an answer by its number.
+/// The index entry of a response. From [`Level::CHECKED_APPLY`] on, the name of the user whose share it uses follows it.
 #[derive(Serialize, Deserialize)]
-struct Numbered {
-    at: WallTime,
-    /// The time that had passed when it came.
+pub(super) struct Numbered {
+    pub(super) at: WallTime,
+    /// The time that had passed when it arrived.
     passed: u64,
-    name: String,
-    bytes: u64,
+    pub(super) name: String,
+    pub(super) bytes: u64,
 }
 
-/// What a request was answered with that came before; an error if its name stood for another one.
-pub(super) fn recall(
-    space: &Space,
-    applied: &Applied,
-    request: &RequestId,
-) -> Result<Option<Result<TxnReply, Rejection>>, Error> {
-    if applied.level < Level::OUTCOMES {
-        return Ok(None);
+impl Numbered {
+    pub(super) fn decode(value: &[u8]) -> Result<(Self, Option<String>), Error> {
+        let corrupt = |error| Error::Damaged(format!("the index entry of a stored response: {error}"));
+        let (numbered, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
+        let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
+        Ok((numbered, owner))
     }
-    let kept: Option<Kept> = internal::get_as(space, InternalKey::Answer(&request.key), applied.internal.turn)?;
-    Ok(kept.map(|kept| {
-        let is_same = kept.fingerprint == request.fingerprint;
-        if is_same { Ok(kept.reply) } else { Err(Rejection::RequestReused { key: request.key.clone() }) }
-    }))
 }
 
-/// Adds what keeps an answer to the changes of its command, or refuses the command.
+/// The number and size of some responses.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Share {
+    pub(super) count: u64,
+    pub(super) bytes: u64,
+}
+
+impl Share {
+    pub(super) fn add(&mut self, bytes: u64) {
+        self.count += 1;
+        self.bytes += bytes;
+    }
+
+    pub(super) fn remove(&mut self, bytes: u64) {
+        self.count = self.count.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+}
+
+/// The changes that one command makes to the index of responses.
+struct IndexUpdate<'a> {
+    space: &'a Space,
+    turn: Turn,
+    numbers: Numbers,
+    /// The user whose share the new response uses; empty without a user. `None` at levels without shares.
+    owner: Option<&'a str>,
+    /// The shares that were read, by user.
+    shares: BTreeMap<String, Share>,
+    /// The numbers and names of expired responses.
+    removed: Vec<(u64, String)>,
+}
+
+impl IndexUpdate<'_> {
+    fn share(&mut self, user: &str) -> Result<&mut Share, Error> {
+        if !self.shares.contains_key(user) {
+            let stored: Option<Share> = internal::get_as(self.space, AnswerShareKey(user), self.turn)?;
+            self.shares.insert(user.to_owned(), stored.unwrap_or_default());
+        }
+        Ok(self.shares.entry(user.to_owned()).or_default())
+    }
+
+    /// Whether a response of this size does not fit.
+    ///
+    /// With shares the capacity is twice the limit, and a user may hold as much as remains free. A single user thus reaches
+    /// the limit, and leaves half of it to the next user.
+    fn is_full(&mut self, bytes: u64) -> Result<bool, Error> {
+        let all = Share { count: self.numbers.next - self.numbers.oldest, bytes: self.numbers.bytes };
+        let own = match self.owner {
+            Some(owner) => *self.share(owner)?,
+            None => all,
+        };
+        Ok(all.count + own.count >= 2 * ANSWERS_MAX || all.bytes + own.bytes + 2 * bytes > 2 * ANSWERS_BYTES_MAX)
+    }
+
+    /// Removes expired responses, oldest first, to make space for one of this size.
+    fn remove_expired(&mut self, at: WallTime, bytes: u64) -> Result<(), Error> {
+        while self.numbers.oldest < self.numbers.next {
+            let is_full = self.is_full(bytes)?;
+            let limit = if is_full && self.owner.is_some() { REMOVED_WHEN_FULL } else { REMOVED_AT_ONCE };
+            if self.removed.len() >= limit {
+                break;
+            }
+            let oldest = internal::get(self.space, InternalKey::AnswerNumber(self.numbers.oldest), self.turn)?;
+            let oldest = oldest.ok_or_else(|| Error::Damaged("the oldest stored response is missing".to_owned()))?;
+            let (oldest, owner) = Numbered::decode(&oldest)?;
+            // While nothing is stored no time passes, so then the stamps decide.
+            let is_expired = self.numbers.passed - oldest.passed >= KEPT_MS
+                || is_full && at.get().abs_diff(oldest.at.get()) >= KEPT_MS;
+            if !is_expired {
+                break;
+            }
+            if let Some(owner) = owner {
+                self.share(&owner)?.remove(oldest.bytes);
+            }
+            self.removed.push((self.numbers.oldest, oldest.name));
+            self.numbers.oldest += 1;
+            self.numbers.bytes = self.numbers.bytes.saturating_sub(oldest.bytes);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, name: &str, at: WallTime, kept: Bytes, changes: &mut InternalChanges) -> Result<(), Error> {
+        let bytes = kept.len() as u64;
+        let numbered = Numbered { at, passed: self.numbers.passed, name: name.to_owned(), bytes };
+        let number = InternalKey::AnswerNumber(self.numbers.next);
+        match self.owner {
+            Some(owner) => {
+                self.share(owner)?.add(bytes);
+                changes.put(number, &(numbered, owner));
+            }
+            None => changes.put(number, &numbered),
+        }
+        changes.set(InternalKey::Answer(name), Some(kept));
+        self.numbers.next += 1;
+        self.numbers.bytes += bytes;
+        Ok(())
+    }
+
+    fn finish(self, changes: &mut InternalChanges) {
+        for (number, name) in &self.removed {
+            changes.set(InternalKey::AnswerNumber(*number), None);
+            changes.set(InternalKey::Answer(name), None);
+        }
+        for (user, share) in &self.shares {
+            match share.count {
+                0 => changes.set(AnswerShareKey(user), None),
+                _ => changes.put(AnswerShareKey(user), share),
+            }
+        }
+        changes.put(InternalKey::Answers, &self.numbers);
+    }
+}
+
+/// Adds the records that store a response to the `changes` of its command, or rejects the command.
 pub(super) fn keep(
     space: &Space,
-    applied: &Applied,
+    applied: &mut Applied,
+    command: &Command,
     request: &RequestId,
-    at: WallTime,
     reply: &TxnReply,
     changes: &mut InternalChanges,
 ) -> Result<Result<(), Rejection>, Error> {
     if applied.level < Level::OUTCOMES {
         return Ok(Ok(()));
     }
+    let (at, turn) = (command.proposed_at, applied.internal.turn);
     let kept = Kept { fingerprint: request.fingerprint, at, reply: reply.clone() };
     let kept = postcard::to_stdvec(&kept).expect("plain data is always serialized");
     if kept.len() > ANSWER_BYTES_MAX {
         return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: ANSWER_BYTES_MAX as u64 }));
     }
-    let turn = applied.internal.turn;
     let mut numbers: Numbers = internal::get_as(space, InternalKey::Answers, turn)?.unwrap_or_default();
     numbers.passed += at.get().saturating_sub(numbers.newest_at.get()).min(PASSED_MS_MAX);
     numbers.newest_at = at;
-    let bytes = kept.len() as u64;
-    let is_full =
-        |numbers: &Numbers| numbers.next - numbers.oldest >= ANSWERS_MAX || numbers.bytes + bytes > ANSWERS_BYTES_MAX;
-    for _ in 0..FORGOTTEN_AT_ONCE.min(numbers.next - numbers.oldest) {
-        let number = InternalKey::AnswerNumber(numbers.oldest);
-        let oldest: Option<Numbered> = internal::get_as(space, number, turn)?;
-        let oldest = oldest.ok_or_else(|| Error::Damaged("the oldest kept answer is gone".to_owned()))?;
-        // Where none is taken no time passes: then the stamps alone tell.
-        let is_old = numbers.passed - oldest.passed >= KEPT_MS
-            || is_full(&numbers) && at.get().abs_diff(oldest.at.get()) >= KEPT_MS;
-        if !is_old {
-            break;
+    let user = command.principal.user().filter(|name| applied.users.user(name).is_some());
+    let owner = (applied.level >= Level::CHECKED_APPLY).then(|| user.unwrap_or_default());
+    let mut update = IndexUpdate { space, turn, numbers, owner, shares: BTreeMap::new(), removed: Vec::new() };
+    update.remove_expired(at, kept.len() as u64)?;
+    if update.is_full(kept.len() as u64)? {
+        if owner.is_some() && !update.removed.is_empty() {
+            // Otherwise every retry would find the same expired responses and be rejected again.
+            let mut removal = InternalChanges::default();
+            update.finish(&mut removal);
+            internal::change(space, applied, removal)?;
         }
-        changes.set(number, None);
-        changes.set(InternalKey::Answer(&oldest.name), None);
-        numbers.oldest += 1;
-        numbers.bytes = numbers.bytes.saturating_sub(oldest.bytes);
-    }
-    if is_full(&numbers) {
         return Ok(Err(Rejection::TooManyAnswers { limit: ANSWERS_MAX }));
     }
-    changes.set(InternalKey::Answer(&request.key), Some(kept.into()));
-    let (name, passed) = (request.key.clone(), numbers.passed);
-    changes.put(InternalKey::AnswerNumber(numbers.next), &Numbered { at, passed, name, bytes });
-    numbers.next += 1;
-    numbers.bytes += bytes;
-    changes.put(InternalKey::Answers, &numbers);
-    Ok(Ok(()))
-}
-
-impl StateView {
-    /// When a request of this name was carried out, and what it was answered; `None` if none was, or it is too long ago.
-    ///
-    /// # Errors
-    /// The local disk failed.
-    pub fn answer(&self, name: &str) -> Result<Option<(WallTime, TxnReply)>, Error> {
-        let kept: Option<Kept> = internal::get_as(&self.store.internal, InternalKey::Answer(name), self.turn)?;
-        Ok(kept.map(|kept| (kept.at, kept.reply)))
+    if request.key.len() > NAME_BYTES_MAX {
+        let why = format!("an idempotency key of {} bytes; at most {NAME_BYTES_MAX} are stored", request.key.len());
+        return Ok(Err(Rejection::Malformed(why)));
     }
+    update.add(&request.key, at, kept.into(), changes)?;
+    update.finish(changes);
+    Ok(Ok(()))
 }

@@ -8,12 +8,22 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Command, Operation};
+use super::command::{Command, Operation, Principal};
 use super::level::Level;
 use super::origins::ValueOrigins;
 use crate::codec::shared;
 use crate::storage::{LINKED_BYTES_MIN, Origin};
 use crate::types::WallTime;
+
+impl Command {
+    fn oldest_format(&self) -> u8 {
+        if self.kind() == KIND_OF_LEVEL_NINE { BATCH_OF_KINDS } else { self.operation.oldest_format() }
+    }
+
+    fn kind(&self) -> u32 {
+        if let Principal::Caller(_) = self.principal { KIND_OF_LEVEL_NINE } else { self.operation.kind() }
+    }
+}
 
 impl Operation {
     /// The oldest format of a batch that has it.
@@ -54,8 +64,11 @@ const BATCH_WITH_QUOTAS: u8 = 4;
 const BATCH_OF_KINDS: u8 = 5;
 const BATCH_VERSION: u8 = BATCH_OF_KINDS;
 
+/// The kind of every command that needs [`Level::CHECKED_APPLY`], whatever its operation.
+const KIND_OF_LEVEL_NINE: u32 = 9;
+
 /// How many kinds of commands this program knows.
-const KINDS: u32 = 9;
+const KINDS: u32 = 10;
 
 /// Commands that travel and are logged together, encoded once: a version byte, then postcard.
 ///
@@ -99,7 +112,7 @@ impl Batch {
     #[must_use]
     pub fn encode_sized(commands: &[Command], expected_bytes: usize) -> Self {
         let mut out = Vec::with_capacity(expected_bytes + 64);
-        let formats = commands.iter().map(|command| command.operation.oldest_format());
+        let formats = commands.iter().map(Command::oldest_format);
         let format = formats.max().unwrap_or(BATCH_OF_TXNS);
         out.push(format);
         let encoded =
@@ -176,7 +189,7 @@ impl Batch {
 
 fn encode_kinds(commands: &[Command], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
     commands.iter().try_fold(postcard::to_io(&commands.len(), out)?, |out, command| {
-        let head = (command.operation.kind(), postcard::experimental::serialized_size(command)?);
+        let head = (command.kind(), postcard::experimental::serialized_size(command)?);
         postcard::to_io(command, postcard::to_io(&head, out)?)
     })
 }
@@ -192,7 +205,7 @@ fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
             return Err(BatchError::NewerKind(kind));
         }
         let (command, left) = postcard::take_from_bytes::<Command>(bytes)?;
-        if !left.is_empty() || command.operation.kind() != kind {
+        if !left.is_empty() || command.kind() != kind {
             return Err(malformed("a command is not what it says"));
         }
         commands.push(command);

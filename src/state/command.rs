@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::caller::Identity;
 use super::form;
 use super::level::Level;
 use super::mirrors::MirrorChange;
@@ -39,8 +40,10 @@ pub enum Principal {
     Anonymous,
     /// The cluster itself.
     System,
-    /// A user that the edge has authenticated.
+    /// An authenticated user, without the credential. The log holds this form below [`Level::CHECKED_APPLY`].
     User(String),
+    /// A caller with its credential; see [`Principal::authenticated`]. From [`Level::CHECKED_APPLY`] on.
+    Caller(Box<Identity>),
 }
 
 /// A client's name for one request.

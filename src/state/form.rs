@@ -8,8 +8,11 @@ use std::cell::Cell;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
 
-use super::command::{Compare, CompareTarget, Txn, TxnOp};
-use crate::types::limits::{PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
+use super::command::{Compare, CompareTarget, Operation, Txn, TxnOp};
+use super::mirrors::{MirrorChange, MirrorStep};
+use super::rejection::Rejection;
+use super::snapshot::BLOCK_BYTES_MAX;
+use crate::types::limits::{KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
 use crate::types::{KeyRange, Selector};
 
 /// How many values of one kind may stand in each other where they are decoded: what [`Txn::check`] allows, and some more, so that
@@ -27,6 +30,48 @@ pub(super) fn inner<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> 
     let value = T::deserialize(from);
     DEPTH.set(depth);
     value
+}
+
+/// The longest value whose record fits into a block of a snapshot with any key. Clients are limited to half of it.
+pub(super) const STORABLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;
+
+impl Operation {
+    /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every replica.
+    pub(super) fn check_storable(&self) -> Result<(), Rejection> {
+        let is_too_long = |value: &Bytes| value.len() > STORABLE_BYTES_MAX;
+        let is_unstorable = match self {
+            Self::Txn(txn) => txn.has(&|op| match op {
+                TxnOp::Put { value, .. } | TxnOp::PutFor { value, .. } | TxnOp::Update { value: Some(value), .. } => {
+                    is_too_long(value)
+                }
+                TxnOp::Update { value: None, .. }
+                | TxnOp::Get { .. }
+                | TxnOp::Query(_)
+                | TxnOp::Delete { .. }
+                | TxnOp::Take { .. }
+                | TxnOp::Txn(_)
+                | TxnOp::Grant { .. }
+                | TxnOp::Revoke { .. } => false,
+            }),
+            Self::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().any(|step: &MirrorStep| {
+                // The position of a comparison shares its record with the declaration of the mirror.
+                let position = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
+                position.is_some_and(|key| key.len() > STORABLE_BYTES_MAX / 2)
+                    || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))
+            }),
+            Self::Mirror(_)
+            | Self::Target(_)
+            | Self::Raise(_)
+            | Self::Compact(_)
+            | Self::Quota(_)
+            | Self::Expire { .. }
+            | Self::Users(_) => false,
+        };
+        if is_unstorable {
+            return Err(Rejection::Malformed(format!("a value is longer than {STORABLE_BYTES_MAX} bytes")));
+        }
+        Ok(())
+    }
 }
 
 /// How large a transaction is, with those inside.

@@ -36,13 +36,14 @@ const TARGET: u8 = 1;
 pub(super) const LEASE: u8 = 2;
 const ATTACHED: u8 = 3;
 const ANSWER: u8 = 4;
-const ANSWER_NUMBER: u8 = 5;
+pub(super) const ANSWER_NUMBER: u8 = 5;
 const ANSWERS: u8 = 6;
 const USERS_ASKED: u8 = 7;
 pub(super) const ROLE: u8 = 8;
 pub(super) const USER: u8 = 9;
 pub(super) const TOKEN: u8 = 10;
 pub(super) const MIRROR: u8 = 11;
+const ANSWER_SHARE: u8 = 12;
 
 /// What an internal record is of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,17 +93,37 @@ impl InternalKey<'_> {
     }
 }
 
+/// The key of an internal record. Kinds that no other crate reads have a type of their own instead of an [`InternalKey`].
+pub(super) trait RecordKey {
+    fn into_bytes(self) -> Bytes;
+}
+
+impl RecordKey for InternalKey<'_> {
+    fn into_bytes(self) -> Bytes {
+        self.encode()
+    }
+}
+
+/// The number and size of one user's stored responses. From level 9 on.
+pub(super) struct AnswerShareKey<'a>(pub(super) &'a str);
+
+impl RecordKey for AnswerShareKey<'_> {
+    fn into_bytes(self) -> Bytes {
+        [&[ANSWER_SHARE], self.0.as_bytes()].concat().into()
+    }
+}
+
 /// What internal records are to say; `None` for one that goes.
 #[derive(Debug, Default)]
 pub(super) struct InternalChanges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl InternalChanges {
-    pub(super) fn set(&mut self, key: InternalKey<'_>, value: Option<Bytes>) {
-        self.0.insert(key.encode(), value);
+    pub(super) fn set(&mut self, key: impl RecordKey, value: Option<Bytes>) {
+        self.0.insert(key.into_bytes(), value);
     }
 
     /// Sets a record to postcard of a value.
-    pub(super) fn put(&mut self, key: InternalKey<'_>, value: &impl Serialize) {
+    pub(super) fn put(&mut self, key: impl RecordKey, value: &impl Serialize) {
         let value = postcard::to_stdvec(value).expect("plain data is always serialized");
         self.set(key, Some(value.into()));
     }
@@ -125,7 +146,7 @@ impl InternalMark {
 }
 
 fn revision_of(turn: Turn) -> Revision {
-    if turn == Turn::ZERO { Revision::ZERO } else { Revision::new(TURN_ZERO + turn.get()) }
+    if turn == Turn::ZERO { Revision::ZERO } else { Revision::new(TURN_ZERO.saturating_add(turn.get())) }
 }
 
 impl VersionedRecord {
@@ -154,8 +175,8 @@ pub(super) fn change(space: &Space, applied: &mut Applied, changes: InternalChan
 }
 
 /// The value of a record at a turn.
-pub(super) fn get(space: &Space, key: InternalKey<'_>, at: Turn) -> Result<Option<Bytes>, Error> {
-    let key = key.encode();
+pub(super) fn get(space: &Space, key: impl RecordKey, at: Turn) -> Result<Option<Bytes>, Error> {
+    let key = key.into_bytes();
     let live = space.find(&key, revision_of(at))?;
     live.map(|live| space.value(&key, live)).transpose()
 }
@@ -167,7 +188,7 @@ pub(super) fn changed_behind(space: &Space, key: InternalKey<'_>, behind: Turn, 
 }
 
 /// As [`get`], of a record that is postcard of a value.
-pub(super) fn get_as<T: DeserializeOwned>(space: &Space, key: InternalKey<'_>, at: Turn) -> Result<Option<T>, Error> {
+pub(super) fn get_as<T: DeserializeOwned>(space: &Space, key: impl RecordKey, at: Turn) -> Result<Option<T>, Error> {
     get(space, key, at)?.map(|value| decode(&value)).transpose()
 }
 

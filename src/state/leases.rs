@@ -25,7 +25,7 @@ use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision, Turn};
 
 /// The most keys that one command takes from a lease; with more it stays until the next. Tests meet the bound with few keys.
-const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
+pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
 
 /// A command that ends leases takes no more of them once so many keys have gone.
 const EXPIRED_KEYS: usize = if cfg!(test) { 3 } else { 1_000 };
@@ -78,14 +78,21 @@ pub(super) struct Held<'a> {
     pub(super) turn: Turn,
 }
 
+impl Held<'_> {
+    /// Up to `limit` keys of a lease, in the order in which a revocation deletes them.
+    pub(super) fn first_keys(&self, id: LeaseId, limit: usize) -> Result<Vec<Bytes>, Error> {
+        let Some(lease) = stored(&self.store.internal, id, self.turn)? else { return Ok(Vec::new()) };
+        keys_of(&self.store.internal, id, &lease, self.turn, limit)
+    }
+}
+
 impl Holdings for Held<'_> {
     fn owner(&self, lease: LeaseId) -> Result<Option<String>, Error> {
         Ok(stored(&self.store.internal, lease, self.turn)?.and_then(|lease| lease.owner))
     }
 
     fn keys(&self, id: LeaseId) -> Result<Option<Vec<Bytes>>, Error> {
-        let Some(lease) = stored(&self.store.internal, id, self.turn)? else { return Ok(Some(Vec::new())) };
-        let keys = keys_of(&self.store.internal, id, &lease, self.turn, KEYS_AT_ONCE + 1)?;
+        let keys = self.first_keys(id, KEYS_AT_ONCE + 1)?;
         Ok((keys.len() <= KEYS_AT_ONCE).then_some(keys))
     }
 
@@ -102,6 +109,8 @@ pub(super) struct LeaseBook<'a> {
     are_kept: bool,
     /// Whose those are that it grants.
     owner: Option<String>,
+    /// Whether a put with a TTL renews the key's lease even if another user owns it, as below [`Level::CHECKED_APPLY`].
+    renews_any_owner: bool,
     /// Those that it grants, renews or ends.
     changed: BTreeMap<LeaseId, Option<Lease>>,
     /// The leases of the keys that it changes, as they were before.
@@ -115,6 +124,7 @@ impl<'a> LeaseBook<'a> {
             turn: applied.internal.turn,
             are_kept: applied.level >= Level::LEASES,
             owner: None,
+            renews_any_owner: applied.level < Level::CHECKED_APPLY,
             changed: BTreeMap::new(),
             before: BTreeMap::new(),
         }
@@ -122,10 +132,10 @@ impl<'a> LeaseBook<'a> {
 
     /// From now on what is granted is theirs, if users are asked for.
     pub(super) fn belong_to(&mut self, principal: &Principal, applied: &Applied) {
-        if let Principal::User(name) = principal
+        if let Some(name) = principal.user()
             && applied.users.are_asked()
         {
-            self.owner = Some(name.clone());
+            self.owner = Some(name.to_owned());
         }
     }
 
@@ -163,6 +173,7 @@ impl<'a> LeaseBook<'a> {
     /// The lease of a key that is to go by itself: its own, if it `has` one, renewed; or a new one of this id.
     pub(super) fn renew(&mut self, key: &Key, has: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, Stop> {
         let own = if has == LeaseId::ZERO { None } else { self.find(has)? };
+        let own = own.filter(|own| self.renews_any_owner || own.owner == self.owner);
         if let Some(own) = own.filter(|own| own.key.as_ref() == Some(key) && ttl_ms > 0) {
             self.changed.insert(has, Some(Lease { ttl_ms, ..own }));
             return Ok(has);

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::answer_lookup;
 use super::answers;
+use super::authorize;
 use super::checkpoint::Checkpointer;
 use super::command::{Command, Operation, Outcome, Reply, Txn, TxnReply};
 use super::compaction::Compaction;
@@ -105,9 +107,26 @@ fn keep_targets<'a>(
 }
 
 /// Applies one command.
+///
+/// The outer error is a failure of the local disk and ends this node. Whatever is wrong with the command itself is a
+/// [`Rejection`] inside the [`Outcome`].
 fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
+    // Also before a stored response is looked up: it discloses what the transaction read.
+    if let Err(rejection) = Stop::settle(authorize::at_apply(store, applied, command))? {
+        return Ok(Err(rejection));
+    }
+    if let Err(rejection) = command.operation.check_storable() {
+        return Ok(Err(rejection));
+    }
     let outcome = match &command.operation {
-        Operation::Txn(txn) => return write(store, applied, command, txn),
+        Operation::Txn(txn) => {
+            return Ok(match write(store, applied, command, txn)? {
+                Err(rejection) if applied.level >= Level::CHECKED_APPLY => {
+                    Err(applied.users.redact(&command.principal, rejection))
+                }
+                outcome => outcome,
+            });
+        }
         Operation::Target(change) => {
             let outcome = applied.targets.apply(change);
             if outcome.is_ok() {
@@ -140,13 +159,8 @@ fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command
 
 /// Applies a transaction, unless it has come before.
 fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> Result<Outcome, Error> {
-    let held = leases::Held { store, revision: applied.revision, turn: applied.internal.turn };
-    // Before it is looked whether it was done already: the answer tells what was there.
-    if let Err(rejection) = Stop::settle(applied.users.check_txn(&command.principal, txn, &held))? {
-        return Ok(Err(rejection));
-    }
     if let Some(request) = &command.request
-        && let Some(answered) = answers::recall(&store.internal, applied, request)?
+        && let Some(answered) = answer_lookup::recall(&store.internal, applied, &command.principal, request)?
     {
         return Ok(answered.map(Reply::Txn));
     }
@@ -155,8 +169,8 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
         Err(rejection) => return Ok(Err(rejection)),
     };
     if let Some(request) = &command.request {
-        let (at, internal) = (command.proposed_at, &mut done.internal);
-        if let Err(rejection) = answers::keep(&store.internal, applied, request, at, &done.reply, internal)? {
+        let internal = &mut done.internal;
+        if let Err(rejection) = answers::keep(&store.internal, applied, command, request, &done.reply, internal)? {
             return Ok(Err(rejection));
         }
     }

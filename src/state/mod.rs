@@ -4,9 +4,13 @@
 //! whatever was checkpointed or lost in between. What was applied is in memory first (the overlay) and goes to the engine
 //! in checkpoints; readers see both as one. Leaves out: the log and its order, threads, clocks, clients.
 
+mod answer_lookup;
+mod answer_usage;
 mod answers;
+mod authorize;
 mod batch;
 mod cache;
+mod caller;
 mod chain;
 mod checkpoint;
 mod command;
@@ -49,7 +53,9 @@ mod txn;
 mod users;
 mod view;
 
+pub(crate) use answer_usage::ResponseUsage;
 pub use batch::{Batch, BatchError};
+pub use caller::{Credential, Identity};
 pub use checkpoint::{CheckpointReport, Checkpointer, Work};
 pub use command::{
     Command, Compare, CompareOperator, CompareTarget, OpReply, Operation, Outcome, Principal, Query, Record,

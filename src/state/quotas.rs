@@ -187,14 +187,14 @@ impl Quotas {
     pub(super) fn note(&mut self, usage: &Usage) {
         if !usage.is_empty() {
             let bytes = Arc::make_mut(&mut self.bytes);
-            usage.iter().for_each(|(at, change)| bytes[*at] += change);
+            usage.iter().for_each(|(at, change)| bytes[*at] = bytes[*at].saturating_add(*change));
         }
     }
 
     /// Refuses what would raise the usage above the limit.
     fn check(&self, at: usize, change: i64) -> Result<(), Rejection> {
         let Quota { prefix, limit_bytes, used_bytes: Some(used_bytes) } = self.at(at) else { return Ok(()) };
-        let wanted_bytes = whole(self.bytes[at] + change);
+        let wanted_bytes = whole(self.bytes[at].saturating_add(change));
         if change <= 0 || wanted_bytes <= limit_bytes {
             return Ok(());
         }

@@ -81,8 +81,8 @@ pub enum Rejection {
     },
     /// It would take more than a quota allows.
     #[error(
-        "the quota for {} allows {limit_bytes} bytes: {used_bytes} are used, and with this it would be {wanted_bytes}; nothing was \
-         changed. Delete something there, which is always taken, or allow more with 'quorate quota set'", subject(.prefix)
+        "the quota for {} allows {limit_bytes} bytes: {}; nothing was changed. Delete something there, which is always taken, or \
+         allow more with 'quorate quota set'", subject(.prefix), quota_usage(*.used_bytes, *.wanted_bytes)
     )]
     QuotaExceeded {
         /// What the keys begin with that it is about; empty for all.
@@ -91,7 +91,7 @@ pub enum Rejection {
         limit_bytes: u64,
         /// What is used.
         used_bytes: u64,
-        /// What would be used.
+        /// What would be used. This and `used_bytes` are zero for a caller who may not read all keys under the prefix.
         wanted_bytes: u64,
     },
     /// More is stored than a quota is to allow.
@@ -185,7 +185,7 @@ pub enum Rejection {
     },
     /// Too many answers would have to be kept.
     #[error(
-        "too many requests with idempotency keys came within ten minutes: {limit} are kept at most, and 512 MiB of answers; try again later, or leave the key out"
+        "too many requests with idempotency keys came within ten minutes: {limit} are kept at most, and 512 MiB of answers, of which each user has a share; try again later, or leave the key out"
     )]
     TooManyAnswers {
         /// The most that are kept.
@@ -195,6 +195,24 @@ pub enum Rejection {
     #[error(transparent)]
     Denied(Denial),
     /// It has to do with what is kept as it is in another cluster.
-    #[error(transparent)]
+    #[error("{}", mirror_refusal(.0))]
     Mirror(MirrorRefusal),
+}
+
+fn quota_usage(used_bytes: u64, wanted_bytes: u64) -> String {
+    match wanted_bytes {
+        0 => "this write would exceed it".to_owned(),
+        _ => format!("{used_bytes} are used, and with this it would be {wanted_bytes}"),
+    }
+}
+
+/// Name and prefix of a mirror are empty for a caller who may not read its keys.
+fn mirror_refusal(refusal: &MirrorRefusal) -> String {
+    match refusal {
+        MirrorRefusal::ReadOnly { name, .. } if name.is_empty() => {
+            "the request changes keys that a sync mirrors from another cluster; write to that cluster instead"
+                .to_owned()
+        }
+        _ => refusal.to_string(),
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests of the state machine as a whole. Method: golden scripts for the meaning of each operation (`testscripts/`), a
 //! plain map as a model for random histories with crashes, interrupted checkpoints cut at every batch, and threads.
 
+mod callers;
 mod compaction;
 mod concurrency;
 mod crash;
@@ -14,4 +15,5 @@ mod mirrors;
 mod model;
 mod naive;
 mod quotas;
+mod totality;
 mod wide;

@@ -43,9 +43,9 @@ impl Timeline {
         let is_due = match &self.moments[..] {
             [] => true,
             [first, .., last] => {
-                at.get() >= last.at.get() + APART_MIN_MS.max(span(first, last) / MOMENTS_MAX as u64 * 2)
+                at.get() >= last.at.get().saturating_add(APART_MIN_MS.max(span(first, last) / MOMENTS_MAX as u64 * 2))
             }
-            [only] => at.get() >= only.at.get() + APART_MIN_MS,
+            [only] => at.get() >= only.at.get().saturating_add(APART_MIN_MS),
         };
         if !is_due {
             return;

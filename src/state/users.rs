@@ -287,7 +287,12 @@ impl Users {
     /// # Errors
     /// As [`Self::check`].
     pub fn check_any(&self, principal: &Principal, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
-        let Some((name, user)) = self.asked(principal)? else { return Ok(()) };
+        self.asked(principal)?.map_or(Ok(()), |name| self.check_user(name, rights, keys))
+    }
+
+    /// Checks the permissions of a user, whether or not authentication is enabled.
+    pub(super) fn check_user(&self, name: &str, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+        let user = self.user(name).ok_or(Denial::NotSignedIn)?;
         if user.roles.iter().any(|role| role == ADMIN_ROLE) {
             return Ok(());
         }
@@ -301,16 +306,11 @@ impl Users {
     }
 
     /// The user whose rights count; `None` if nobody's do.
-    fn asked<'a>(&'a self, principal: &'a Principal) -> Result<Option<(&'a str, &'a User)>, Denial> {
-        match principal {
-            _ if !self.0.is_on => Ok(None),
-            Principal::System => Ok(None),
-            Principal::Anonymous => Err(Denial::NotSignedIn),
-            Principal::User(name) => match self.user(name) {
-                Some(user) => Ok(Some((name, user))),
-                None => Err(Denial::NotSignedIn),
-            },
+    fn asked<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, Denial> {
+        if !self.0.is_on || *principal == Principal::System {
+            return Ok(None);
         }
+        principal.user().filter(|name| self.user(name).is_some()).map(Some).ok_or(Denial::NotSignedIn)
     }
 
     /// Whether somebody may use a lease of this owner: their own, and those that nobody owns.
@@ -318,7 +318,7 @@ impl Users {
     /// # Errors
     /// As [`Self::check`], and [`Denial::LeaseOfOther`].
     pub fn check_lease(&self, principal: &Principal, lease: LeaseId, owner: Option<&str>) -> Result<(), Denial> {
-        let Some((name, _)) = self.asked(principal)? else { return Ok(()) };
+        let Some(name) = self.asked(principal)? else { return Ok(()) };
         if owner.is_none_or(|owner| owner == name) || self.check(principal, Right::Admin, Keys::ALL).is_ok() {
             return Ok(());
         }

@@ -1,0 +1,170 @@
+//! Finds the stored response of a repeated request.
+//!
+//! A response is stored under the idempotency key, followed by a line feed and the user's name if there was a user. Enabling
+//! or disabling authentication thus changes the name of a request between two attempts, so the lookup also tries the other
+//! form. It never returns one user's response to another user.
+
+use super::answers::{Kept, NAME_BYTES_MAX};
+use super::command::{OpReply, Principal, RequestId, TxnReply};
+use super::internal::{self, InternalKey};
+use super::level::Level;
+use super::rejection::Rejection;
+use super::rights::{Keys, Right};
+use super::schema::Applied;
+use super::store::Space;
+use super::users::{Denial, Users};
+use super::view::StateView;
+use crate::storage::Error;
+use crate::types::{Turn, WallTime};
+
+/// How many responses with the same idempotency key are examined for an anonymous request.
+const NAMESAKES_MAX: usize = 128;
+
+/// The stored responses at one turn, as one caller finds them.
+struct Lookup<'a> {
+    space: &'a Space,
+    turn: Turn,
+    users: &'a Users,
+    principal: &'a Principal,
+}
+
+impl Lookup<'_> {
+    fn exact(&self, name: &str) -> Result<Option<Kept>, Error> {
+        stored(self.space, name, self.turn)
+    }
+
+    /// The responses, with their names, that this request would have had before authentication was enabled or disabled.
+    fn across_auth_change(&self, name: &str) -> Result<Vec<(String, Kept)>, Error> {
+        if let Some(user) = self.principal.user() {
+            let Some(key) = name.strip_suffix(user).and_then(|rest| rest.strip_suffix('\n')) else {
+                return Ok(Vec::new());
+            };
+            return Ok(self.exact(key)?.map(|kept| (key.to_owned(), kept)).into_iter().collect());
+        }
+        // Without authentication the client may read everything. A cluster without users is spared the scan.
+        let has_users = self.users.users().next().is_some();
+        if self.users.are_asked() || !has_users || *self.principal == Principal::System || name.len() >= NAME_BYTES_MAX
+        {
+            return Ok(Vec::new());
+        }
+        let prefix = InternalKey::Answer(&format!("{name}\n")).encode();
+        let mut found = Vec::new();
+        for (key, value) in internal::page(self.space, &prefix, None, self.turn, NAMESAKES_MAX)? {
+            // Further parts of a request have a number after the idempotency key.
+            let user = String::from_utf8_lossy(&key[prefix.len()..]);
+            if !user.contains('\n') {
+                found.push((format!("{name}\n{user}"), internal::decode(&value)?));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The response to this very request from before authentication was enabled or disabled.
+    fn earlier_attempt(&self, request: &RequestId) -> Result<Option<(String, Kept)>, Error> {
+        // A fingerprint is no cryptographic hash, so it does not prove that the caller may read the response.
+        let is_same = |(_, kept): &(String, Kept)| {
+            kept.fingerprint == request.fingerprint && self.check_readable(&kept.reply.responses).is_ok()
+        };
+        Ok(self.across_auth_change(&request.key)?.into_iter().find(is_same))
+    }
+
+    /// Checks that the caller may read every record in a response, and may read or write every key that it names.
+    fn check_readable(&self, responses: &[OpReply]) -> Result<(), Denial> {
+        // The refusal must not name the key either.
+        let check = |rights: &[Right], key: &[u8]| {
+            self.users.check_any(self.principal, rights, Keys::one(key)).map_err(|denial| match denial {
+                Denial::NotAllowed { user, right, .. } => {
+                    Denial::NotAllowed { user, right, what: "the keys in this response".to_owned() }
+                }
+                other => other,
+            })
+        };
+        responses.iter().try_for_each(|response| match response {
+            OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
+                records.iter().try_for_each(|record| check(&[Right::Read], record.key.as_ref()))
+            }
+            OpReply::Updated { key, .. } => check(&[Right::Read], key.as_ref()),
+            OpReply::Put { key, .. } => check(&[Right::Read, Right::Lock], key.as_ref()),
+            OpReply::Txn { responses, .. } => self.check_readable(responses),
+            OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => Ok(()),
+        })
+    }
+
+    /// Whether a response may be shown to a caller who knows only its idempotency key and is not its recorded author.
+    fn may_adopt(&self, reply: &TxnReply) -> bool {
+        // Counts and comparisons do not say which keys they are about.
+        let names_its_keys =
+            !reply.responses.is_empty() && reply.responses.iter().all(|op| matches!(op, OpReply::Put { .. }));
+        self.users.check(self.principal, Right::Read, Keys::ALL).is_ok()
+            || names_its_keys && self.check_readable(&reply.responses).is_ok()
+    }
+}
+
+fn stored(space: &Space, name: &str, at: Turn) -> Result<Option<Kept>, Error> {
+    if name.len() > NAME_BYTES_MAX { Ok(None) } else { internal::get_as(space, InternalKey::Answer(name), at) }
+}
+
+/// The outcome of a request that was applied before; a rejection if its idempotency key was used for another request.
+pub(super) fn recall(
+    space: &Space,
+    applied: &Applied,
+    principal: &Principal,
+    request: &RequestId,
+) -> Result<Option<Result<TxnReply, Rejection>>, Error> {
+    if applied.level < Level::OUTCOMES {
+        return Ok(None);
+    }
+    let lookup = Lookup { space, turn: applied.internal.turn, users: &applied.users, principal };
+    Ok(match lookup.exact(&request.key)? {
+        Some(kept) if kept.fingerprint == request.fingerprint => Some(Ok(kept.reply)),
+        Some(_) => Some(Err(Rejection::RequestReused { key: request.key.clone() })),
+        None if applied.level < Level::CHECKED_APPLY => None,
+        None => lookup.earlier_attempt(request)?.map(|(_, kept)| Ok(kept.reply)),
+    })
+}
+
+impl StateView {
+    /// When the request with this name was applied, and its response; `None` if none was, or its response has expired.
+    ///
+    /// # Errors
+    /// The local disk failed.
+    pub fn answer(&self, name: &str) -> Result<Option<(WallTime, TxnReply)>, Error> {
+        Ok(stored(&self.store.internal, name, self.turn)?.map(|kept| (kept.at, kept.reply)))
+    }
+
+    fn lookup<'a>(&'a self, users: &'a Users, principal: &'a Principal) -> Lookup<'a> {
+        Lookup { space: &self.store.internal, turn: self.turn, users, principal }
+    }
+
+    /// The name under which a response is stored that `apply` at [`Level::CHECKED_APPLY`] would find for this request.
+    pub(crate) fn stored_name(
+        &self,
+        users: &Users,
+        principal: &Principal,
+        request: &RequestId,
+    ) -> Result<Option<String>, Error> {
+        let lookup = self.lookup(users, principal);
+        if lookup.exact(&request.key)?.is_some() {
+            return Ok(Some(request.key.clone()));
+        }
+        Ok(lookup.earlier_attempt(request)?.map(|(name, _)| name))
+    }
+
+    /// Like [`Self::answer`], for a caller: also across a change of authentication, and only if the caller may still read it.
+    pub(crate) fn answer_for(
+        &self,
+        users: &Users,
+        principal: &Principal,
+        name: &str,
+    ) -> Result<Result<Option<(WallTime, TxnReply)>, Denial>, Error> {
+        let lookup = self.lookup(users, principal);
+        if let Some(kept) = lookup.exact(name)? {
+            let readable = lookup.check_readable(&kept.reply.responses);
+            return Ok(readable.map(|()| Some((kept.at, kept.reply))));
+        }
+        // If several users chose the same key, nothing says which request is meant.
+        let mut earlier = lookup.across_auth_change(name)?;
+        let only = earlier.pop().filter(|(_, kept)| earlier.is_empty() && lookup.may_adopt(&kept.reply));
+        Ok(Ok(only.map(|(_, kept)| (kept.at, kept.reply))))
+    }
+}

@@ -1,0 +1,109 @@
+//! Each user's share of the stored responses below [`Level::CHECKED_APPLY`](super::Level::CHECKED_APPLY).
+//!
+//! At those levels `apply` has one limit for all users and does not count per user. A node therefore counts from the index
+//! of responses, and checks before it proposes. Counting starts only when the store is nearly full.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::answers::{ANSWERS_BYTES_MAX, ANSWERS_MAX, KEPT_MS, Numbered, Numbers, Share};
+use super::internal::{self, InternalKey};
+use super::rejection::Rejection;
+use super::view::StateView;
+use crate::storage::Error;
+use crate::types::WallTime;
+
+/// A user may hold this many times the free capacity. The rest must also absorb the user's writes in flight.
+const HELD_PER_FREE: u64 = 4;
+
+/// The index is read in pages of this many entries.
+const PAGE: usize = 10_000;
+
+#[derive(Debug)]
+struct CountedResponse {
+    at: WallTime,
+    user: Arc<str>,
+    bytes: u64,
+}
+
+/// The responses that have not expired, by user.
+#[derive(Debug, Default)]
+pub(crate) struct ResponseUsage {
+    /// The number of the next response to read.
+    next: u64,
+    /// The responses just before `next`, oldest first.
+    responses: VecDeque<CountedResponse>,
+    all: Share,
+    by_user: BTreeMap<Arc<str>, Share>,
+}
+
+impl ResponseUsage {
+    /// Rejects a new response of a user who has used up their share. Blocks on the disk.
+    pub(crate) fn check(
+        &mut self,
+        view: &StateView,
+        user: &str,
+        now: WallTime,
+    ) -> Result<Result<(), Rejection>, Error> {
+        let numbers = view.response_numbers()?;
+        if self.next < numbers.oldest {
+            *self = Self { next: numbers.oldest, ..Self::default() };
+        }
+        self.read_up_to(view, numbers.next)?;
+        self.drop_expired(numbers.oldest, now);
+        let is_over = |own: u64, all: u64, limit: u64| own >= HELD_PER_FREE * limit.saturating_sub(all);
+        let is_used_up = self.by_user.get(user).is_some_and(|own| {
+            is_over(own.count, self.all.count, ANSWERS_MAX) || is_over(own.bytes, self.all.bytes, ANSWERS_BYTES_MAX)
+        });
+        Ok(if is_used_up { Err(Rejection::TooManyAnswers { limit: ANSWERS_MAX }) } else { Ok(()) })
+    }
+
+    fn read_up_to(&mut self, view: &StateView, end: u64) -> Result<(), Error> {
+        while self.next < end {
+            let after = self.next.checked_sub(1).map(InternalKey::AnswerNumber);
+            let page = internal::page(&view.store.internal, &[internal::ANSWER_NUMBER], after, view.turn, PAGE)?;
+            if page.is_empty() {
+                return Err(Error::Damaged(format!("the stored response {} is missing", self.next)));
+            }
+            for (_, value) in page {
+                let (Numbered { at, name, bytes, .. }, _) = Numbered::decode(&value)?;
+                let user = name.rsplit_once('\n').map_or("", |(_, user)| user);
+                let user = self.by_user.get_key_value(user).map_or_else(|| user.into(), |(known, _)| Arc::clone(known));
+                self.by_user.entry(Arc::clone(&user)).or_default().add(bytes);
+                self.all.add(bytes);
+                self.responses.push_back(CountedResponse { at, user, bytes });
+                self.next += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Expired responses count as free: `apply` removes them only when it stores new ones.
+    fn drop_expired(&mut self, oldest: u64, now: WallTime) {
+        while let Some(first) = self.responses.front() {
+            let is_removed = self.next - (self.responses.len() as u64) < oldest;
+            if !is_removed && now.get().saturating_sub(first.at.get()) < KEPT_MS {
+                break;
+            }
+            self.all.remove(first.bytes);
+            if let Some(share) = self.by_user.get_mut(&first.user) {
+                share.remove(first.bytes);
+            }
+            self.responses.pop_front();
+        }
+        self.by_user.retain(|_, share| share.count > 0);
+    }
+}
+
+impl StateView {
+    fn response_numbers(&self) -> Result<Numbers, Error> {
+        Ok(internal::get_as(&self.store.internal, InternalKey::Answers, self.turn)?.unwrap_or_default())
+    }
+
+    /// Whether so many responses are stored that a user may have used up their share.
+    pub(crate) fn are_responses_nearly_full(&self) -> Result<bool, Error> {
+        let numbers = self.response_numbers()?;
+        let is_near = |all: u64, limit: u64| all * (HELD_PER_FREE + 1) >= limit * HELD_PER_FREE;
+        Ok(is_near(numbers.next - numbers.oldest, ANSWERS_MAX) || is_near(numbers.bytes, ANSWERS_BYTES_MAX))
+    }
+}

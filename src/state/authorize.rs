@@ -1,0 +1,311 @@
+//! Authorization of a whole command: its credential, its operation, and what its rejection may disclose.
+//!
+//! From [`Level::CHECKED_APPLY`] on, `apply` runs these checks on the state at the command's log position. Below that level
+//! a node runs the same checks before it proposes ([`StateView::authorize`]). Permissions on keys are in `users` and `rights`.
+
+use bytes::Bytes;
+
+use super::caller::Credential;
+use super::command::{Command, CompareOperator, CompareTarget, Operation, Principal, Txn, TxnOp};
+use super::leases::{Held, KEYS_AT_ONCE};
+use super::level::Level;
+use super::mirrors::{MirrorChange, MirrorRefusal};
+use super::quotas::QuotaChange;
+use super::rejection::Rejection;
+use super::rights::{Keys, Right, claimed};
+use super::schema::Applied;
+use super::store::Store;
+use super::txn::Stop;
+use super::users::{Denial, Holdings, UserChange, Users};
+use super::view::StateView;
+use crate::storage::Error;
+use crate::types::limits::TXN_KEYS_MAX;
+use crate::types::{Key, KeyRange, LeaseId, WallTime};
+
+/// The longest value that the `lock` permission may write. The whole request of an election candidate is no longer.
+pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
+
+/// How many keys of a lease are examined to decide who may use it. Bounds the cost of a put and of a keep-alive.
+const LEASE_SAMPLE_KEYS: usize = 16;
+
+impl From<Denial> for Stop {
+    fn from(denial: Denial) -> Self {
+        Self::Rejected(denial.into())
+    }
+}
+
+impl Users {
+    /// Checks that the caller's credential is valid at `now`. Everybody passes while authentication is disabled.
+    ///
+    /// # Errors
+    /// [`Denial::NotSignedIn`].
+    pub fn check_credential(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
+        if !self.are_asked() || self.is_authentic(principal, now) { Ok(()) } else { Err(Denial::NotSignedIn) }
+    }
+
+    /// Checks that the caller is authorized to make admin requests at `now`.
+    ///
+    /// A caller that was admitted as a user is checked even if authentication has been disabled since: that caller has not
+    /// shown the setup secret.
+    ///
+    /// # Errors
+    /// [`Denial::NotSignedIn`] and [`Denial::NotAllowed`].
+    pub fn check_admin(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
+        if !self.restricts(principal) {
+            return Ok(());
+        }
+        let user = principal.user().filter(|_| self.is_authentic(principal, now)).ok_or(Denial::NotSignedIn)?;
+        self.check_user(user, &[Right::Admin], Keys::ALL)
+    }
+
+    /// Whether admin requests of this caller depend on its permissions.
+    fn restricts(&self, principal: &Principal) -> bool {
+        match principal.credential() {
+            None | Some(Credential::SetupSecret | Credential::Embedded) => {
+                self.are_asked() && *principal != Principal::System
+            }
+            Some(_) => true,
+        }
+    }
+
+    fn is_authentic(&self, principal: &Principal, now: WallTime) -> bool {
+        let Some((name, user)) = principal.user().and_then(|name| Some((name, self.user(name)?))) else {
+            return *principal == Principal::System;
+        };
+        match principal.credential() {
+            Some(Credential::Token { id }) => {
+                self.token(id).is_some_and(|token| token.user == name && token.is_good(now))
+            }
+            Some(shown @ Credential::Password { .. }) => {
+                user.password.as_deref().is_some_and(|hash| Credential::password(hash) == *shown)
+            }
+            Some(Credential::Jwt { expires }) => now < *expires,
+            Some(Credential::SetupSecret) => false,
+            Some(Credential::Certificate | Credential::Embedded) | None => true,
+        }
+    }
+
+    /// When the caller's credential expires, if it does.
+    fn expiry(&self, principal: &Principal) -> Option<WallTime> {
+        match principal.credential()? {
+            Credential::Token { id } => self.token(id)?.expires,
+            Credential::Jwt { expires } => Some(*expires),
+            _ => None,
+        }
+    }
+
+    /// Every user may manage their own tokens. All other changes are admin requests.
+    fn check_user_change(&self, principal: &Principal, change: &UserChange, now: WallTime) -> Result<(), Denial> {
+        let refusal = match self.check_admin(principal, now) {
+            Ok(()) => return Ok(()),
+            // While authentication is enabled this changes nothing: it is a retry, or it is refused as a conflict.
+            Err(_) if self.are_asked() && matches!(change, UserChange::TurnOn { .. }) => return Ok(()),
+            Err(Denial::NotSignedIn) => return Err(Denial::NotSignedIn),
+            Err(refusal) => refusal,
+        };
+        let is_own = |user: &str| principal.user() == Some(user);
+        match change {
+            UserChange::AddToken { token, .. } => {
+                let outlives = self.expiry(principal).is_some_and(|limit| token.expires.is_none_or(|at| at > limit));
+                if is_own(&token.user) && !outlives { Ok(()) } else { Err(refusal) }
+            }
+            UserChange::RemoveToken { id } if self.token(id).is_some_and(|token| is_own(&token.user)) => Ok(()),
+            // Another user's token is reported like one that does not exist.
+            UserChange::RemoveToken { id } => Err(Denial::Unknown { kind: "token".to_owned(), name: id.clone() }),
+            _ => Err(refusal),
+        }
+    }
+
+    fn check_command(&self, command: &Command, now: WallTime, state: &Held<'_>) -> Result<(), Stop> {
+        let principal = &command.principal;
+        match &command.operation {
+            Operation::Txn(_) if !self.are_asked() || *principal == Principal::System => Ok(()),
+            Operation::Txn(txn) => {
+                self.check_credential(principal, now)?;
+                self.check_txn(principal, txn, state)?;
+                self.check_claims(principal, txn)?;
+                self.check_lease_keys(principal, txn, state)
+            }
+            Operation::Users(change) => Ok(self.check_user_change(principal, change, now)?),
+            // No client can request these, and programs before level 9 propose them without a principal.
+            Operation::Expire { .. }
+            | Operation::Quota(QuotaChange::Count { .. })
+            | Operation::Mirror(MirrorChange::Take { .. })
+                if *principal == Principal::Anonymous =>
+            {
+                Ok(())
+            }
+            Operation::Target(_)
+            | Operation::Raise(_)
+            | Operation::Compact(_)
+            | Operation::Quota(_)
+            | Operation::Expire { .. }
+            | Operation::Mirror(_) => Ok(self.check_admin(principal, now)?),
+        }
+    }
+
+    /// Limits the puts that only the `lock` permission allows to what locks and elections need: one short value, in a
+    /// transaction that depends on the revision that created its key.
+    fn check_claims(&self, principal: &Principal, txn: &Txn) -> Result<(), Denial> {
+        let is_guarded = |key: &Key| {
+            txn.compares.iter().any(|compare| {
+                matches!(compare.target, CompareTarget::CreateRevision(_))
+                    && compare.operator == CompareOperator::Equal
+                    && compare.key == *key
+            })
+        };
+        let mut has_claim = false;
+        for (branch, may_claim) in [(&txn.success, true), (&txn.failure, false)] {
+            each_put(branch, &mut |key, value| {
+                if claimed(key.as_ref()).is_none() {
+                    return Ok(());
+                }
+                let Err(denial) = self.check(principal, Right::Write, Keys::one(key.as_ref())) else { return Ok(()) };
+                let is_first = !std::mem::replace(&mut has_claim, true);
+                let is_claim = may_claim && is_first && value.len() <= CLAIM_VALUE_BYTES_MAX && is_guarded(key);
+                if is_claim { Ok(()) } else { Err(denial) }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// A lease gives no power over keys that the caller is not authorized to write.
+    fn check_lease_keys(&self, principal: &Principal, txn: &Txn, state: &Held<'_>) -> Result<(), Stop> {
+        let mut leases = Vec::new();
+        txn.leases_used(&mut leases);
+        leases.retain(|(lease, _)| *lease != LeaseId::ZERO);
+        if leases.is_empty() || self.check(principal, Right::Write, Keys::ALL).is_ok() {
+            return Ok(());
+        }
+        leases.sort_unstable();
+        leases.dedup();
+        let mut examined = 0;
+        for (lease, is_revoked) in leases {
+            if is_revoked {
+                let keys = state.first_keys(lease, KEYS_AT_ONCE)?;
+                examined += keys.len();
+                if examined > TXN_KEYS_MAX {
+                    return Err(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }.into());
+                }
+                if !keys.iter().all(|key| self.may_write_leased(principal, lease, key)) {
+                    return Err(foreign_keys(principal, lease).into());
+                }
+            } else if state.owner(lease)?.is_none() {
+                // Otherwise one key of their own would let anybody keep the lease alive and block its revocation.
+                self.check_shares_lease(principal, lease, state)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The caller must be authorized to write one of the keys of the lease, if it has any.
+    fn check_shares_lease(&self, principal: &Principal, lease: LeaseId, state: &Held<'_>) -> Result<(), Stop> {
+        let keys = state.first_keys(lease, LEASE_SAMPLE_KEYS)?;
+        if keys.is_empty() || keys.iter().any(|key| self.may_write_leased(principal, lease, key)) {
+            return Ok(());
+        }
+        Err(foreign_keys(principal, lease).into())
+    }
+
+    fn may_write_leased(&self, principal: &Principal, lease: LeaseId, key: &[u8]) -> bool {
+        let right = if claimed(key) == Some(lease) { Right::Lock } else { Right::Write };
+        self.check(principal, right, Keys::one(key)).is_ok()
+    }
+
+    /// Removes from the rejection of a transaction what the caller is not authorized to read. Its error code stays the same.
+    pub(crate) fn redact(&self, principal: &Principal, rejection: Rejection) -> Rejection {
+        let may_read = |keys: Keys<'_>| self.check(principal, Right::Read, keys).is_ok();
+        let may_read_prefix =
+            |prefix: &Bytes| KeyRange::prefix(prefix.clone()).is_ok_and(|range| may_read((&range).into()));
+        match rejection {
+            Rejection::LeaseOfKey { lease, key } if !may_read(Keys::one(key.as_ref())) => Denial::Conflict(format!(
+                "the lease {lease} was made for one other key alone; grant one to attach several keys to it"
+            ))
+            .into(),
+            // The prefix is the beginning of a key that the caller sent. The usage is a count over other keys.
+            Rejection::QuotaExceeded { prefix, limit_bytes, .. } if !may_read_prefix(&prefix) => {
+                Rejection::QuotaExceeded { prefix, limit_bytes, used_bytes: 0, wanted_bytes: 0 }
+            }
+            Rejection::Mirror(MirrorRefusal::ReadOnly { prefix, .. }) if !may_read_prefix(&prefix) => {
+                MirrorRefusal::ReadOnly { name: String::new(), prefix: Bytes::new() }.into()
+            }
+            other => other,
+        }
+    }
+}
+
+/// Names the lease and not its keys, which the caller may not be authorized to read.
+fn foreign_keys(principal: &Principal, lease: LeaseId) -> Denial {
+    let user = principal.user().unwrap_or_default().to_owned();
+    Denial::NotAllowed { user, right: Right::Write, what: format!("the keys attached to the lease {lease}") }
+}
+
+/// Visits the puts of a branch, including those of nested transactions, until one is refused.
+fn each_put(branch: &[TxnOp], visit: &mut dyn FnMut(&Key, &Bytes) -> Result<(), Denial>) -> Result<(), Denial> {
+    for op in branch {
+        match op {
+            TxnOp::Put { key, value, .. } | TxnOp::PutFor { key, value, .. } => visit(key, value)?,
+            TxnOp::Txn(inner) => {
+                each_put(&inner.success, visit)?;
+                each_put(&inner.failure, visit)?;
+            }
+            // An update needs the `write` permission in any case.
+            TxnOp::Update { .. }
+            | TxnOp::Get { .. }
+            | TxnOp::Query(_)
+            | TxnOp::Delete { .. }
+            | TxnOp::Take { .. }
+            | TxnOp::Grant { .. }
+            | TxnOp::Revoke { .. } => {}
+        }
+    }
+    Ok(())
+}
+
+/// Authorizes a command that is about to be applied, by the rules of the cluster's format level.
+pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> Result<(), Stop> {
+    let state = Held { store, revision: applied.revision, turn: applied.internal.turn };
+    let (level, needed) = (applied.level, Level::CHECKED_APPLY);
+    if level >= needed {
+        if matches!(command.principal, Principal::User(_)) && applied.users.are_asked() {
+            // Proposed before the raise, without its credential. The proposing node sends it again with the credential.
+            return Err(Denial::NotSignedIn.into());
+        }
+        return applied.users.check_command(command, command.proposed_at, &state);
+    }
+    if command.principal.credential().is_some() {
+        return Err(Rejection::LevelTooLow { level, needed }.into());
+    }
+    let Operation::Txn(txn) = &command.operation else { return Ok(()) };
+    applied.users.check_txn(&command.principal, txn, &state)
+}
+
+impl StateView {
+    fn held(&self) -> Held<'_> {
+        Held { store: &self.store, revision: self.revision(), turn: self.turn }
+    }
+
+    /// Runs the checks of [`Level::CHECKED_APPLY`] on a command before it is proposed.
+    pub(crate) fn authorize(
+        &self,
+        users: &Users,
+        command: &Command,
+        now: WallTime,
+    ) -> Result<Result<(), Rejection>, Error> {
+        Stop::settle(users.check_command(command, now, &self.held()))
+    }
+
+    /// Checks that the caller may keep a lease alive, which extends the life of its keys.
+    pub(crate) fn authorize_keep_alive(
+        &self,
+        users: &Users,
+        principal: &Principal,
+        lease: LeaseId,
+    ) -> Result<Result<(), Rejection>, Error> {
+        let state = self.held();
+        if let Err(denial) = users.check_lease(principal, lease, state.owner(lease)?.as_deref()) {
+            return Ok(Err(denial.into()));
+        }
+        Stop::settle(users.check_shares_lease(principal, lease, &state))
+    }
+}

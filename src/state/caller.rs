@@ -1,0 +1,109 @@
+//! The caller of a command: the user, and the credential that authenticated the request.
+//!
+//! A command carries no secret, only what `apply` needs to check that the credential is still valid.
+//! The checks themselves are in `authorize`.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::command::Principal;
+use super::level::Level;
+use crate::types::WallTime;
+
+/// A caller with the credential that it showed. Written to the log from [`Level::CHECKED_APPLY`] on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// `None` for the setup secret, which belongs to no user.
+    user: Option<String>,
+    credential: Credential,
+}
+
+/// How a caller was authenticated. Variants are only added at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Credential {
+    /// A token of this cluster. Valid until it expires or is revoked.
+    Token {
+        /// The id of the token, without its secret.
+        id: String,
+    },
+    /// A password. Valid until the password is set again.
+    Password {
+        /// Identifies the stored hash; see [`Credential::password`].
+        generation: u128,
+    },
+    /// A JWT. Valid until it expires, while a user of that name exists.
+    Jwt {
+        /// Its `exp` claim.
+        expires: WallTime,
+    },
+    /// A client certificate. Valid while a user of that name exists.
+    Certificate,
+    /// The setup secret. Valid while authentication is disabled.
+    SetupSecret,
+    /// The program that embeds the node vouches for the user. Valid while a user of that name exists.
+    Embedded,
+}
+
+impl Credential {
+    /// The credential of a password that was verified against `stored_hash`.
+    ///
+    /// Every stored hash has a salt of its own, so the generation changes even if the same password is set again.
+    #[must_use]
+    pub fn password(stored_hash: &str) -> Self {
+        let digest = Sha256::digest(stored_hash);
+        Self::Password { generation: digest[..16].iter().fold(0, |sum, byte| (sum << 8) | u128::from(*byte)) }
+    }
+}
+
+impl Principal {
+    /// A user who showed `credential`.
+    #[must_use]
+    pub fn authenticated(user: impl Into<String>, credential: Credential) -> Self {
+        Self::Caller(Box::new(Identity { user: Some(user.into()), credential }))
+    }
+
+    /// A client that showed the setup secret.
+    #[must_use]
+    pub fn setup() -> Self {
+        Self::Caller(Box::new(Identity { user: None, credential: Credential::SetupSecret }))
+    }
+
+    /// The name of the user, if the caller is one.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Self::Anonymous | Self::System => None,
+            Self::User(name) => Some(name),
+            Self::Caller(identity) => identity.user.as_deref(),
+        }
+    }
+
+    /// The credential, if the principal carries one.
+    #[must_use]
+    pub fn credential(&self) -> Option<&Credential> {
+        if let Self::Caller(identity) = self { Some(&identity.credential) } else { None }
+    }
+
+    /// The form in which a cluster at `level` logs this caller.
+    #[must_use]
+    pub fn for_level(self, level: Level) -> Self {
+        match self {
+            Self::Caller(identity) if level < Level::CHECKED_APPLY => identity.user.map_or(Self::Anonymous, Self::User),
+            Self::User(name) if level >= Level::CHECKED_APPLY => Self::authenticated(name, Credential::Embedded),
+            unchanged => unchanged,
+        }
+    }
+
+    /// An upper bound of the bytes that the user and the credential add to an encoded command.
+    pub(crate) fn payload_len(&self) -> usize {
+        /// Tags, lengths and the longest number.
+        const CREDENTIAL_BYTES: usize = 32;
+        let credential = match self.credential() {
+            Some(Credential::Token { id }) => CREDENTIAL_BYTES + id.len(),
+            Some(_) => CREDENTIAL_BYTES,
+            None => 0,
+        };
+        self.user().map_or(0, str::len) + credential
+    }
+}

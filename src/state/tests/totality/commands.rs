@@ -1,0 +1,309 @@
+//! Generates commands of every kind, with keys, values and numbers at and beyond their limits.
+//!
+//! Most names and ids come from small sets, and some fields are copied from the state, so that commands also succeed.
+
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use crate::state::*;
+use crate::types::limits::{
+    JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX,
+};
+use crate::types::{ClusterId, Key, KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
+
+pub(super) struct Generator {
+    random: SmallRng,
+    /// No command raises the level above this one.
+    level: Level,
+    now: u64,
+}
+
+impl Generator {
+    pub(super) fn new(seed: u64, level: Level) -> Self {
+        Self { random: SmallRng::seed_from_u64(seed), level, now: 0 }
+    }
+
+    pub(super) fn commands(&mut self, state: &Applied) -> Vec<Command> {
+        self.several(3, |this| {
+            this.now += this.pick(&[0, 1, 70_000, 700_000]);
+            let proposed_at = WallTime::new(if this.one_in(30) { this.number() } else { this.now });
+            let request =
+                this.one_in(3).then(|| RequestId { key: this.name(), fingerprint: this.pick(&[0, u128::MAX]) });
+            Command { proposed_at, principal: this.principal(), request, operation: this.operation(state) }
+        })
+    }
+
+    fn one_in(&mut self, times: u32) -> bool {
+        self.random.random_ratio(1, times)
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.random.random_range(0..end)
+    }
+
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())].clone()
+    }
+
+    fn several<T>(&mut self, most: usize, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        (0..self.below(most + 1)).map(|_| make(self)).collect()
+    }
+
+    fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        self.one_in(2).then(|| make(self))
+    }
+
+    fn number(&mut self) -> u64 {
+        let edges = [u64::from(u32::MAX), JSON_INTEGER_MAX, JSON_INTEGER_MAX + 1, i64::MAX as u64, u64::MAX];
+        if self.one_in(4) { self.pick(&edges) } else { self.pick(&[0, 1, 2, 3, 1_000]) }
+    }
+
+    fn revision(&mut self) -> Revision {
+        Revision::new(self.number())
+    }
+
+    fn lease(&mut self) -> LeaseId {
+        LeaseId::new(if self.one_in(2) { 0 } else { self.number() })
+    }
+
+    fn name(&mut self) -> String {
+        match self.below(12) {
+            0 => {
+                "n".repeat(self.pick(&[64, 65, 256, 257, KEY_BYTES_MAX - 2, KEY_BYTES_MAX - 1, KEY_BYTES_MAX, 70_000]))
+            }
+            1 => self.pick(&["", "\n", "a\n", "a\nb", "a\n1\nb", "\0", "é", ADMIN_ROLE]).to_owned(),
+            _ => self.pick(&["a", "b"]).to_owned(),
+        }
+    }
+
+    /// Bytes that may or may not be a valid key.
+    fn bytes(&mut self) -> Bytes {
+        let mut bytes = self.pick(&["", "a", "a/", "a/1", "a/2", "b", "m/", "m/a", "m/b", "\0"]).as_bytes().to_vec();
+        if self.one_in(6) {
+            let len = self.pick(&[KEY_BYTES_MAX - 1, KEY_BYTES_MAX, KEY_BYTES_MAX + 1, KEY_BYTES_MAX + 2]);
+            bytes.resize(len, self.pick(&[0, 0xFF]));
+        }
+        bytes.into()
+    }
+
+    fn key(&mut self) -> Key {
+        loop {
+            if let Ok(key) = Key::new(self.bytes()) {
+                return key;
+            }
+        }
+    }
+
+    fn value(&mut self) -> Bytes {
+        let len = match self.below(2_000) {
+            0 => VALUE_BYTES_MAX,
+            1..40 => self.pick(&[TARGET_BYTES_MAX, TARGET_BYTES_MAX + 1, 70_000]),
+            _ => self.pick(&[0, 1, 64, 65, 901]),
+        };
+        vec![self.pick(&[0_u8, 0xFF]); len].into()
+    }
+
+    fn selector(&mut self) -> Selector {
+        match KeyRange::new(self.bytes(), self.maybe(Self::bytes)) {
+            Ok(range) if self.one_in(2) => Selector::Range(range),
+            _ => Selector::Key(self.key()),
+        }
+    }
+
+    fn principal(&mut self) -> Principal {
+        let credential = match self.below(5) {
+            0 => Credential::Token { id: self.name() },
+            1 => Credential::password(&self.name()),
+            2 => Credential::Jwt { expires: WallTime::new(self.number()) },
+            _ => self.pick(&[Credential::Certificate, Credential::SetupSecret, Credential::Embedded]),
+        };
+        match self.below(10) {
+            0 | 1 => Principal::Anonymous,
+            2 => Principal::User(self.name()),
+            3 if self.one_in(2) => Principal::setup(),
+            3 => Principal::authenticated(self.name(), credential),
+            4 | 5 => Principal::authenticated(self.name(), credential).for_level(self.level),
+            _ => Principal::System,
+        }
+    }
+
+    fn operation(&mut self, state: &Applied) -> Operation {
+        match self.below(20) {
+            0 => Operation::Target(self.target_change(state)),
+            1 if self.one_in(2) => Operation::Raise(Level::new(self.random.random_range(0..=self.level.get()))),
+            1 => Operation::Compact(if self.one_in(2) { state.revision } else { self.revision() }),
+            2 | 3 => Operation::Quota(self.quota_change(state)),
+            4 => {
+                let (leases, term) = (self.several(4, Self::lease), Term::new(self.pick(&[1, 1, u64::MAX])));
+                let turn = if self.one_in(2) { state.internal.turn } else { Turn::new(self.number()) };
+                Operation::Expire { leases, term, turn }
+            }
+            5..=7 => Operation::Users(self.user_change()),
+            8..=11 => Operation::Mirror(self.mirror_change(state)),
+            _ => Operation::Txn(self.txn_at_limits()),
+        }
+    }
+
+    fn txn_at_limits(&mut self) -> Txn {
+        let of = |success| Txn { success, ..Txn::default() };
+        match self.below(60) {
+            0 => {
+                let (depth, innermost) = (TXN_DEPTH_MAX + self.below(2), of(vec![self.op(0)]));
+                (1..depth).fold(innermost, |inner, _| of(vec![TxnOp::Txn(Box::new(inner))]))
+            }
+            1 => {
+                let put = TxnOp::Put { key: Key::new("a").unwrap(), value: Bytes::new(), lease: self.lease() };
+                of(vec![put; TXN_OPERATIONS_MAX + self.below(2)])
+            }
+            2..30 => of(vec![self.op(2)]),
+            _ => self.txn(2),
+        }
+    }
+
+    fn txn(&mut self, depth: usize) -> Txn {
+        use CompareOperator::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual, NotEqual};
+        let compares = self.several(2, |this| {
+            let operator = this.pick(&[Equal, NotEqual, Less, Greater, LessOrEqual, GreaterOrEqual]);
+            Compare { key: this.key(), target: this.compare_target(), operator }
+        });
+        Txn {
+            compares,
+            success: self.several(3, |this| this.op(depth)),
+            failure: self.several(2, |this| this.op(depth)),
+        }
+    }
+
+    fn compare_target(&mut self) -> CompareTarget {
+        match self.below(6) {
+            0 => CompareTarget::Value(self.value()),
+            1 => CompareTarget::Version(self.number()),
+            2 => CompareTarget::CreateRevision(self.revision()),
+            3 => CompareTarget::ModRevision(self.revision()),
+            4 => CompareTarget::Lease(self.lease()),
+            _ => CompareTarget::Every { end: self.maybe(Self::bytes), target: Box::new(self.compare_target()) },
+        }
+    }
+
+    fn limit(&mut self) -> u32 {
+        self.pick(&[0, 1, 1, 2, 2, PAGE_RECORDS_MAX as u32, PAGE_RECORDS_MAX as u32, u32::MAX])
+    }
+
+    fn op(&mut self, depth: usize) -> TxnOp {
+        match self.below(14) {
+            0 => TxnOp::Get { selector: self.selector(), limit: self.limit(), keys_only: self.one_in(2) },
+            1 => TxnOp::Delete { selector: self.selector() },
+            2 => {
+                let (value, lease) = (self.maybe(Self::value), self.maybe(Self::lease));
+                TxnOp::Update { key: self.key(), value, lease, previous: self.one_in(2) }
+            }
+            3 => TxnOp::Query(Box::new(self.query())),
+            4 => TxnOp::Take { selector: self.selector() },
+            5 if depth > 0 => TxnOp::Txn(Box::new(self.txn(depth - 1))),
+            6 | 7 => TxnOp::Grant { lease: LeaseId::new(self.number()), ttl_ms: self.number() },
+            8 => TxnOp::Revoke { lease: LeaseId::new(self.number()) },
+            9 => {
+                let lease = LeaseId::new(self.number());
+                TxnOp::PutFor { key: self.key(), value: self.value(), lease, ttl_ms: self.number() }
+            }
+            _ => TxnOp::Put { key: self.key(), value: self.value(), lease: self.lease() },
+        }
+    }
+
+    fn query(&mut self) -> Query {
+        let sorts = [SortBy::Key, SortBy::Version, SortBy::CreateRevision, SortBy::ModRevision, SortBy::Value];
+        Query {
+            selector: self.selector(),
+            limit: self.limit(),
+            keys_only: self.one_in(2),
+            revision: self.revision(),
+            modified: Span { min: self.revision(), max: self.revision() },
+            created: Span { min: self.revision(), max: self.revision() },
+            sort: self.pick(&sorts),
+            descending: self.one_in(2),
+        }
+    }
+
+    fn target_change(&mut self, state: &Applied) -> TargetChange {
+        let (name, declaration) = (self.name(), self.value());
+        match self.below(3) {
+            0 => TargetChange::Add { name, declaration },
+            1 => {
+                TargetChange::Replace { was: state.targets.get(&name).cloned().unwrap_or_default(), name, declaration }
+            }
+            _ => TargetChange::Remove { name },
+        }
+    }
+
+    fn quota_change(&mut self, state: &Applied) -> QuotaChange {
+        let uncounted = state.quotas.uncounted().next().map(|(prefix, since)| (prefix.clone(), since));
+        match self.below(5) {
+            0 | 1 => QuotaChange::Set { prefix: self.bytes(), limit_bytes: self.number(), force: self.one_in(2) },
+            2 => QuotaChange::Remove { prefix: self.bytes() },
+            _ => {
+                let (prefix, since) = uncounted.unwrap_or_else(|| (self.bytes(), self.revision()));
+                QuotaChange::Count { prefix, since, bytes: self.maybe(Self::number) }
+            }
+        }
+    }
+
+    fn token(&mut self) -> Token {
+        let expires = self.maybe(Self::number).map(WallTime::new);
+        Token { user: self.name(), digest: [0xFF; 32], expires, note: self.name() }
+    }
+
+    fn user_change(&mut self) -> UserChange {
+        let name = self.name();
+        match self.below(10) {
+            0 => UserChange::TurnOn { id: name, token: self.token() },
+            1 => UserChange::TurnOff,
+            2 | 3 => {
+                let grants = self.several(3, |this| Grant { right: this.pick(&Right::ALL), prefix: this.bytes() });
+                UserChange::SetRole { name, grants }
+            }
+            4 => UserChange::RemoveRole { name },
+            5 | 6 => {
+                let roles = self.maybe(|this| this.several(2, Self::name));
+                UserChange::SetUser { name, roles, password: self.maybe(Self::name) }
+            }
+            7 => UserChange::RemoveUser { name },
+            8 => UserChange::AddToken { id: name, token: self.token() },
+            _ => UserChange::RemoveToken { id: name },
+        }
+    }
+
+    fn progress(&mut self) -> Progress {
+        let comparing = self.maybe(|this| Comparing {
+            part: this.pick(&[0, 1, u32::MAX]),
+            behind: this.maybe(Self::bytes),
+            equal: this.number(),
+            repaired: this.number(),
+        });
+        Progress { source: self.maybe(Self::number).map(ClusterId::new), revision: self.revision(), comparing }
+    }
+
+    fn mirror_change(&mut self, state: &Applied) -> MirrorChange {
+        let name = self.name();
+        let known = state.mirrors.get(&name);
+        let prefixes = known.map_or_else(|| self.several(2, Self::bytes), |mirror| mirror.prefixes.clone());
+        match self.below(14) {
+            0..=2 => {
+                let (is_paused, overwrites) = (self.one_in(8), self.one_in(2));
+                MirrorChange::Add { name, declaration: self.value(), prefixes, is_paused, overwrites }
+            }
+            3 => MirrorChange::Remove { name },
+            4 => MirrorChange::Pause { name, is_paused: self.one_in(4) },
+            5 => MirrorChange::Switch { name },
+            6 => MirrorChange::Compare { name },
+            7 => MirrorChange::Declare { name, declaration: self.value(), prefixes },
+            _ => {
+                let was = known.map_or_else(|| self.progress(), |mirror| mirror.progress.clone());
+                let prefix = prefixes.first().cloned().unwrap_or_default();
+                let write =
+                    |this: &mut Self| (Bytes::from([&prefix[..], &this.bytes()[..]].concat()), this.maybe(Self::value));
+                let steps = self.several(2, |this| MirrorStep { now: this.progress(), writes: this.several(3, write) });
+                MirrorChange::Take { name, was, steps }
+            }
+        }
+    }
+}

@@ -185,7 +185,7 @@ pub enum Rejection {
     },
     /// Too many answers would have to be kept.
     #[error(
-        "too many requests with idempotency keys came within ten minutes: {limit} are kept at most, and 512 MiB of answers, of which each user has a share; try again later, or leave the key out"
+        "too many requests with idempotency keys came within ten minutes: {limit} are kept at most, and 512 MiB of answers; try again later, or leave the key out"
     )]
     TooManyAnswers {
         /// The most that are kept.

@@ -180,7 +180,9 @@ async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
 
 #[tokio::test]
 async fn answers_that_nobody_takes_are_bounded_in_memory() {
-    let node = support::single_node_with(|api| api.answer_bytes_max = MIB).await;
+    // With this idle timeout the reader below never counts as stalled.
+    let limits = (MIB, Duration::from_secs(3_600));
+    let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
     let http = Http::new(&node.url);
     http.put("large", vec![b'x'; 4 * MIB]).await;
     http.put("small", "v").await;

@@ -3,6 +3,8 @@
 //! Guarantees: whatever is read or sent counts for the connection's [`Pulse`], except for what only keeps it going. Leaves out:
 //! when a connection has to end (`net`), and which answers are replaced (`refusal`).
 
+mod tracked;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use hyper::rt::{ReadBufCursor, Write as _};
 use hyper_util::rt::TokioIo;
 
+pub(super) use self::tracked::TrackedBody;
 use super::refusal;
 use crate::net::Pulse;
 use crate::tls::Stream;

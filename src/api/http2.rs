@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::HEAD_BYTES_HARD_MAX;
-use super::connection::Watched;
+use super::connection::{TrackedBody, Watched};
 use super::seats::{Room, Seat, Taken};
 use crate::net::{Pulse, Work};
 use crate::tls::Stream;
@@ -34,6 +34,11 @@ const STREAMS_MAX: u32 = 100;
 
 /// The most bytes of bodies that a connection may send before they are asked for: what HTTP/1.1 reads ahead.
 const WINDOW_BYTES: u32 = HEAD_BYTES_HARD_MAX as u32;
+
+tokio::task_local! {
+    /// Ends the task of the stream that is being served, which resets the stream.
+    static RESET: CancellationToken;
+}
 
 /// Reads as much of a connection as tells whether it speaks HTTP/2, and gives it back with the answer.
 pub(super) async fn opening(stream: &mut Stream, pulse: &Pulse) -> std::io::Result<(Bytes, bool)> {
@@ -64,7 +69,7 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let work = Work::begin(pulse);
+        let (work, pulse) = (Work::begin(pulse), Arc::clone(pulse));
         let (taken, seat, _) = room.take(ip);
         let seat = if of_connection == Seat::Clear { of_connection } else { seat };
         let answer = handler(request.map(Body::new), seat);
@@ -74,7 +79,8 @@ where
             let taken = Arc::new(taken);
             let held = move |data| Bytes::from_owner(Sending { data, _taken: Arc::clone(&taken) });
             let response = response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&held))));
-            Ok::<_, Infallible>(response)
+            let reset = RESET.try_with(CancellationToken::clone).ok();
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, pulse, reset)))
         }
     });
     let end = CancellationToken::new();
@@ -103,7 +109,8 @@ struct Streams {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
     fn execute(&self, stream: F) {
-        drop(self.tasks.spawn(self.end.clone().run_until_cancelled_owned(stream)));
+        let reset = self.end.child_token();
+        drop(self.tasks.spawn(RESET.scope(reset.clone(), reset.run_until_cancelled_owned(stream))));
     }
 }
 

@@ -72,6 +72,7 @@ pub struct ApiMetrics {
     pub(super) rejected_per_ip: Counter,
     pub(super) rejected_files: Counter,
     pub(super) timed_out: Counter,
+    pub(super) stalled: Counter,
 }
 
 impl ApiMetrics {
@@ -121,6 +122,7 @@ impl ApiMetrics {
             rejected_per_ip: reason("connections_per_ip_max"),
             rejected_files: reason("open_files"),
             timed_out: reason("timeout"),
+            stalled: reason("stalled"),
         }
     }
 

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::config::{ApiConfig, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
-use super::connection::Watched;
+use super::connection::{TrackedBody, Watched};
 use super::credentials::Certified;
 use super::edge::Api;
 use super::http2;
@@ -58,7 +58,8 @@ pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, s
     api.ends_with(&shutdown);
     let router = router(api.clone());
     let config = api.config().clone();
-    let metrics_of = api.clone();
+    let (metrics_of, memory_of) = (api.clone(), api.clone());
+    let is_memory_short = move || memory_of.admission().is_memory_short();
     let handler = move |mut request: Request, seat: Seat, ip: IpAddr| {
         let (api, router) = (api.clone(), router.clone());
         async move {
@@ -82,7 +83,7 @@ pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, s
             }
         }
     };
-    run((listener, tls), handler, &config, metrics_of.metrics(), shutdown).await;
+    run((listener, tls), handler, &config, metrics_of.metrics(), is_memory_short, shutdown).await;
 }
 
 /// The loop itself, for any handler.
@@ -91,6 +92,7 @@ async fn run<H, F>(
     handler: H,
     config: &ApiConfig,
     metrics: &ApiMetrics,
+    is_memory_short: impl Fn() -> bool + Send + 'static,
     shutdown: CancellationToken,
 ) where
     H: Fn(Request, Seat, IpAddr) -> F + Clone + Send + Sync + 'static,
@@ -105,8 +107,8 @@ async fn run<H, F>(
     let ended = CancellationToken::new();
     #[expect(clippy::disallowed_methods, reason = "awaited below, behind the connections it looks after")]
     let sweeping = tokio::spawn({
-        let (sweeper, ended) = (Arc::clone(&sweeper), ended.clone());
-        async move { sweeper.run(ended).await }
+        let (sweeper, ended, dropped) = (Arc::clone(&sweeper), ended.clone(), metrics.stalled.clone());
+        async move { sweeper.run(ended, is_memory_short, dropped).await }
     });
     while let Some((stream, peer)) = net::accept(&listener, &shutdown).await {
         let (taken, seat, full) = service.room.take(peer.ip());
@@ -127,6 +129,7 @@ async fn run<H, F>(
         };
         // Without it small answers would wait for the client's acknowledgements; without success they just do.
         let _ = stream.set_nodelay(true);
+        net::limit_unsent(&stream);
         let guards = (taken, Open::new(metrics.connections.clone()));
         let overdue = metrics.timed_out.clone();
         let connection = connection(stream, peer.ip(), seat, sweeper.watch(), Arc::clone(&service), ended.clone());
@@ -149,7 +152,7 @@ async fn run<H, F>(
 
 /// How a connection ended.
 enum Ended {
-    /// By itself, by the client, or by an error of the protocol.
+    /// By itself, by the client, by an error of the protocol, or to free the memory of a stalled response.
     Closed,
     /// A limit of time was passed.
     Overdue,
@@ -246,6 +249,7 @@ where
             Ended::Closed
         }
         () = pulse.overdue.cancelled() => Ended::Overdue,
+        () = pulse.stalled.cancelled() => Ended::Closed,
         () = out_of_time => Ended::Overdue,
         () = ended.cancelled() => Ended::CutOff,
     }
@@ -277,7 +281,7 @@ where
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(work);
-            Ok::<_, Infallible>(response)
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, Arc::clone(pulse), None)))
         }
     });
     let http = http1::Builder::new()

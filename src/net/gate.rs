@@ -88,6 +88,11 @@ impl<W: Copy> Gate<W> {
         }
     }
 
+    /// Whether any caller of [`Self::wait`] is waiting.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.0.turn.try_lock().is_err()
+    }
+
     /// Whether a share could be taken now.
     pub(crate) fn has_room(&self, share: usize) -> Result<(), W> {
         let fits = self.taken().checked_add(share).is_some_and(|sum| sum <= self.0.limit);

@@ -49,6 +49,15 @@ pub(crate) async fn accept(listener: &TcpListener, shutdown: &CancellationToken)
     }
 }
 
+/// Limits the bytes that the kernel queues without having sent them. It would otherwise accept megabytes and report the socket
+/// writable only when a third of them is gone, so a slow reader would look like one that has stopped.
+pub(crate) fn limit_unsent(stream: &TcpStream) {
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 * 1024);
+    #[cfg(not(target_os = "linux"))]
+    let _ = stream;
+}
+
 /// Whether a failed accept is about the connection and not about the listener or the system.
 fn of_one_connection(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};

@@ -7,8 +7,10 @@ mod gate;
 mod listener;
 mod places;
 mod pulse;
+mod stalls;
 
 pub(crate) use gate::{Gate, Pass};
-pub(crate) use listener::{accept, listen};
+pub(crate) use listener::{accept, limit_unsent, listen};
 pub(crate) use places::{Full, Open, Place, Places};
 pub(crate) use pulse::{Pulse, Sweeper, Watch, Work};
+pub(crate) use stalls::Unsent;

@@ -10,10 +10,16 @@ use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
+
+use super::stalls::{Stalls, Unsent};
 
 /// How often connections are looked at: the grain of their timeouts.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
+
+/// A response is stalled after the idle timeout divided by this without progress: 3 s by default.
+const STALL_DIVISOR: u32 = 25;
 
 /// Nothing of the first request has come yet.
 const FRESH: u8 = 0;
@@ -35,9 +41,17 @@ pub(crate) struct Pulse {
     ticks: Arc<AtomicU64>,
     /// Cancelled once the connection took too long.
     pub(crate) overdue: CancellationToken,
+    /// Cancelled once the connection is to be closed to free the memory of a response that the client does not read.
+    pub(crate) stalled: CancellationToken,
+    stalls: Arc<Stalls>,
 }
 
 impl Pulse {
+    /// Tracks a large part of a response. `reset` ends that response alone; without it the connection is closed.
+    pub(crate) fn track(&self, reset: Option<CancellationToken>) -> Unsent {
+        self.stalls.track(reset.unwrap_or_else(|| self.stalled.clone()), self.stalled.clone())
+    }
+
     /// From now on it has the time of an idle connection, whatever came before.
     pub(crate) fn idles(&self) {
         self.enter(IDLE);
@@ -104,6 +118,7 @@ pub(crate) struct Sweeper {
     next: AtomicU64,
     head_ticks: u64,
     idle_ticks: u64,
+    stalls: Arc<Stalls>,
 }
 
 /// A connection's place in the sweep, left on drop.
@@ -122,8 +137,10 @@ impl Drop for Watch {
 impl Sweeper {
     pub(crate) fn new(header_timeout: Duration, idle_timeout: Duration) -> Arc<Self> {
         let ticks = |time: Duration| u64::try_from(time.as_millis().div_ceil(TICK.as_millis())).unwrap_or(u64::MAX);
+        let now = Arc::default();
         Arc::new(Self {
-            ticks: Arc::default(),
+            stalls: Stalls::new(Arc::clone(&now), ticks(idle_timeout / STALL_DIVISOR)),
+            ticks: now,
             pulses: Mutex::default(),
             next: AtomicU64::new(0),
             head_ticks: ticks(header_timeout),
@@ -139,17 +156,22 @@ impl Sweeper {
             at_work: AtomicUsize::new(0),
             ticks: Arc::clone(&self.ticks),
             overdue: CancellationToken::new(),
+            stalled: CancellationToken::new(),
+            stalls: Arc::clone(&self.stalls),
         });
         self.pulses.lock().insert(number, Arc::clone(&pulse));
         Watch { sweeper: Arc::clone(self), number, pulse }
     }
 
-    /// Sweeps until `stop`.
-    pub(crate) async fn run(&self, stop: CancellationToken) {
+    /// Sweeps until `stop`. While memory is short it drops stalled responses, and counts them in `dropped`.
+    pub(crate) async fn run(&self, stop: CancellationToken, is_memory_short: impl Fn() -> bool, dropped: Counter) {
         let mut interval = tokio::time::interval(TICK);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             self.sweep();
+            if is_memory_short() {
+                dropped.inc_by(self.stalls.drop_stalled());
+            }
         }
     }
 

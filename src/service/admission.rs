@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -93,6 +94,12 @@ pub(crate) struct Admission {
     pub(crate) bytes: Gate,
     /// Bytes of answers that are built and not sent yet.
     answers: Gate,
+    /// Those of these bytes that belong to watches and streamed listings.
+    streamed: Gate,
+    /// Half of the memory for responses. Streams wait for memory and would otherwise take all of it from reads, which are refused.
+    streamed_bytes_max: usize,
+    /// Whether a response lacked memory since [`Self::is_memory_short`] was last called.
+    lacked_memory: AtomicBool,
     /// Answers that are streamed.
     pub(crate) streams: Gate,
     /// Watches that are open.
@@ -111,6 +118,9 @@ impl Admission {
             requests: Gate::new(limits.in_flight_max, Scarce::Requests),
             bytes: Gate::new(limits.in_flight_bytes_max, Scarce::BodyBytes),
             answers: Gate::new(limits.answer_bytes_max, Scarce::AnswerBytes),
+            streamed: Gate::new(limits.answer_bytes_max / 2, Scarce::AnswerBytes),
+            streamed_bytes_max: limits.answer_bytes_max / 2,
+            lacked_memory: AtomicBool::new(false),
             streams: Gate::new(limits.streams_max, Scarce::Streams),
             watches: Gate::new(WATCHES_MAX, Scarce::Watches),
             waits: Gate::new(WATCHES_MAX, Scarce::Watches),
@@ -130,24 +140,37 @@ impl Admission {
         if bytes.len() <= UNCOUNTED_BYTES_MAX {
             return Ok(bytes);
         }
-        let pass = self.answers.enter_or_alone(bytes.len())?;
-        Ok(Counted { bytes, _pass: pass }.into())
+        Ok(self.expect_answer(bytes.len())?.answer(bytes))
     }
 
     /// Sets room aside for an answer that can't be refused once it is there. Too little may be set aside; what is over the
     /// limit then counts against those that come after it.
     pub(crate) fn expect_answer(&self, bytes: usize) -> Result<Expected, Scarce> {
-        Ok(Expected(self.answers.enter_or_alone(bytes)?))
+        let pass = self.answers.enter_or_alone(bytes);
+        let pass = pass.inspect_err(|_| self.lacked_memory.store(true, Ordering::Relaxed))?;
+        Ok(Expected { pass: Some(pass), streamed: None })
     }
 
-    /// As [`Self::expect_answer`], but waits for the room.
+    /// Reserves memory for the next part of a stream, waiting in order of arrival. A small part never waits.
     pub(crate) async fn await_answer(&self, bytes: usize) -> Expected {
+        if bytes <= UNCOUNTED_BYTES_MAX {
+            return Expected { pass: None, streamed: None };
+        }
+        let streamed = self.streamed.wait(bytes.min(self.streamed_bytes_max)).await;
         loop {
             match self.expect_answer(bytes) {
-                Ok(expected) => return expected,
+                Ok(expected) => return Expected { pass: expected.pass, streamed: Some(streamed) },
                 Err(_) => tokio::time::sleep(ROOM_PAUSE).await,
             }
         }
+    }
+
+    /// Whether responses that clients have stopped reading should be dropped: more than half of the memory is taken, a stream
+    /// waits for memory, or a response lacked it since the last call.
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.lacked_memory.swap(false, Ordering::Relaxed)
+            || self.answers.taken() > self.streamed_bytes_max
+            || self.streamed.has_waiters()
     }
 
     /// Bytes of answers that are counted.
@@ -157,7 +180,11 @@ impl Admission {
 }
 
 /// Room for an answer to come.
-pub(crate) struct Expected(Pass);
+pub(crate) struct Expected {
+    pass: Option<Pass>,
+    /// Its part of the memory for streams.
+    streamed: Option<Pass>,
+}
 
 impl Expected {
     /// The answer is there.
@@ -166,8 +193,10 @@ impl Expected {
         if bytes.len() <= UNCOUNTED_BYTES_MAX {
             return bytes;
         }
-        self.0.settle(bytes.len());
-        Counted { bytes, _pass: self.0 }.into()
+        if let Some(pass) = &mut self.pass {
+            pass.settle(bytes.len());
+        }
+        Counted { bytes, _passes: [self.pass, self.streamed] }.into()
     }
 }
 
@@ -175,7 +204,7 @@ impl Expected {
 /// after it has dropped the body.
 struct Counted {
     bytes: Bytes,
-    _pass: Pass,
+    _passes: [Option<Pass>; 2],
 }
 
 impl AsRef<[u8]> for Counted {
@@ -218,6 +247,21 @@ mod tests {
         assert!(admission.answer(vec![3; 50_000]).is_err());
         drop(rest);
         assert_eq!(admission.answer_bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn streams_leave_half_of_the_memory_to_reads() {
+        let admission = Admission::new(&limits());
+        let unread = admission.await_answer(40_000).await.answer(vec![1; 40_000]);
+        assert!(!admission.is_memory_short());
+        let mut waiting = Box::pin(admission.await_answer(40_000));
+        assert!(futures::poll!(&mut waiting).is_pending() && admission.is_memory_short());
+        assert!(admission.answer(vec![2; 60_000]).is_ok());
+        assert!(futures::poll!(Box::pin(admission.await_answer(100))).is_ready(), "a small message never waits");
+        drop(unread);
+        drop(waiting.await);
+        assert!(!admission.is_memory_short());
+        drop(admission.await_answer(1_000_000).await);
     }
 
     #[test]

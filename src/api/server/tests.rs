@@ -81,7 +81,7 @@ where
     let running = tokio::spawn({
         let (shutdown, metrics) = (shutdown.clone(), Arc::clone(&metrics));
         let handler = move |request: Request, seat: Seat, _| handler(request, seat);
-        async move { run((listener, None), handler, &config, &metrics, shutdown).await }
+        async move { run((listener, None), handler, &config, &metrics, || false, shutdown).await }
     });
     Server { address, shutdown, running, metrics }
 }

@@ -1,0 +1,92 @@
+//! A response body that reports how fast the client reads it.
+//!
+//! Guarantees: no data is copied; a large frame is tracked until its last byte is sent. Leaves out: which responses are dropped (`net`).
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use bytes::{Buf, Bytes};
+use http_body::{Frame, SizeHint};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::net::{Pulse, Unsent};
+
+/// Smaller frames do not count against the memory for responses, so dropping them would free none.
+const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
+
+pub(in crate::api) struct TrackedBody {
+    body: Body,
+    pulse: Arc<Pulse>,
+    /// On HTTP/2, resets the stream of this response.
+    reset: Option<CancellationToken>,
+    /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task has ended
+    /// can't be reset.
+    sending: Option<oneshot::Receiver<()>>,
+}
+
+impl TrackedBody {
+    pub(in crate::api) fn new(body: Body, pulse: Arc<Pulse>, reset: Option<CancellationToken>) -> Self {
+        Self { body, pulse, reset, sending: None }
+    }
+
+    fn track(&mut self, data: Bytes) -> TrackedData {
+        if data.len() <= UNTRACKED_BYTES_MAX {
+            return TrackedData { data, unsent: None, _sending: None };
+        }
+        let (sender, receiver) = self.reset.is_some().then(oneshot::channel).unzip();
+        self.sending = receiver;
+        TrackedData { data, unsent: Some(self.pulse.track(self.reset.clone())), _sending: sender }
+    }
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = TrackedData;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<TrackedData>, axum::Error>>> {
+        if let Some(sending) = &mut self.sending {
+            let _ = ready!(Pin::new(sending).poll(cx));
+            self.sending = None;
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.track(data)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.sending.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A frame that notes each part of it that the connection takes.
+pub(in crate::api) struct TrackedData {
+    data: Bytes,
+    unsent: Option<Unsent>,
+    _sending: Option<oneshot::Sender<()>>,
+}
+
+impl Buf for TrackedData {
+    fn remaining(&self) -> usize {
+        self.data.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.data
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.data.advance(bytes);
+        if let Some(unsent) = &mut self.unsent {
+            unsent.sent(bytes);
+        }
+    }
+}

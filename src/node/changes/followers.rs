@@ -140,18 +140,28 @@ impl Followers {
         }
     }
 
+    /// The watched prefixes that a key starts with.
+    fn prefixes_of(&self, key: &[u8]) -> Vec<Bytes> {
+        let greatest = |sought: &[u8]| {
+            let (prefix, _) = self.prefixes.range::<[u8], _>((Unbounded, Included(sought))).next_back()?;
+            Some((&prefix[..], prefix.clone()))
+        };
+        if self.prefixes.is_empty() { Vec::new() } else { prefixes_of(key, greatest).collect() }
+    }
+
+    /// Whether any watcher watches this key.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+            || !self.prefixes_of(key).is_empty()
+            || self.ranges.iter().any(|(range, _)| range.contains(key))
+    }
+
     /// Tells whoever follows a key that it was changed. `to` is the last revision that is told of at the same time.
     pub(super) fn tell(&mut self, key: &[u8], revision: Revision, to: Revision) {
         if let Some(group) = self.keys.get_mut(key) {
             group.tell(revision, to);
         }
-        let greatest = |sought: &[u8]| {
-            let (prefix, _) = self.prefixes.range::<[u8], _>((Unbounded, Included(sought))).next_back()?;
-            Some((&prefix[..], prefix.clone()))
-        };
-        let prefixes: Vec<Bytes> =
-            if self.prefixes.is_empty() { Vec::new() } else { prefixes_of(key, greatest).collect() };
-        for prefix in prefixes {
+        for prefix in self.prefixes_of(key) {
             if let Some(group) = self.prefixes.get_mut(&prefix) {
                 group.tell(revision, to);
             }

@@ -8,6 +8,7 @@
 //! follow (`service`).
 
 mod followers;
+mod previous;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -20,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use self::followers::{Followers, Mark};
+use self::previous::{Previous, Slot};
 use super::Node;
 use super::request::ReadError;
 use crate::host;
@@ -38,9 +40,6 @@ const KEPT_BYTES: usize = 32 * 1024 * 1024;
 /// What a change takes beside key and value, in bytes, by estimate. Those count twice: as they are, and as they are told.
 const OVERHEAD_BYTES: usize = 400;
 
-/// The most bytes of values that are told of as those before the changes of one revision.
-const PREVIOUS_BYTES_MAX: usize = 16 * 1024 * 1024;
-
 /// Before the disk is asked again that could not be read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -54,12 +53,9 @@ pub struct KeyChange {
 }
 
 impl KeyChange {
-    /// What the key was before; `None` if it was absent, or if history begins there by now.
-    fn previous(&self, reader: &StateReader) -> Result<Option<Record>, ReadError> {
-        match reader.view_at(Revision::new(self.record.revision.get().saturating_sub(1))) {
-            Ok(view) => Ok(view.get(&self.record.key)?),
-            Err(ViewError::Compacted { .. } | ViewError::Future { .. }) => Ok(None),
-        }
+    /// The largest [`Self::form`] that the size of the cache accounts for.
+    pub(crate) fn form_bytes_max(&self) -> usize {
+        self.record.payload_len() * 3 / 2 + OVERHEAD_BYTES
     }
 
     fn is_delete(&self) -> bool {
@@ -73,6 +69,8 @@ struct Stretch {
     behind: Revision,
     to: Revision,
     changes: Vec<KeyChange>,
+    /// One for each change.
+    previous: Vec<Slot>,
     bytes: usize,
 }
 
@@ -110,6 +108,8 @@ struct Told {
     /// Up to which revision followers were told of changes.
     to: Revision,
     followers: Followers,
+    /// Those of the watchers that want previous values.
+    wanting_previous: Followers,
     newest: Shelf,
     older: Shelf,
 }
@@ -166,14 +166,15 @@ pub struct Found {
     /// How many there are in the stretch.
     all: usize,
     /// What was there before each of them, if that was asked for.
-    previous: Vec<Option<Record>>,
+    previous: Vec<Previous>,
 }
 
 impl Found {
-    /// The changes, each with what the key was before: nothing if it was absent, if nobody asked for it, or if there was too much.
+    /// The changes, each with what the key was before: `None` if it was absent, was not asked for, or is missing
+    /// ([`Self::is_previous_missing`]).
     pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
         let change = |(at, place): (usize, &u32)| {
-            (&self.stretch.changes[*place as usize], self.previous.get(at).and_then(Option::as_ref))
+            (&self.stretch.changes[*place as usize], self.previous.get(at).and_then(Previous::record))
         };
         self.places.iter().enumerate().map(change)
     }
@@ -186,21 +187,11 @@ impl Found {
         self.iter().map(bytes).sum()
     }
 
-    /// Reads what was there before. Ends behind a revision once that is much; what is too much for one is left out.
-    fn with_previous(mut self, reader: &StateReader) -> Result<Self, ReadError> {
-        let (mut bytes, mut last) = (0, None);
-        for (at, place) in self.places.iter().enumerate() {
-            let change = &self.stretch.changes[*place as usize];
-            if bytes >= BYTES_AT_ONCE && last != Some(change.record.revision) {
-                self.places.truncate(at);
-                break;
-            }
-            last = Some(change.record.revision);
-            let previous = if bytes >= PREVIOUS_BYTES_MAX { None } else { change.previous(reader)? };
-            bytes += previous.as_ref().map_or(0, |record| record.value.len());
-            self.previous.push(previous);
-        }
-        Ok(self)
+    /// Whether the previous value of the change at this position of [`Self::iter`] was asked for and can't be delivered: it is
+    /// compacted, or those of its revision are too large.
+    #[must_use]
+    pub fn is_previous_missing(&self, position: usize) -> bool {
+        matches!(self.previous.get(position), Some(Previous::Missing))
     }
 }
 
@@ -213,13 +204,19 @@ pub struct Follower {
     given: Revision,
     /// Up to here there may be more for it.
     until: Revision,
+    /// The compaction revision, if the watch starts before it.
+    compacted: Option<Revision>,
     /// What is being read for it. It goes on while nobody waits: a sign of life must not make it begin again.
     reading: Option<JoinHandle<Result<Found, Lost>>>,
 }
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.changes.0.told.lock().followers.remove(&self.wanted.selector, &self.mark);
+        let mut told = self.changes.0.told.lock();
+        told.followers.remove(&self.wanted.selector, &self.mark);
+        if self.wanted.previous {
+            told.wanting_previous.remove(&self.wanted.selector, &self.mark);
+        }
     }
 }
 
@@ -235,6 +232,8 @@ impl Changes {
 
     fn follow(&self, wanted: Wanted) -> Follower {
         let mark = Arc::new(Mark::default());
+        // The cache may still hold compacted changes. They are for the watchers that were open at the time.
+        let compacted = Some((self.0.reader)().applied().compacted).filter(|oldest| wanted.behind < *oldest);
         let mut told = self.0.told.lock();
         if told.followers.is_empty() {
             // What happened while nobody followed concerns nobody but this one.
@@ -243,9 +242,12 @@ impl Changes {
             self.0.began.notify_one();
         }
         told.followers.add(&wanted.selector, mark.clone());
+        if wanted.previous {
+            told.wanting_previous.add(&wanted.selector, mark.clone());
+        }
         let (given, until) = (wanted.behind, told.to);
         drop(told);
-        Follower { changes: self.clone(), wanted, mark, given, until, reading: None }
+        Follower { changes: self.clone(), wanted, mark, given, until, compacted, reading: None }
     }
 
     /// Reads what is new, and tells those whom it is for, again and again.
@@ -267,7 +269,7 @@ impl Changes {
                 }
                 continue;
             }
-            let read = self.read(behind).await;
+            let read = self.read(behind, true).await;
             if let Err(error) = self.tell_of(behind, read) {
                 tracing::warn!(%error, "changes can't be read for those who watch; it is tried again");
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -297,18 +299,31 @@ impl Changes {
         Ok(())
     }
 
-    /// Reads the changes behind a revision.
-    async fn read(&self, behind: Revision) -> Result<Arc<Stretch>, Lost> {
+    /// Reads the changes after a revision; new ones together with the previous values that watchers want.
+    async fn read(&self, behind: Revision, is_new: bool) -> Result<Arc<Stretch>, Lost> {
+        let changes = self.clone();
+        let reading = host::blocking(move || changes.read_blocking(behind, is_new));
+        Ok(Arc::new(reading.await.map_err(|error| ReadError::NotReady(error.to_string()))??))
+    }
+
+    fn read_blocking(&self, behind: Revision, is_new: bool) -> Result<Stretch, Lost> {
         let reader = (self.0.reader)();
-        let reading = host::blocking(move || reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE));
-        let read = reading.await.map_err(|error| ReadError::NotReady(error.to_string()))?;
-        let (records, to) = read.map_err(ReadError::from)?.map_err(|gone| match gone {
+        let wants_previous = is_new && !self.0.told.lock().wanting_previous.is_empty();
+        // Taken first: the view keeps the previous values readable if a compaction is applied meanwhile.
+        let base = wants_previous.then(|| reader.view_at(behind).ok()).flatten();
+        let read = reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
+        let (records, to) = read.map_err(|gone| match gone {
             ViewError::Compacted { oldest, .. } => Lost::Compacted { oldest },
             ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest }.into(),
         })?;
         let bytes = records.iter().map(|record| 2 * record.payload_len() + OVERHEAD_BYTES).sum();
-        let changed = |record| KeyChange { record, form: OnceLock::new() };
-        Ok(Arc::new(Stretch { behind, to, changes: records.into_iter().map(changed).collect(), bytes }))
+        let previous = records.iter().map(|_| Slot::default()).collect();
+        let changes = records.into_iter().map(|record| KeyChange { record, form: OnceLock::new() }).collect();
+        let mut stretch = Stretch { behind, to, changes, previous, bytes };
+        if let Some(base) = base {
+            stretch.read_previous(&base, |key| self.0.told.lock().wanting_previous.covers(key))?;
+        }
+        Ok(stretch)
     }
 
     /// The changes behind a revision up to which followers were told: from memory, or read once for all who stand there.
@@ -324,7 +339,7 @@ impl Changes {
         if let Some(stretch) = find() {
             return Ok(stretch);
         }
-        let stretch = self.read(behind).await?;
+        let stretch = self.read(behind, false).await?;
         self.0.told.lock().older.put(Arc::clone(&stretch));
         Ok(stretch)
     }
@@ -349,6 +364,9 @@ impl Changes {
             return Ok(found);
         }
         let reader = (self.0.reader)();
+        if found.has_previous_in_memory() {
+            return Ok(found.with_previous(&reader)?);
+        }
         let reading = host::blocking(move || found.with_previous(&reader));
         Ok(reading.await.map_err(|error| ReadError::NotReady(error.to_string()))??)
     }
@@ -360,6 +378,9 @@ impl Follower {
     /// # Errors
     /// [`Lost`].
     pub async fn next(&mut self) -> Result<Found, Lost> {
+        if let Some(oldest) = self.compacted {
+            return Err(Lost::Compacted { oldest });
+        }
         loop {
             if self.given >= self.until {
                 let first = self.mark.take().await;
@@ -387,7 +408,7 @@ impl Follower {
 
     /// Up to which revision it was given all that there is for it.
     pub fn given(&mut self) -> Revision {
-        if self.given >= self.until {
+        if self.given >= self.until && self.compacted.is_none() {
             // In this order: whatever it was told of up to there has set the mark.
             let told = self.changes.0.told.lock().to;
             if !self.mark.is_set() {

@@ -184,3 +184,75 @@ async fn who_comes_too_late_for_a_change_is_told_so() {
     let [(only, Some(previous))] = found.iter().collect::<Vec<_>>()[..] else { panic!("{found:?}") };
     assert_eq!((only.record.revision.get(), previous.meta.mod_revision.get()), (3, 2));
 }
+
+impl Source {
+    fn write(&mut self, success: Vec<TxnOp>) {
+        self.apply(Operation::Txn(Txn { success, ..Txn::default() }));
+    }
+}
+
+fn put(number: u8, bytes: usize) -> TxnOp {
+    TxnOp::Put { key: key(number), value: vec![b'v'; bytes].into(), lease: LeaseId::ZERO }
+}
+
+fn everything(after: u64, previous: bool) -> Wanted {
+    Wanted { selector: Selector::Range(KeyRange::all()), behind: Revision::new(after), previous, deletes: None }
+}
+
+/// For each change the length of its previous value, and whether that is missing.
+fn previous_lengths(found: &Found) -> Vec<(Option<usize>, bool)> {
+    let lengths = found.iter().map(|(_, previous)| previous.map(|record| record.value.len()));
+    lengths.enumerate().map(|(at, length)| (length, found.is_previous_missing(at))).collect()
+}
+
+#[tokio::test]
+async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
+    let mut source = Source::new();
+    source.write(vec![put(0, 1)]);
+    source.write(vec![put(0, 2)]);
+    let changes = source.changes();
+    let mut open = changes.follow(everything(0, false));
+    assert_eq!(changes.follow(everything(0, false)).next().await.unwrap().iter().count(), 2);
+    source.apply(Operation::Compact(Revision::new(2)));
+    let mut late = changes.follow(everything(0, false));
+    assert!(matches!(late.next().await, Err(Lost::Compacted { oldest }) if oldest == Revision::new(2)));
+    assert_eq!(late.given(), Revision::ZERO);
+    assert_eq!(open.next().await.unwrap().iter().count(), 2, "an open watch loses nothing that is still cached");
+}
+
+#[tokio::test]
+async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_change() {
+    let mut source = Source::new();
+    source.write(vec![put(0, 1)]);
+    let changes = source.changes();
+    let (mut slow, mut quick) = (changes.follow(everything(1, true)), changes.follow(everything(1, false)));
+    source.write(vec![put(0, 2), put(1, 1)]);
+    source.write(vec![put(0, 3)]);
+    let telling = tokio::spawn(changes.clone().tell());
+    quick.next().await.unwrap();
+    source.apply(Operation::Compact(Revision::new(3)));
+    assert_eq!(previous_lengths(&slow.next().await.unwrap()), [(Some(1), false), (None, false), (Some(2), false)]);
+    telling.abort();
+}
+
+#[tokio::test]
+async fn a_previous_value_that_is_compacted_is_marked_as_missing() {
+    let mut source = Source::new();
+    (1..=3).for_each(|bytes| source.write(vec![put(0, bytes)]));
+    let changes = source.changes();
+    let mut replaying = changes.follow(everything(1, true));
+    changes.follow(everything(1, false)).next().await.unwrap();
+    source.apply(Operation::Compact(Revision::new(2)));
+    assert_eq!(previous_lengths(&replaying.next().await.unwrap()), [(None, true), (Some(2), false)]);
+}
+
+#[tokio::test]
+async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() {
+    let mut source = Source::new();
+    source.write(vec![put(0, 600), put(3, 600), put(6, 600)]);
+    source.write(vec![put(0, 1), put(3, 1), put(6, 1), put(1, 1)]);
+    source.write(vec![put(0, 1)]);
+    let found = source.changes().follow(everything(1, true)).next().await.unwrap();
+    let expected = [(Some(600), false), (Some(600), false), (None, true), (None, false), (Some(1), false)];
+    assert_eq!(previous_lengths(&found), expected);
+}

@@ -17,12 +17,13 @@ use super::cursor::Cursor;
 use super::edge::Api;
 use super::freshness;
 use super::kv::selector_of;
+use super::model::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
 use super::model::{Invalid, Listing, Problem, Record};
 use super::problem::{EdgeError, Failure};
 use super::query::Query;
 use crate::node::{Consistency, ReadError};
-use crate::service::{Freshness, Pass};
-use crate::state::{Page, RangeRead, StateView};
+use crate::service::{Caller, Freshness, Pass};
+use crate::state::{self, Page, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
 use crate::types::{KeyRange, Revision, Selector};
@@ -43,6 +44,9 @@ const PARAMETERS: &[&str] = &[
 ];
 
 const NDJSON_TYPE: &str = "application/x-ndjson";
+
+/// The most bytes of JSON for the records of a page; a single record may take more. The rest of 16 MiB is for the cursor.
+const PAGE_JSON_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX - 64 * 1024;
 
 /// The most records in one chunk of a stream.
 const CHUNK_RECORDS_MAX: usize = 1_000;
@@ -188,7 +192,8 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
         }
         let pass = api.admission().streams.enter(1)?;
         let view = call.read(api, plan.freshness, Some((&plan.range).into())).await?;
-        return stream_response(api, plan, view, pass);
+        let (api, caller, rest) = (api.clone(), call.caller.clone(), Some(plan.range.clone()));
+        return Ok(stream_response(Streaming { api, caller, plan, view, rest, _pass: pass }));
     }
     let deadline = call.deadline(api)?;
     let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
@@ -215,10 +220,11 @@ fn page_body(plan: &Plan, view: &StateView) -> Result<Vec<u8>, Failure> {
         Listing { revision: revision.get(), count, items: Vec::new(), next_cursor: None }
     } else {
         let rest = plan.cursor.as_ref().map_or_else(|| Some(plan.range.clone()), Cursor::rest);
-        let page = match rest {
+        let mut page = match rest {
             Some(range) => view.range(&plan.range_read(range, plan.limit, PAGE_BYTES_MAX)).map_err(ReadError::from)?,
             None => Page { records: Vec::new(), more: false },
         };
+        limit_encoded_size(&mut page, PAGE_JSON_BYTES_MAX);
         let count = match &plan.cursor {
             Some(cursor) => cursor.count,
             None if page.more => view.count(&plan.range).map_err(ReadError::from)?,
@@ -227,6 +233,29 @@ fn page_body(plan: &Plan, view: &StateView) -> Result<Vec<u8>, Failure> {
         plan.listing(page, revision, count)
     };
     serde_json::to_vec(&listing).map_err(|error| EdgeError::Internal(error.to_string()).into())
+}
+
+/// The most bytes that a record takes in JSON.
+fn encoded_len(record: &state::Record) -> usize {
+    Encoding::Text.record_len(record.key.as_bytes(), &record.value)
+}
+
+/// Ends a page before the record that would take its JSON over `bytes_max`. The first record always stays.
+fn limit_encoded_size(page: &mut Page, bytes_max: usize) {
+    let all_escaped = |record: &state::Record| {
+        RECORD_OVERHEAD_BYTES + ESCAPE_BYTES_MAX * (record.key.as_bytes().len() + record.value.len())
+    };
+    if page.records.iter().map(all_escaped).sum::<usize>() <= bytes_max {
+        return;
+    }
+    let mut bytes = 0;
+    let fitting = page.records.iter().take_while(|record| {
+        bytes += encoded_len(record);
+        bytes <= bytes_max
+    });
+    let kept = fitting.count().max(1);
+    page.more |= kept < page.records.len();
+    page.records.truncate(kept);
 }
 
 impl Plan {
@@ -256,6 +285,7 @@ impl Plan {
 /// Where a stream stands.
 struct Streaming {
     api: Api,
+    caller: Caller,
     plan: Plan,
     view: StateView,
     /// What is still to be read; `None` at the end.
@@ -265,48 +295,53 @@ struct Streaming {
 }
 
 /// Streams a whole range. Nothing is read before the client has taken what was read before. A compaction on command
-/// breaks it off; one that the leader does by itself does not.
-fn stream_response(api: &Api, plan: Plan, view: StateView, pass: Pass) -> Result<Response, Failure> {
-    let rest = Some(plan.range.clone());
-    let start = Streaming { api: api.clone(), plan, view, rest, _pass: pass };
+/// breaks it off, and so does a loss of access; a compaction that the leader does by itself does not.
+fn stream_response(start: Streaming) -> Response {
     let chunks = stream::try_unfold(start, |mut streaming| async move {
         let Some(range) = streaming.rest.take() else { return Ok(None) };
-        streaming.api.node().may_hold(streaming.view.revision()).map_err(std::io::Error::other)?;
-        let read = streaming.plan.range_read(range, CHUNK_RECORDS_MAX, CHUNK_BYTES_MAX);
-        let (view, keys_only) = (streaming.view.clone(), streaming.plan.keys_only);
-        let read = streaming.api.service().scan(None, move || chunk(&view, &read, keys_only)).await;
-        // A stream that fails half-way can't tell so in its status; breaking the connection off does.
-        let (lines, last) = read.map_err(|failure| std::io::Error::other(failure.to_string()))?;
-        streaming.rest = last.and_then(|last| {
-            let revision = streaming.view.revision();
-            streaming.plan.cursor_behind(last, revision, 0).rest()
-        });
+        // The status has been sent, so only a broken connection can show that the stream is incomplete.
+        let lines = streaming.chunk(range).await.map_err(|failure| std::io::Error::other(failure.to_string()))?;
         Ok::<_, std::io::Error>(Some((lines, streaming)))
     });
     let mut response = Response::new(Body::from_stream(chunks));
-    *response.status_mut() = StatusCode::OK;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON_TYPE));
     response.headers_mut().insert(header::VARY, VARY);
-    Ok(response)
+    response
 }
 
-/// One chunk of lines, and the last key in it if there are more behind.
-fn chunk(view: &StateView, read: &RangeRead, keys_only: bool) -> Result<(Bytes, Option<crate::types::Key>), Failure> {
-    let page = view.range(read).map_err(ReadError::from)?;
-    let last = page.records.last().filter(|_| page.more).map(|record| record.key.clone());
-    let mut lines = Vec::new();
-    for record in page.records {
+impl Streaming {
+    /// Reads the first lines of a range, and notes what is left of it.
+    async fn chunk(&mut self, range: KeyRange) -> Result<Bytes, Failure> {
+        let (service, revision, keys_only) = (self.api.service(), self.view.revision(), self.plan.keys_only);
+        let (view, read) = (self.view.clone(), self.plan.range_read(range, CHUNK_RECORDS_MAX, CHUNK_BYTES_MAX));
+        let measure = move || {
+            let page = view.range(&read).map_err(ReadError::from)?;
+            Ok::<_, Failure>((page.records.iter().map(encoded_len).sum::<usize>(), page))
+        };
+        let (bytes, Page { records, more }) = service.scan(None, measure).await?;
+        let last = records.last().filter(|_| more).map(|record| record.key.clone());
+        self.rest = last.and_then(|last| self.plan.cursor_behind(last, revision, 0).rest());
+        let memory = self.api.admission().await_answer(bytes).await;
+        let lines = service.scan(None, move || lines(records, keys_only, bytes)).await?;
+        service.check_listing(&self.caller, &self.plan.range, revision)?;
+        Ok(memory.answer(lines))
+    }
+}
+
+/// One line for each record; they take at most `bytes`.
+fn lines(records: Vec<state::Record>, keys_only: bool, bytes: usize) -> Result<Vec<u8>, Failure> {
+    let mut lines = Vec::with_capacity(bytes);
+    for record in records {
         serde_json::to_writer(&mut lines, &Record::from_state(record, keys_only))
             .map_err(|error| EdgeError::Internal(error.to_string()))?;
         lines.push(b'\n');
     }
-    Ok((Bytes::from(lines), last))
+    Ok(lines)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state;
     use crate::types::Key;
 
     fn plan(raw: &str) -> Result<Plan, String> {

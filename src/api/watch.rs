@@ -3,6 +3,8 @@
 //! Guarantees: all changes of a revision stand in one message; nothing is read for a client that takes nothing. Leaves out: which
 //! changes there are, and when a watch ends (`service::watch`).
 
+mod encode;
+
 use std::time::Duration;
 
 use axum::body::Body;
@@ -12,15 +14,16 @@ use futures::stream;
 use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
 
+use self::encode::Messages;
 use super::accept::{VARY, welcome};
 use super::call::Call;
 use super::edge::Api;
-use super::model::{Invalid, Problem, Record, Selector, WatchEvent, WatchMessage};
+use super::model::{Invalid, Problem, Selector, WatchMessage};
 use super::problem::Failure;
 use super::query::Query;
 use crate::clock;
 use crate::node::Found;
-use crate::service::{News, Sign, Watch, Watcher};
+use crate::service::{News, ServiceError, Sign, Watch, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
@@ -56,7 +59,7 @@ const RECONNECT_MS: u64 = 1_000;
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
     ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
     ("from_revision" = Option<u64>, Query, description = "the first revision that is told"),
-    ("prev" = Option<bool>, Query, description = "tell what was there before each change"),
+    ("prev" = Option<bool>, Query, description = "add the previous record to each event, or `prev_missing`"),
     ("type" = Option<String>, Query, description = "put or delete: only these"),
     ("progress" = Option<String>, Query, description = "how often a sign of life comes; 100ms to 1m, 10s by default"),
     ("Last-Event-ID" = Option<u64>, Header, description = "go on behind this revision; sent by `EventSource`"),
@@ -206,64 +209,34 @@ impl Told for Streaming {
         if std::mem::take(&mut self.is_first) && self.form == Form::Events {
             out.extend_from_slice(format!("retry: {RECONNECT_MS}\n").as_bytes());
         }
-        match self.watcher.next().await.map_err(|error| error.to_string())? {
-            News::Changes(found) => {
-                // Before it is made: many who take nothing would each hold their copy.
-                let closing = self.api.closing();
-                let room = self.api.admission().await_answer(found.bytes() + found.bytes() / 2);
-                let room = closing.run_until_cancelled(room).await.ok_or("this node stops")?;
-                self.write_changes(&found, &mut out).map_err(|error| error.to_string())?;
-                Ok((room.answer(out), false))
-            }
-            News::Sign(sign) => {
-                let is_last = self.form.write(&sign.into(), &mut out)?;
-                Ok((out.into(), is_last))
-            }
-        }
+        let sign = match self.watcher.next().await.map_err(|error| error.to_string())? {
+            // Boxed, so that an idle watch stays small.
+            News::Changes(found) => match Box::pin(self.encode(found)).await.map_err(|error| error.to_string())? {
+                Ok(messages) => return Ok((messages, false)),
+                Err(end) => end,
+            },
+            News::Sign(sign) => sign,
+        };
+        let is_last = self.form.write(&sign.into(), &mut out)?;
+        Ok((out.into(), is_last))
     }
 }
 
 impl Streaming {
-    /// A message for each revision; a change is written once for all who watch it.
-    fn write_changes(&self, found: &Found, out: &mut Vec<u8>) -> serde_json::Result<()> {
-        let mut open = None;
-        for (change, previous) in found.iter() {
-            let revision = change.record.revision;
-            if open == Some(revision) {
-                out.push(b',');
-            } else {
-                if open.replace(revision).is_some() {
-                    out.extend_from_slice(b"]}");
-                    self.form.end(out);
-                }
-                self.form.begin("changes", revision.get(), out);
-                out.extend_from_slice(
-                    format!("{{\"event\":\"changes\",\"revision\":{revision},\"events\":[").as_bytes(),
-                );
-            }
-            let event = match change.form.get() {
-                Some(event) => event,
-                None => {
-                    let event = serde_json::to_vec(&WatchEvent::from_state(&change.record))?;
-                    change.form.get_or_init(|| event.into())
-                }
-            };
-            match previous {
-                None => out.extend_from_slice(event),
-                Some(previous) => {
-                    // In front of the last brace.
-                    out.extend_from_slice(&event[..event.len() - 1]);
-                    out.extend_from_slice(b",\"prev\":");
-                    serde_json::to_writer(&mut *out, &Record::from_state(previous.clone(), false))?;
-                    out.push(b'}');
-                }
-            }
-        }
-        if open.is_some() {
-            out.extend_from_slice(b"]}");
-            self.form.end(out);
-        }
-        Ok(())
+    /// The messages for these changes, or the last message if the watch ends while it waits for memory.
+    async fn encode(&mut self, found: Found) -> Result<Result<Bytes, Sign>, ServiceError> {
+        let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
+        let measure = move || Ok::<_, ServiceError>(Messages::new(found));
+        let messages = if is_large { service.scan(None, measure).await } else { measure() }?;
+        // Reserved before the messages are written: each watcher that does not read holds its own copy.
+        let memory = tokio::select! {
+            biased;
+            memory = self.api.admission().await_answer(messages.bytes()) => memory,
+            end = self.watcher.interrupted() => return Ok(Err(end)),
+        };
+        let write = move || messages.write(form).map_err(|error| ServiceError::Internal(error.to_string()));
+        let written = if is_large { service.scan(None, write).await } else { write() }?;
+        Ok(Ok(memory.answer(written)))
     }
 }
 

@@ -66,7 +66,8 @@ impl Watch {
             let lines = match message? {
                 WatchMessage::Compacted { revision } => {
                     return Err(Failure::refused(format!(
-                        "the changes up to revision {revision} were given up; list the keys, and watch from there"
+                        "history up to revision {revision} has been compacted; list the keys again, then watch from the next \
+                         revision after the listing"
                     )));
                 }
                 changes @ WatchMessage::Changes { .. } if global.output == Format::Json => {
@@ -85,12 +86,28 @@ impl Watch {
 
 fn line(event: &WatchEvent) -> String {
     let text = |value: &Option<bytes::Bytes>| readable(value.as_deref().unwrap_or_default());
-    let (what, prev) = match event {
-        WatchEvent::Put { record, prev } => {
-            (format!("{}\tput\t{}\t{}", record.mod_revision, readable(&record.key), text(&record.value)), prev)
+    let what = match event {
+        WatchEvent::Put { record, .. } => {
+            format!("{}\tput\t{}\t{}", record.mod_revision, readable(&record.key), text(&record.value))
         }
-        WatchEvent::Delete { key, mod_revision, prev } => (format!("{mod_revision}\tdelete\t{}", readable(key)), prev),
+        WatchEvent::Delete { key, mod_revision, .. } => format!("{mod_revision}\tdelete\t{}", readable(key)),
     };
-    let before = prev.as_ref().map_or_else(String::new, |prev| format!("\twas {}", text(&prev.value)));
-    format!("{what}{before}\n")
+    match event.prev() {
+        Some(prev) => format!("{what}\twas {}\n", text(&prev.value)),
+        None if event.is_prev_missing() => format!("{what}\tprevious value missing\n"),
+        None => format!("{what}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_previous_value_is_shown_in_both_formats() {
+        let event = WatchEvent::Delete { key: "a".into(), mod_revision: 7, prev: None }.with_prev_missing();
+        assert_eq!(line(&event), "7\tdelete\ta\tprevious value missing\n");
+        let json = serde_json::to_string(&event).unwrap();
+        assert_eq!(json, r#"{"type":"delete","key":"a","mod_revision":7,"prev_missing":true}"#);
+    }
 }

@@ -38,8 +38,8 @@ const SERVER_TIME_MAX: Duration = Duration::from_secs(60);
 /// The least time an attempt of a read gets before another endpoint is asked.
 const READ_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
-/// The largest answer that is taken into memory: a page of the most bytes, all of them escaped in JSON.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The largest response that is read into memory. Older servers bound a page before escaping it: 16 MiB can become 96 MiB.
+const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// The most characters of an answer of somebody else that are shown in an error.
 const EXCERPT_CHARS_MAX: usize = 120;

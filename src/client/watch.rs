@@ -25,15 +25,15 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Pause before another node is asked.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The longest message that is taken.
-const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The longest message that is accepted. One revision can delete 100,000 keys of 4,096 bytes each, 546 MB in base64.
+const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 
 /// What a watch asks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchOptions {
     /// The first revision that is told; only what comes from now on if not given.
     pub from_revision: Option<Revision>,
-    /// Tell what was there before each change.
+    /// Deliver the previous value with each change; see [`crate::api::model::WatchEvent::is_prev_missing`].
     pub previous: bool,
     /// Only deletes, or only puts.
     pub deletes: Option<bool>,
@@ -47,6 +47,8 @@ struct Watching {
     told: Option<u64>,
     /// The answer of a node, with what has come of its next message.
     answer: Option<(reqwest::Response, BytesMut)>,
+    /// How many bytes of the next message are known to hold no line end.
+    searched: usize,
     /// Whether it ends with its first connection.
     is_single: bool,
     is_over: bool,
@@ -85,7 +87,8 @@ impl Client {
         query.extend(options.previous.then(|| "prev=true".to_owned()));
         query.extend(options.deletes.map(|deletes| format!("type={}", if deletes { "delete" } else { "put" })));
         let told = options.from_revision.map(|from| from.get().saturating_sub(1));
-        let watching = Watching { client: self.clone(), query, told, answer: None, is_single, is_over: false };
+        let watching =
+            Watching { client: self.clone(), query, told, answer: None, searched: 0, is_single, is_over: false };
         stream::unfold(watching, |mut watching| async move {
             if watching.is_over {
                 return None;
@@ -107,11 +110,12 @@ impl Watching {
                     return Ok(None);
                 }
                 began = true;
+                self.searched = 0;
                 self.answer = Some((self.open().await?, BytesMut::new()));
                 continue;
             };
-            if let Some(end) = text.iter().position(|byte| *byte == b'\n') {
-                let line = text.split_to(end + 1);
+            if let Some(end) = text[self.searched..].iter().position(|byte| *byte == b'\n') {
+                let line = text.split_to(std::mem::take(&mut self.searched) + end + 1);
                 let message = WatchMessage::from_json(&line).map_err(|error| Error::Integrity(error.to_string()))?;
                 self.told = self.told.max(Some(message.revision()));
                 if !matches!(message, WatchMessage::End { .. }) {
@@ -120,6 +124,7 @@ impl Watching {
                 self.answer = None;
                 continue;
             }
+            self.searched = text.len();
             match tokio::time::timeout(SILENCE_MAX, answer.chunk()).await {
                 Ok(Ok(Some(chunk))) if text.len() + chunk.len() <= MESSAGE_BYTES_MAX => text.extend_from_slice(&chunk),
                 Ok(Ok(Some(_))) => {

@@ -1,19 +1,25 @@
 //! Watches: the changes of keys as they come, with signs of life between them.
 //!
-//! Guarantees: what a sign of life says is complete up to there was given before it; a watch ends with the reason and where to go
-//! on, never in silence, unless its connection breaks. Leaves out: reading changes (`node`), and how they are written.
+//! Guarantees: every change up to the revision of a progress or end message was delivered before it; a watch ends with the reason and
+//! where to resume, never in silence, unless its connection breaks; no change committed after a revocation is delivered.
+//! Leaves out: reading changes (`node`), and how they are written.
+
+mod access;
 
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::access::StreamAccess;
 use super::admission::Pass;
-use super::{Caller, Service, ServiceError};
+use super::{Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{Consistency, Follower, Found, Lost, ReadError, ReadOptions, Wanted};
-use crate::state::{Right, Users};
-use crate::types::{Revision, Selector, WallTime};
-use crate::watch;
+use crate::state::Right;
+use crate::types::{Revision, Selector};
+
+/// The reason with which a node that shuts down ends its watches.
+const STOPPING: &str = "this node stops";
 
 /// What is to be watched.
 #[derive(Debug)]
@@ -57,12 +63,9 @@ pub(crate) struct Watcher {
     last: Instant,
     is_first: bool,
     closing: CancellationToken,
-    /// Whose watch it is, of what, and news of what they may.
-    caller: Caller,
-    watched: (&'static [Right], Selector),
-    news: Option<watch::Receiver<Users>>,
-    /// When they are known no more, if that is sure to come.
-    until: Option<WallTime>,
+    access: StreamAccess,
+    /// The first revision of the changes that were read last, until they are known to be sent.
+    unsent: Option<Revision>,
     _pass: Pass,
 }
 
@@ -85,71 +88,65 @@ impl Service {
                 self.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
             }
         };
-        // Taken before it is looked at: what changes behind that is told.
-        let news = self.node.user_news();
         self.check(&request.caller, rights, (&selector).into())?;
-        let watched = (rights, selector.clone());
+        let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
         let follower = self.node.follow(Wanted { selector, behind, previous, deletes }).map_err(ServiceError::Read)?;
-        let (node, last, caller) = (self.node.clone(), clock::now(), request.caller);
-        let until = caller.expires(&self.node.users());
         Ok(Watcher {
-            node,
+            node: self.node.clone(),
             follower,
             pause: progress,
-            last,
+            last: clock::now(),
             is_first: true,
             closing,
-            caller,
-            watched,
-            news,
-            until,
+            access,
+            unsent: None,
             _pass: pass,
         })
     }
 }
 
 impl Watcher {
-    /// What comes next. Begins with a sign of life, which tells where the watch begins.
+    /// The next message. The first is a progress notification with the revision after which the watch starts.
     pub(crate) async fn next(&mut self) -> Result<News, ReadError> {
+        self.unsent = None;
         if std::mem::take(&mut self.is_first) {
             return Ok(News::Sign(self.progress()));
         }
-        let news = tokio::select! {
+        let read = tokio::select! {
             biased;
-            () = self.closing.cancelled() => return Ok(News::Sign(self.end("this node stops"))),
-            found = self.follower.next() => found,
-            () = tokio::time::sleep_until(self.last + self.pause) => {
-                let why = self.is_denied().or_else(|| self.node.follows_no_more());
-                return Ok(News::Sign(match why {
-                    Some(why) => self.end(&why),
-                    None => self.progress(),
-                }));
-            }
+            () = self.closing.cancelled() => return Ok(News::Sign(self.end(STOPPING.to_owned()))),
+            read = self.follower.next() => Some(read),
+            error = self.access.lost() => return Ok(News::Sign(self.end(error.to_string()))),
+            () = tokio::time::sleep_until(self.last + self.pause) => None,
         };
         self.last = clock::now();
-        // Whoever sees a change that came behind one of rights sees that one as well.
-        let is_over = self.until.is_some_and(|until| until <= clock::wall());
-        if (is_over || self.news.as_ref().is_some_and(watch::Receiver::has_changed))
-            && let Some(why) = self.is_denied()
-        {
-            return Ok(News::Sign(self.end(&why)));
+        if let Some(Ok(found)) = &read {
+            self.unsent = found.iter().next().map(|(change, _)| change.record.revision);
         }
-        match news {
-            Ok(found) => Ok(News::Changes(found)),
-            Err(Lost::Compacted { oldest }) => Ok(News::Sign(Sign::Compacted { oldest })),
-            Err(Lost::Failed(error)) => Err(error),
+        // After the read: a revocation that was committed before these changes is applied by now.
+        if let Err(error) = self.access.check() {
+            return Ok(News::Sign(self.end(error.to_string())));
+        }
+        match read {
+            Some(Ok(found)) => Ok(News::Changes(found)),
+            Some(Err(Lost::Compacted { oldest })) => Ok(News::Sign(Sign::Compacted { oldest })),
+            Some(Err(Lost::Failed(error))) => Err(error),
+            None => Ok(News::Sign(match self.node.follows_no_more() {
+                Some(why) => self.end(why),
+                None => self.progress(),
+            })),
         }
     }
 
-    /// Why nothing more is told, if they may not watch any more.
-    fn is_denied(&mut self) -> Option<String> {
-        let news = self.news.as_mut()?;
-        let users = news.borrow_and_update().clone();
-        let denied = self
-            .caller
-            .check(&users)
-            .and_then(|()| users.check_any(&self.caller.principal, self.watched.0, (&self.watched.1).into()));
-        denied.err().map(|denial| denial.to_string())
+    /// Returns the last message once the watch must end. For a front end that can't send the changes of [`Self::next`] yet: the
+    /// message counts them as not delivered.
+    pub(crate) async fn interrupted(&mut self) -> Sign {
+        let why = tokio::select! {
+            biased;
+            () = self.closing.cancelled() => STOPPING.to_owned(),
+            error = self.access.lost() => error.to_string(),
+        };
+        self.end(why)
     }
 
     fn progress(&mut self) -> Sign {
@@ -158,7 +155,11 @@ impl Watcher {
         Sign::Progress { revision: self.follower.given(), leader }
     }
 
-    fn end(&mut self, why: &str) -> Sign {
-        Sign::End { revision: self.follower.given(), why: why.to_owned() }
+    fn end(&mut self, why: String) -> Sign {
+        let revision = match self.unsent {
+            Some(first) => Revision::new(first.get() - 1),
+            None => self.follower.given(),
+        };
+        Sign::End { revision, why }
     }
 }

@@ -1,6 +1,11 @@
 //! What a watch promises: ordered, unique, whole revisions, without a gap, resumable, and never silent at its end.
 
+mod access;
+mod large;
+mod stalled;
+
 use std::collections::BTreeMap;
+use std::io::BufRead as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,6 +53,39 @@ impl Events {
             let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("something comes");
             self.text.push_str(std::str::from_utf8(&chunk.unwrap()?).unwrap());
         }
+    }
+}
+
+/// A watch as lines of JSON.
+struct Lines {
+    response: reqwest::Response,
+    unread: std::io::Cursor<Bytes>,
+}
+
+impl Lines {
+    async fn open(http: &Http, path: &str, bearer: Option<&str>) -> Self {
+        let mut headers = vec![("accept", "application/x-ndjson")];
+        headers.extend(bearer.map(|bearer| ("authorization", bearer)));
+        let response = http.send("GET", path, &headers, "").await;
+        assert_eq!(response.status(), 200, "{path}");
+        Self { response, unread: std::io::Cursor::default() }
+    }
+
+    /// The next line; `None` at the end of the stream.
+    async fn line(&mut self) -> Option<Vec<u8>> {
+        let mut line = Vec::new();
+        loop {
+            self.unread.read_until(b'\n', &mut line).unwrap();
+            if line.ends_with(b"\n") {
+                return Some(line);
+            }
+            let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("something comes");
+            self.unread = std::io::Cursor::new(chunk.unwrap()?);
+        }
+    }
+
+    async fn next(&mut self) -> Option<WatchMessage> {
+        Some(WatchMessage::from_json(&self.line().await?).unwrap())
     }
 }
 

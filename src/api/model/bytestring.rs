@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::de::{Deserializer, Error as _, Unexpected, Visitor};
 use serde::ser::SerializeStruct;
 
+use super::size::Encoding;
 use crate::types::limits::JSON_INTEGER_MAX;
 
 /// Base64 with the standard alphabet (RFC 4648 §4); padding is written, and may be missing in what is read.
@@ -32,14 +33,31 @@ pub(super) const START: Name = Name { plain: "start", base64: "start_base64" };
 pub(super) const LAST: Name = Name { plain: "last", base64: "last_base64" };
 pub(super) const END: Name = Name { plain: "end", base64: "end_base64" };
 
+/// A value that is serialized with the given encoding of its byte strings.
+pub(in crate::api) struct Encoded<'a, T>(pub(in crate::api) &'a T, pub(in crate::api) Encoding);
+
 /// Writes the bytes under the name that suits them, without a copy where they are UTF-8.
 pub(super) fn put<S: SerializeStruct>(out: &mut S, name: Name, bytes: &[u8]) -> Result<(), S::Error> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => {
+    put_as(out, name, bytes, Encoding::Text)
+}
+
+/// As [`put`], for requests: escapes could take a valid transaction over the size limit of a body.
+pub(super) fn put_shortest<S: SerializeStruct>(out: &mut S, name: Name, bytes: &[u8]) -> Result<(), S::Error> {
+    put_as(out, name, bytes, Encoding::Shortest)
+}
+
+pub(super) fn put_as<S: SerializeStruct>(
+    out: &mut S,
+    name: Name,
+    bytes: &[u8],
+    encoding: Encoding,
+) -> Result<(), S::Error> {
+    match encoding.text(bytes) {
+        Some(text) => {
             out.skip_field(name.base64)?;
             out.serialize_field(name.plain, text)
         }
-        Err(_) => {
+        None => {
             out.skip_field(name.plain)?;
             out.serialize_field(name.base64, &BASE64.encode(bytes))
         }

@@ -175,12 +175,12 @@ impl Serialize for Compare {
             of.put(&mut out)?;
             target
         } else {
-            bytestring::put(&mut out, KEY, &self.key)?;
+            bytestring::put_shortest(&mut out, KEY, &self.key)?;
             &self.target
         };
         let (name, operand) = match target {
             CompareTarget::Value(value) => {
-                bytestring::put(&mut out, VALUE, value)?;
+                bytestring::put_shortest(&mut out, VALUE, value)?;
                 (TargetName::Value, None)
             }
             CompareTarget::Version(value) => (TargetName::Version, Some(*value)),

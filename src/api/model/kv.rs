@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize as DeriveSerialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::bytestring::{self, KEY, VALUE};
+use super::bytestring::{self, Encoded, KEY, VALUE};
+use super::size::Encoding;
 use crate::state;
 use crate::types::Key;
 
@@ -71,17 +72,23 @@ impl TryFrom<RecordFields> for Record {
 
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        Encoded(self, Encoding::Text).serialize(to)
+    }
+}
+
+impl Serialize for Encoded<'_, Record> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut out = to.serialize_struct("Record", 6)?;
-        self.put(&mut out)?;
+        self.0.put(&mut out, self.1)?;
         out.end()
     }
 }
 
 impl Record {
-    pub(super) fn put<S: SerializeStruct>(&self, out: &mut S) -> Result<(), S::Error> {
-        bytestring::put(out, KEY, &self.key)?;
+    pub(super) fn put<S: SerializeStruct>(&self, out: &mut S, encoding: Encoding) -> Result<(), S::Error> {
+        bytestring::put_as(out, KEY, &self.key, encoding)?;
         if let Some(value) = &self.value {
-            bytestring::put(out, VALUE, value)?;
+            bytestring::put_as(out, VALUE, value, encoding)?;
         }
         out.serialize_field("create_revision", &self.create_revision)?;
         out.serialize_field("mod_revision", &self.mod_revision)?;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::bytestring::{number, number_if_any};
+use super::size::{CLIENT_BYTES_MAX, Encoding};
 use super::txn_reply::TxnReply;
 
 /// A lease to be granted.
@@ -58,10 +59,22 @@ pub struct LeaseInfo {
 }
 
 impl LeaseInfo {
-    pub(in crate::api) fn new(lease: LeaseReply, remaining_seconds: u64, keys: Vec<Bytes>, more_keys: bool) -> Self {
+    pub(in crate::api) fn new(
+        lease: LeaseReply,
+        remaining_seconds: u64,
+        keys: Vec<Bytes>,
+        mut more_keys: bool,
+    ) -> Self {
         let LeaseReply { id, ttl_seconds } = lease;
         let (mut texts, mut others) = (Vec::new(), Vec::new());
+        // Starts with enough for the other fields.
+        let mut bytes = 1_024;
         for key in keys {
+            bytes += Encoding::Text.len_of(&key) + "\"\",".len();
+            if bytes > CLIENT_BYTES_MAX {
+                more_keys = true;
+                break;
+            }
             match std::str::from_utf8(&key) {
                 Ok(text) => texts.push(text.to_owned()),
                 Err(_) => others.push(super::bytestring::base64(&key)),
@@ -81,4 +94,16 @@ pub struct OutcomeReply {
     /// What was done, as a transaction: other writes are transactions of one operation.
     #[serde(flatten)]
     pub reply: TxnReply,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_lease_are_bounded_by_their_encoded_size() {
+        let keys = vec![Bytes::from(vec![0; 4_096]); 3_000];
+        let info = LeaseInfo::new(LeaseReply { id: 1, ttl_seconds: 1 }, 1, keys, false);
+        assert_eq!((info.keys.len(), info.more_keys), (CLIENT_BYTES_MAX / (6 * 4_096 + 3), true));
+    }
 }

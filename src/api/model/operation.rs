@@ -206,8 +206,8 @@ impl TryFrom<TxnPutFields> for TxnOp {
 impl Serialize for TxnPut {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut out = to.serialize_struct("TxnPut", 3)?;
-        bytestring::put(&mut out, KEY, &self.key)?;
-        bytestring::put(&mut out, VALUE, &self.value)?;
+        bytestring::put_shortest(&mut out, KEY, &self.key)?;
+        bytestring::put_shortest(&mut out, VALUE, &self.value)?;
         if self.lease != 0 {
             out.serialize_field("lease", &self.lease)?;
         }
@@ -218,9 +218,9 @@ impl Serialize for TxnPut {
 impl Serialize for TxnUpdate {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut out = to.serialize_struct("TxnUpdate", 4)?;
-        bytestring::put(&mut out, KEY, &self.key)?;
+        bytestring::put_shortest(&mut out, KEY, &self.key)?;
         match &self.value {
-            Some(value) => bytestring::put(&mut out, VALUE, value)?,
+            Some(value) => bytestring::put_shortest(&mut out, VALUE, value)?,
             None => out.serialize_field("keep_value", &true)?,
         }
         match self.lease {

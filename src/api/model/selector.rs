@@ -81,11 +81,11 @@ impl Selector {
 
     pub(super) fn put<S: SerializeStruct>(&self, out: &mut S) -> Result<(), S::Error> {
         match self {
-            Self::Key(key) => bytestring::put(out, KEY, key),
-            Self::Prefix(prefix) => bytestring::put(out, PREFIX, prefix),
+            Self::Key(key) => bytestring::put_shortest(out, KEY, key),
+            Self::Prefix(prefix) => bytestring::put_shortest(out, PREFIX, prefix),
             Self::Range { start, end } => {
-                bytestring::put(out, START, start)?;
-                bytestring::put(out, END, end.as_deref().unwrap_or_default())
+                bytestring::put_shortest(out, START, start)?;
+                bytestring::put_shortest(out, END, end.as_deref().unwrap_or_default())
             }
         }
     }

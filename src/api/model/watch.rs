@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize as DeriveSerialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::bytestring::{self, KEY, VALUE};
+use super::bytestring::{self, Encoded, KEY, VALUE};
 use super::kv::schema_of;
+use super::size::Encoding;
 use super::{Invalid, LockReply, Record};
 use crate::state::{Change, VersionedRecord};
 
@@ -57,6 +58,9 @@ pub enum WatchMessage {
 }
 
 /// A change of a key.
+///
+/// If the previous value was asked for and could not be delivered, `prev` is a placeholder without a value, with all numbers 0.
+/// [`Self::prev`] and [`Self::is_prev_missing`] distinguish the cases.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "WatchEventFields")]
 pub enum WatchEvent {
@@ -102,6 +106,8 @@ struct WatchEventFields {
     lease: Option<u64>,
     /// What it had before, if that was asked for and it was there.
     prev: Option<Record>,
+    /// `true` if `prev` was asked for and could not be delivered: it was compacted, or did not fit in the message. Otherwise absent.
+    prev_missing: Option<bool>,
 }
 
 schema_of!(WatchEvent, WatchEventFields, "WatchEvent");
@@ -112,44 +118,74 @@ impl TryFrom<WatchEventFields> for WatchEvent {
     fn try_from(raw: WatchEventFields) -> Result<Self, String> {
         let key = bytestring::need(KEY, raw.key, raw.key_base64)?;
         let (mod_revision, prev) = (raw.mod_revision, raw.prev);
-        match raw.kind.as_str() {
+        let event = match raw.kind.as_str() {
             "put" => {
                 let value = Some(bytestring::need(VALUE, raw.value, raw.value_base64)?);
                 let number = |name: &str, number: Option<u64>| number.ok_or_else(|| format!("`{name}` is missing"));
                 let create_revision = number("create_revision", raw.create_revision)?;
                 let (version, lease) = (number("version", raw.version)?, number("lease", raw.lease)?);
-                Ok(Self::Put { record: Record { key, value, create_revision, mod_revision, version, lease }, prev })
+                Self::Put { record: Record { key, value, create_revision, mod_revision, version, lease }, prev }
             }
-            "delete" => Ok(Self::Delete { key, mod_revision, prev }),
-            other => Err(format!("`type` is {other:?}; put and delete are known")),
-        }
+            "delete" => Self::Delete { key, mod_revision, prev },
+            other => return Err(format!("`type` is {other:?}; put and delete are known")),
+        };
+        Ok(if raw.prev_missing == Some(true) { event.with_prev_missing() } else { event })
     }
 }
 
 impl Serialize for WatchEvent {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        Encoded(self, Encoding::Text).serialize(to)
+    }
+}
+
+impl Serialize for Encoded<'_, WatchEvent> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(event, encoding) = *self;
         let mut out = to.serialize_struct("WatchEvent", 8)?;
-        let prev = match self {
-            Self::Put { record, prev } => {
+        match event {
+            WatchEvent::Put { record, .. } => {
                 out.serialize_field("type", "put")?;
-                record.put(&mut out)?;
-                prev
+                record.put(&mut out, encoding)?;
             }
-            Self::Delete { key, mod_revision, prev } => {
+            WatchEvent::Delete { key, mod_revision, .. } => {
                 out.serialize_field("type", "delete")?;
-                bytestring::put(&mut out, KEY, key)?;
+                bytestring::put_as(&mut out, KEY, key, encoding)?;
                 out.serialize_field("mod_revision", mod_revision)?;
-                prev
             }
-        };
-        if let Some(prev) = prev {
-            out.serialize_field("prev", prev)?;
+        }
+        if let Some(prev) = event.prev() {
+            out.serialize_field("prev", &Encoded(prev, encoding))?;
+        }
+        if event.is_prev_missing() {
+            out.serialize_field("prev_missing", &true)?;
         }
         out.end()
     }
 }
 
 impl WatchEvent {
+    /// The record before the change, if it was asked for, existed and was delivered.
+    #[must_use]
+    pub fn prev(&self) -> Option<&Record> {
+        let (Self::Put { prev, .. } | Self::Delete { prev, .. }) = self;
+        prev.as_ref().filter(|_| !self.is_prev_missing())
+    }
+
+    /// Whether the previous value was asked for and could not be delivered: it was compacted, or did not fit in the message.
+    #[must_use]
+    pub fn is_prev_missing(&self) -> bool {
+        let (Self::Put { prev, .. } | Self::Delete { prev, .. }) = self;
+        prev.as_ref().is_some_and(|prev| prev.value.is_none() && prev.mod_revision == 0)
+    }
+
+    pub(crate) fn with_prev_missing(mut self) -> Self {
+        let (Self::Put { record: Record { key, .. }, prev } | Self::Delete { key, prev, .. }) = &mut self;
+        *prev =
+            Some(Record { key: key.clone(), value: None, create_revision: 0, mod_revision: 0, version: 0, lease: 0 });
+        self
+    }
+
     /// A change of the state machine, without what was there before.
     #[must_use]
     pub fn from_state(record: &VersionedRecord) -> Self {

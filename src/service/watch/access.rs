@@ -1,0 +1,85 @@
+//! Authorization of requests that last: watches, streamed listings and lock waiters.
+//!
+//! Guarantees: a check uses the permissions of the newest applied state, so data that was read before the check and committed after
+//! a revocation is never released. Leaves out: the first check of a request, which is also audited (`access`).
+
+use std::future::pending;
+use std::time::Duration;
+
+use crate::clock;
+use crate::node::Node;
+use crate::service::{Caller, Service, ServiceError};
+use crate::state::{Keys, Right, Users};
+use crate::types::{KeyRange, Revision, Selector};
+use crate::watch;
+
+/// How often an idle stream checks that the node's permissions are still current.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The permission that a stream needs for as long as it is open.
+pub(in crate::service) struct StreamAccess {
+    node: Node,
+    caller: Caller,
+    /// One of these is enough.
+    rights: &'static [Right],
+    selector: Selector,
+    users: Option<watch::Receiver<Users>>,
+}
+
+fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {
+    let users = node.users();
+    caller.check(&users)?;
+    Ok(users.check_any(&caller.principal, rights, keys)?)
+}
+
+impl StreamAccess {
+    pub(in crate::service) fn new(node: &Node, caller: Caller, rights: &'static [Right], selector: Selector) -> Self {
+        Self { node: node.clone(), caller, rights, selector, users: node.user_news() }
+    }
+
+    /// Whether the caller is still authorized. Call it after reading the data that is to be sent.
+    pub(in crate::service) fn check(&self) -> Result<(), ServiceError> {
+        authorize(&self.node, &self.caller, self.rights, (&self.selector).into())
+    }
+
+    /// Returns the reason once the caller is no longer authorized. Cancel-safe.
+    pub(in crate::service) async fn lost(&mut self) -> ServiceError {
+        loop {
+            if let Err(error) = self.check() {
+                return error;
+            }
+            let pause = self.recheck_after();
+            let Some(users) = &mut self.users else { return pending().await };
+            let changed = match pause {
+                Some(pause) => tokio::time::timeout(pause, users.changed()).await.unwrap_or(Ok(())),
+                None => users.changed().await,
+            };
+            if changed.is_err() {
+                // The node stops, which ends the stream.
+                self.users = None;
+            }
+        }
+    }
+
+    /// When access can be lost without a change of permissions; never while authentication is disabled.
+    fn recheck_after(&self) -> Option<Duration> {
+        let users = self.node.users();
+        users.are_asked().then(|| {
+            let left = self.caller.expires(&users).map(|expiry| expiry.get().saturating_sub(clock::wall().get()));
+            left.map_or(RECHECK_INTERVAL, |left| Duration::from_millis(left.max(1)).min(RECHECK_INTERVAL))
+        })
+    }
+}
+
+impl Service {
+    /// Whether a streamed listing at this revision may send its next chunk.
+    pub(crate) fn check_listing(
+        &self,
+        caller: &Caller,
+        range: &KeyRange,
+        revision: Revision,
+    ) -> Result<(), ServiceError> {
+        self.node.may_hold(revision)?;
+        authorize(&self.node, caller, &[Right::Read], range.into())
+    }
+}

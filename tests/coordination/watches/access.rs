@@ -1,0 +1,95 @@
+//! Streams end when their caller loses access, and name a revision from which resuming misses nothing.
+
+use std::time::Duration;
+
+use quorate::api::model::WatchMessage;
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+
+use super::Lines;
+use super::stalled::{MIB, begin};
+use crate::http::Http;
+use crate::support::{self, PATIENCE};
+use crate::users::{ask, guarded, user};
+
+/// Reads a watch to its end: the revisions that were delivered, and the revision and reason of the end.
+async fn to_end(mut watch: Lines) -> (Vec<u64>, u64, String) {
+    let mut delivered = Vec::new();
+    loop {
+        match watch.next().await.expect("a watch does not end in silence") {
+            WatchMessage::Changes { revision, .. } => delivered.push(revision),
+            WatchMessage::End { revision, reason } => return (delivered, revision, reason),
+            _ => {}
+        }
+    }
+}
+
+async fn put(http: &Http, bearer: &str, key: &str, bytes: usize) -> u64 {
+    let (_, reply) = ask(http, bearer, "PUT", &format!("/v1/kv/{key}"), json!("x".repeat(bytes))).await;
+    reply["mod_revision"].as_u64().unwrap()
+}
+
+async fn enable_auth(http: &Http) -> String {
+    let new: Value = http.send("POST", "/v1/auth/enable", &[], r#"{"user":"root"}"#).await.json().await.unwrap();
+    format!("Bearer {}", new["token"].as_str().unwrap())
+}
+
+#[tokio::test]
+async fn a_watch_whose_token_expires_ends_at_the_last_change_it_delivered() {
+    let (_node, http, root) = guarded().await;
+    let (_, new) = ask(&http, &root, "POST", "/v1/auth/tokens", json!({ "ttl_seconds": 2 })).await;
+    let expiring = format!("Bearer {}", new["token"].as_str().unwrap());
+    let watch = Lines::open(&http, "/v1/watch?key=a&from_revision=1", Some(&expiring)).await;
+    let idle = Lines::open(&http, "/v1/watch?key=b&progress=1m", Some(&expiring)).await;
+    let writing = async {
+        loop {
+            put(&http, &root, "a", 1).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let (delivered, end, _) = tokio::select! {
+        ended = to_end(watch) => ended,
+        () = writing => unreachable!(),
+    };
+    assert_eq!(delivered, (1..=end).collect::<Vec<_>>());
+    assert_eq!(to_end(idle).await.0, [0; 0]);
+}
+
+#[tokio::test]
+async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_as_delivered() {
+    let limits = (MIB, Duration::from_secs(3_600));
+    let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
+    let http = Http::new(&node.url);
+    let root = enable_auth(&http).await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "watch", "prefix": "a" }])).await;
+    put(&http, &root, "large", 2 * MIB).await;
+    let unread = begin(&http, "/v1/kv/large", &format!("authorization: {root}\r\n")).await;
+    let revoked = Lines::open(&http, "/v1/watch?key=a", Some(&ada)).await;
+    let stopped = Lines::open(&http, "/v1/watch?key=a", Some(&root)).await;
+    let revision = put(&http, &root, "a", 100_000).await;
+    assert_eq!(ask(&http, &root, "PUT", "/v1/auth/roles/ada", json!({ "rights": [] })).await.0, 200);
+    let (delivered, end, _) = to_end(revoked).await;
+    assert_eq!((delivered, end), (Vec::new(), revision - 1));
+    let stopping = tokio::task::spawn_blocking(move || drop(node));
+    let (delivered, end, _) = to_end(stopped).await;
+    assert_eq!((delivered, end), (Vec::new(), revision - 1));
+    drop(unread);
+    stopping.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "read", "prefix": "a/" }])).await;
+    for key in ["a/1", "a/2", "a/3"] {
+        put(&http, &root, key, MIB).await;
+    }
+    put(&http, &root, "a/last", 1).await;
+    let headers = format!("authorization: {ada}\r\naccept: application/x-ndjson\r\nconnection: close\r\n");
+    let mut listing = begin(&http, "/v1/kv?prefix=a/", &headers).await;
+    assert_eq!(ask(&http, &root, "PUT", "/v1/auth/roles/ada", json!({ "rights": [] })).await.0, 200);
+    let mut rest = Vec::new();
+    let _ = tokio::time::timeout(PATIENCE, listing.read_to_end(&mut rest)).await.expect("the listing ends");
+    let rest = String::from_utf8(rest).unwrap();
+    assert!(!rest.contains("a/last") && !rest.ends_with("\r\n0\r\n\r\n"));
+}

@@ -49,6 +49,7 @@ impl Operation {
             Self::Quota(_) => 4,
             Self::Expire { .. } => 6,
             Self::Users(_) => 7,
+            Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
             Self::Mirror(_) => 8,
         }
     }

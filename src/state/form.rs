@@ -39,6 +39,12 @@ impl Operation {
     /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every replica.
     pub(super) fn check_storable(&self) -> Result<(), Rejection> {
         let is_too_long = |value: &Bytes| value.len() > STORABLE_BYTES_MAX;
+        let is_too_large = |step: &MirrorStep| {
+            // The position of a comparison shares its record with the declaration of the mirror.
+            let position = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
+            position.is_some_and(|key| key.len() > STORABLE_BYTES_MAX / 2)
+                || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))
+        };
         let is_unstorable = match self {
             Self::Txn(txn) => txn.has(&|op| match op {
                 TxnOp::Put { value, .. } | TxnOp::PutFor { value, .. } | TxnOp::Update { value: Some(value), .. } => {
@@ -53,12 +59,10 @@ impl Operation {
                 | TxnOp::Grant { .. }
                 | TxnOp::Revoke { .. } => false,
             }),
-            Self::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().any(|step: &MirrorStep| {
-                // The position of a comparison shares its record with the declaration of the mirror.
-                let position = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
-                position.is_some_and(|key| key.len() > STORABLE_BYTES_MAX / 2)
-                    || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))
-            }),
+            Self::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().any(is_too_large),
+            Self::Mirror(MirrorChange::TakeLeased { steps, .. }) => {
+                steps.iter().any(|leased| is_too_large(&leased.step))
+            }
             Self::Mirror(_)
             | Self::Target(_)
             | Self::Raise(_)

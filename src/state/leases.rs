@@ -182,7 +182,12 @@ impl<'a> LeaseBook<'a> {
         Ok(id)
     }
 
-    fn find(&self, lease: LeaseId) -> Result<Option<Lease>, Error> {
+    /// Writes a lease again, so that the leader restarts its TTL.
+    pub(super) fn restart(&mut self, id: LeaseId, lease: Lease) {
+        self.changed.insert(id, Some(lease));
+    }
+
+    pub(super) fn find(&self, lease: LeaseId) -> Result<Option<Lease>, Error> {
         match self.changed.get(&lease) {
             Some(lease) => Ok(lease.clone()),
             None => self.stored(lease),

@@ -1,29 +1,28 @@
-//! Mirrors: what stands under some prefixes here is kept as it is in another cluster. One without prefixes is a feed: it brings
-//! nothing here, and tells others how far they were told of what changes.
+//! Mirrors: prefixes that replicate another cluster. A mirror without prefixes is a feed: it writes nothing, and records how far its
+//! sink has been served.
 //!
-//! The data comes by commands that say how far the mirror had come and how far it comes ([`MirrorChange::Take`]): one that is delivered
-//! twice, or comes from a leader of before, finds it elsewhere and changes nothing. Guarantees: each revision of the source is one
-//! revision here, applied once and in order; nobody else writes there, whichever way, until the mirror ends; what was declared is the
-//! same on every member; bounded in number and size. Leaves out: where the data comes from, and what stands in a declaration (`sync`).
+//! Data arrives in commands that name the progress before and after them ([`MirrorChange::Take`]), so a duplicate, or a command of an
+//! earlier leader, changes nothing. Each revision of the source is one revision here, applied once and in order. Clients cannot write
+//! under the prefixes until the mirror is removed. This file has the types; `apply` executes the commands, and `leases` carries leases
+//! and fencing tokens across a promotion.
 
-use std::collections::BTreeMap;
+mod apply;
+mod leases;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::internal::{self, InternalChanges, InternalKey};
+pub(super) use self::apply::{apply, load, pause_all};
+pub use self::leases::{LeasedStep, SourceLease};
 use super::level::Level;
-use super::machine::take_over;
 use super::record::Change;
 use super::rejection::Rejection;
-use super::scan::LiveScan;
-use super::schema::{Applied, stored_key};
-use super::store::{Space, Store};
-use super::txn::{Scratch, Stop};
-use crate::storage::{Error, Order};
+use super::schema::Applied;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{ClusterId, KeyRange, LeaseId, Revision, Turn, WallTime};
+use crate::types::{ClusterId, Key, Revision, WallTime};
 
 /// The most mirrors that can be declared.
 pub const MIRRORS_MAX: usize = 16;
@@ -117,7 +116,8 @@ pub enum MirrorChange {
         /// Whether what stands there already may go.
         overwrites: bool,
     },
-    /// Ends a mirror: what it has stays, and everybody may write there.
+    /// Promotes a mirror: its keys stay, and clients may write there. From level 9 on, the keys get their leases back, and the next
+    /// revision is far above the source's. If one command cannot attach all leases, the mirror stays, paused: repeat the command.
     Remove {
         /// Its name.
         name: String,
@@ -157,28 +157,91 @@ pub enum MirrorChange {
         /// What the keys begin with here that it is about, as before.
         prefixes: Vec<Bytes>,
     },
+    /// As [`Self::Take`], and records the leases that the keys have at the source. From [`Level::CHECKED_APPLY`] on, like all variants
+    /// that follow.
+    TakeLeased {
+        /// The name of the mirror.
+        name: String,
+        /// The progress that the steps follow.
+        was: Progress,
+        /// The steps, in order.
+        steps: Vec<LeasedStep>,
+        /// Whether the leases of all keys are recorded after these steps.
+        completes_leases: bool,
+    },
+    /// As [`Self::Remove`], for a switching mirror that has all writes of its source: the next revision follows the source's. The
+    /// mirror stays switching until the last lease is attached.
+    CompleteSwitch {
+        /// The name of the mirror.
+        name: String,
+    },
+    /// As [`Self::Remove`], but only if the mirror is paused. Rolls a switchover back at the source.
+    RemovePaused {
+        /// The name of the mirror.
+        name: String,
+    },
 }
 
 impl MirrorChange {
+    /// The name of the mirror or feed.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Add { name, .. }
+            | Self::Remove { name }
+            | Self::Pause { name, .. }
+            | Self::Switch { name }
+            | Self::Compare { name }
+            | Self::Take { name, .. }
+            | Self::Declare { name, .. }
+            | Self::TakeLeased { name, .. }
+            | Self::CompleteSwitch { name }
+            | Self::RemovePaused { name } => name,
+        }
+    }
+
+    /// The format level that introduced this kind of change.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::TakeLeased { .. } | Self::CompleteSwitch { .. } | Self::RemovePaused { .. } => Level::CHECKED_APPLY,
+            Self::Declare { .. } => Level::FEEDS,
+            _ => Level::MIRRORS,
+        }
+    }
+
+    /// Checks the keys that the change writes. Call it before proposing: a member of an earlier release exits on an invalid key.
+    ///
+    /// # Errors
+    /// [`Rejection::Malformed`].
+    pub fn check_keys(&self) -> Result<(), Rejection> {
+        let check = |step: &MirrorStep| step.writes.iter().try_for_each(|(key, _)| written_key(key).map(drop));
+        match self {
+            Self::Take { steps, .. } => steps.iter().try_for_each(check),
+            Self::TakeLeased { steps, .. } => steps.iter().try_for_each(|leased| check(&leased.step)),
+            _ => Ok(()),
+        }
+    }
+
     /// Bytes of names, keys and values.
     #[must_use]
     pub fn payload_len(&self) -> usize {
-        match self {
-            Self::Add { name, declaration, prefixes, .. } | Self::Declare { name, declaration, prefixes } => {
-                name.len() + declaration.len() + prefixes.iter().map(Bytes::len).sum::<usize>()
+        let of_progress = |progress: &Progress| {
+            let last_key = progress.comparing.as_ref().and_then(|at| at.behind.as_ref());
+            last_key.map_or(0, Bytes::len)
+        };
+        let of_step = |step: &MirrorStep| of_progress(&step.now) + step.payload_len();
+        let of_leased =
+            |leased: &LeasedStep| of_step(&leased.step) + leased.leases.iter().map(|(key, _)| key.len()).sum::<usize>();
+        let rest = match self {
+            Self::Add { declaration, prefixes, .. } | Self::Declare { declaration, prefixes, .. } => {
+                declaration.len() + prefixes.iter().map(Bytes::len).sum::<usize>()
             }
-            Self::Remove { name } | Self::Pause { name, .. } | Self::Switch { name } | Self::Compare { name } => {
-                name.len()
-            }
-            Self::Take { name, was, steps } => {
-                let of_progress = |progress: &Progress| {
-                    let behind = progress.comparing.as_ref().and_then(|at| at.behind.as_ref());
-                    behind.map_or(0, Bytes::len)
-                };
-                let of_step = |step: &MirrorStep| of_progress(&step.now) + step.payload_len();
-                name.len() + of_progress(was) + steps.iter().map(of_step).sum::<usize>()
-            }
-        }
+            Self::Take { was, steps, .. } => of_progress(was) + steps.iter().map(of_step).sum::<usize>(),
+            Self::TakeLeased { was, steps, .. } => of_progress(was) + steps.iter().map(of_leased).sum::<usize>(),
+            _ => 0,
+        };
+        self.name().len() + rest
     }
 
     /// How many parts it has that vary.
@@ -186,10 +249,18 @@ impl MirrorChange {
     pub fn parts(&self) -> usize {
         match self {
             Self::Add { prefixes, .. } | Self::Declare { prefixes, .. } => prefixes.len(),
-            Self::Remove { .. } | Self::Pause { .. } | Self::Switch { .. } | Self::Compare { .. } => 0,
             Self::Take { steps, .. } => steps.iter().map(|step| 1 + step.writes.len()).sum(),
+            Self::TakeLeased { steps, .. } => {
+                steps.iter().map(|leased| 1 + leased.step.writes.len() + leased.leases.len()).sum()
+            }
+            _ => 0,
         }
     }
+}
+
+/// A key that a command names. An invalid one is the command's fault, not the disk's.
+fn written_key(key: &Bytes) -> Result<Key, Rejection> {
+    Key::new(key.clone()).map_err(|error| Rejection::Malformed(format!("a sync cannot write this key: {error}")))
 }
 
 impl MirrorStep {
@@ -261,6 +332,9 @@ pub enum MirrorRefusal {
     /// It is none that there could be.
     #[error("{0}")]
     Invalid(String),
+    /// The checks before a switchover failed. Never the result of a command.
+    #[error("{0}")]
+    CannotSwitch(String),
 }
 
 impl From<MirrorRefusal> for Rejection {
@@ -271,24 +345,54 @@ impl From<MirrorRefusal> for Rejection {
 
 /// All mirrors, by name. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mirrors(Arc<BTreeMap<String, Mirror>>);
+pub struct Mirrors(Arc<Registry>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Registry {
+    by_name: BTreeMap<String, Mirror>,
+    meta: Meta,
+}
+
+/// The state that all mirrors share. Empty below [`Level::CHECKED_APPLY`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Meta {
+    /// No new revision is lower. A promotion raises it, so that fencing tokens keep rising.
+    revision_floor: Revision,
+    /// The mirrors that have recorded the leases of all their keys.
+    with_leases: BTreeSet<String>,
+}
 
 impl Mirrors {
     /// A mirror.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Mirror> {
-        self.0.get(name)
+        self.0.by_name.get(name)
     }
 
     /// All of them, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Mirror)> {
-        self.0.iter().map(|(name, mirror)| (name.as_str(), mirror))
+        self.0.by_name.iter().map(|(name, mirror)| (name.as_str(), mirror))
     }
 
     /// Whether the other is a copy. Of two that differ in no way it may say that they do.
     #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Whether a mirror has recorded the leases that its keys have at the source.
+    #[must_use]
+    pub fn has_source_leases(&self, name: &str) -> bool {
+        self.0.meta.with_leases.contains(name)
+    }
+
+    /// The revision of the next change after `current`.
+    pub(super) fn next_revision(&self, current: Revision) -> Revision {
+        current.next().max(self.0.meta.revision_floor)
+    }
+
+    fn meta_mut(&mut self) -> &mut Meta {
+        &mut Arc::make_mut(&mut self.0).meta
     }
 
     /// Refuses changes of keys that only a mirror makes.
@@ -343,7 +447,10 @@ impl Mirrors {
                 let progress = Progress { comparing: Some(Comparing::default()), ..known.progress };
                 (name, Some(Mirror { declaration: declaration.clone(), progress, ..known }))
             }
-            MirrorChange::Take { name, .. } => return Err(MirrorRefusal::Moved { name: name.clone() }),
+            MirrorChange::Take { name, .. }
+            | MirrorChange::TakeLeased { name, .. }
+            | MirrorChange::CompleteSwitch { name }
+            | MirrorChange::RemovePaused { name } => return Err(MirrorRefusal::Moved { name: name.clone() }),
         };
         Ok((name.clone(), mirror))
     }
@@ -359,7 +466,7 @@ impl Mirrors {
             let is_same = known.declaration == *declaration && known.prefixes == prefixes;
             return is_same.then(|| known.clone()).ok_or_else(|| MirrorRefusal::Exists { name: name.to_owned() });
         }
-        if self.0.len() >= MIRRORS_MAX {
+        if self.0.by_name.len() >= MIRRORS_MAX {
             return Err(MirrorRefusal::TooMany { limit: MIRRORS_MAX as u64 });
         }
         let invalid = |why: &str| Err(MirrorRefusal::Invalid(why.to_owned()));
@@ -388,7 +495,7 @@ impl Mirrors {
     }
 
     fn set(&mut self, name: String, mirror: Option<Mirror>) {
-        let all = Arc::make_mut(&mut self.0);
+        let all = &mut Arc::make_mut(&mut self.0).by_name;
         match mirror {
             Some(mirror) => drop(all.insert(name, mirror)),
             None => drop(all.remove(&name)),
@@ -418,120 +525,4 @@ impl Mirror {
         });
         Self { progress: step.now.clone(), compared: compared.or(self.compared), ..self.clone() }
     }
-}
-
-/// Carries out a change.
-pub(super) fn apply(
-    store: &Store,
-    applied: &mut Applied,
-    change: &MirrorChange,
-    at: WallTime,
-) -> Result<Result<(), Rejection>, Error> {
-    let needed = if matches!(change, MirrorChange::Declare { .. }) { Level::FEEDS } else { Level::MIRRORS };
-    if applied.level < needed {
-        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
-    }
-    if let MirrorChange::Take { name, was, steps } = change {
-        return take(store, applied, (name, was, steps), at);
-    }
-    let (name, mirror) = match applied.mirrors.changed(change, applied) {
-        Ok(changed) => changed,
-        Err(refusal) => return Ok(Err(refusal.into())),
-    };
-    if let MirrorChange::Add { prefixes, overwrites: false, .. } = change
-        && applied.mirrors.get(&name).is_none()
-        && let Some(prefix) = taken(&store.users, applied.revision, prefixes)?
-    {
-        return Ok(Err(MirrorRefusal::NotEmpty { prefix }.into()));
-    }
-    let mut changes = InternalChanges::default();
-    match &mirror {
-        Some(mirror) => changes.put(InternalKey::Mirror(&name), mirror),
-        None => changes.set(InternalKey::Mirror(&name), None),
-    }
-    applied.mirrors.set(name, mirror);
-    internal::change(&store.internal, applied, changes)?;
-    Ok(Ok(()))
-}
-
-/// Has all of them wait: in the state of another cluster, which is not to act in the place of this one.
-pub(super) fn pause_all(store: &Store, applied: &mut Applied) -> Result<(), Error> {
-    let names: Vec<String> = applied.mirrors.iter().map(|(name, _)| name.to_owned()).collect();
-    for name in names {
-        apply(store, applied, &MirrorChange::Pause { name, is_paused: true }, WallTime::ZERO)?.unwrap_or_default();
-    }
-    Ok(())
-}
-
-/// The first of the prefixes under which there is a key.
-fn taken(space: &Space, at: Revision, prefixes: &[Bytes]) -> Result<Option<Bytes>, Error> {
-    for prefix in prefixes {
-        let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::Damaged(error.to_string()))?;
-        if LiveScan::new(space, &range, at, Order::Ascending, 1).next()?.is_some() {
-            return Ok(Some(prefix.clone()));
-        }
-    }
-    Ok(None)
-}
-
-/// Brings a mirror further, a revision for each step.
-fn take(
-    store: &Store,
-    applied: &mut Applied,
-    (name, was, steps): (&str, &Progress, &[MirrorStep]),
-    at: WallTime,
-) -> Result<Result<(), Rejection>, Error> {
-    match applied.mirrors.known(name) {
-        Err(refusal) => return Ok(Err(refusal.into())),
-        Ok(mirror) if mirror.is_paused || mirror.progress != *was => {
-            return Ok(Err(MirrorRefusal::Moved { name: name.to_owned() }.into()));
-        }
-        Ok(_) => {}
-    }
-    for (nth, step) in steps.iter().enumerate() {
-        let Some(mirror) = applied.mirrors.get(name).map(|mirror| mirror.behind(step, at)) else { break };
-        let mut scratch = Scratch::new(store, applied);
-        let done = scratch.write(&mirror.prefixes, &step.writes).and_then(|()| scratch.finish(true, Vec::new()));
-        let mut done = match Stop::settle(done)? {
-            Ok(done) => done,
-            Err(rejection) if nth == 0 => return Ok(Err(rejection)),
-            // How far it came is known, and the next command is refused for the same.
-            Err(_) => break,
-        };
-        done.internal.put(InternalKey::Mirror(name), &mirror);
-        applied.mirrors.set(name.to_owned(), Some(mirror));
-        take_over(store, applied, done, at)?;
-    }
-    Ok(Ok(()))
-}
-
-impl Scratch<'_> {
-    fn write(&mut self, prefixes: &[Bytes], writes: &[(Bytes, Option<Bytes>)]) -> Result<(), Stop> {
-        for (key, value) in writes {
-            if !prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                let why = format!("a sync wrote to {}, which is none of its keys", key.escape_ascii());
-                return Err(Rejection::Malformed(why).into());
-            }
-            match value {
-                Some(value) => drop(self.put(&stored_key(key.clone())?, value, LeaseId::ZERO)?),
-                None => {
-                    if let Some(live) = self.find(key)? {
-                        self.remove(key.clone(), &live)?;
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// All that there are at a turn.
-pub(super) fn load(space: &Space, at: Turn) -> Result<Mirrors, Error> {
-    let mut all = BTreeMap::new();
-    for (key, mirror) in internal::page(space, &[internal::MIRROR], None, at, usize::MAX)? {
-        let name = String::from_utf8(key[1..].to_vec());
-        let name = name.map_err(|error| Error::Damaged(format!("the name of a sync: {error}")))?;
-        all.insert(name, internal::decode(&mirror)?);
-    }
-    Ok(Mirrors(Arc::new(all)))
 }

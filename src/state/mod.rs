@@ -71,7 +71,8 @@ pub use load::{LoadError, fill, load};
 pub use log_entry::{LogContent, LogEntry};
 pub use machine::{StateConfig, StateMachine};
 pub use mirrors::{
-    Compared, Comparing, MIRRORS_MAX, Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Progress,
+    Compared, Comparing, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Progress,
+    SourceLease,
 };
 pub use pinned::PinnedState;
 pub use quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};

@@ -129,7 +129,7 @@ impl<'a> Scratch<'a> {
             store: &store.users,
             current: applied.revision,
             compacted: applied.compacted,
-            next: applied.revision.next(),
+            next: applied.mirrors.next_revision(applied.revision),
             changes: BTreeMap::new(),
             tally: Tally::new(&store.users, &applied.quotas),
             leases: LeaseBook::new(store, applied),

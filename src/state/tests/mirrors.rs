@@ -1,5 +1,7 @@
 //! Mirrors as commands change them, and what they keep others from.
 
+mod promotion;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -109,6 +111,36 @@ fn nobody_else_writes_there_whichever_way_until_it_ends() {
     harness.done(change(MirrorChange::Remove { name: "m".to_owned() }));
     for write in writes.into_iter().rev() {
         harness.done(write);
+    }
+}
+
+#[test]
+fn an_invalid_key_is_rejected_at_every_level_and_its_step_changes_nothing() {
+    for level in Level::MIRRORS.get()..=Level::NEWEST.get() {
+        let mut harness = Harness::new();
+        harness.done(operation(Operation::Raise(Level::new(level))));
+        harness.done(change(add("m", &[""])));
+        let first = harness.machine.applied().mirrors.get("m").unwrap().progress.clone();
+        harness.done(take(first, vec![step(10, &[])]));
+        let before = harness.machine.applied().clone();
+        let with =
+            |key: Bytes, value| MirrorStep { now: at(12), writes: vec![("a".into(), Some("1".into())), (key, value)] };
+        let long = Bytes::from(vec![b'k'; 4_097]);
+        for invalid in [long.clone(), Bytes::new()] {
+            let steps = vec![with(invalid, Some("v".into()))];
+            assert!(
+                MirrorChange::Take { name: "m".to_owned(), was: at(10), steps: steps.clone() }.check_keys().is_err()
+            );
+            assert!(matches!(harness.run(take(at(10), steps)), Err(Rejection::Malformed(_))));
+            let after = harness.machine.applied();
+            assert_eq!((after.hash, after.revision, &after.mirrors), (before.hash, before.revision, &before.mirrors));
+        }
+        harness.done(take(at(10), vec![step(11, &[("b", Some("1"))]), with(long.clone(), Some("v".into()))]));
+        harness.crash_and_replay(0);
+        assert_eq!(harness.machine.applied().mirrors.get("m").unwrap().progress, at(11));
+        assert_eq!((value(&harness, "a"), value(&harness, "b")), (None, Some("1".into())));
+        // Earlier releases accepted the deletion of such a key.
+        harness.done(take(at(11), vec![with(long, None)]));
     }
 }
 

@@ -286,7 +286,7 @@ impl Generator {
         let name = self.name();
         let known = state.mirrors.get(&name);
         let prefixes = known.map_or_else(|| self.several(2, Self::bytes), |mirror| mirror.prefixes.clone());
-        match self.below(14) {
+        match self.below(20) {
             0..=2 => {
                 let (is_paused, overwrites) = (self.one_in(8), self.one_in(2));
                 MirrorChange::Add { name, declaration: self.value(), prefixes, is_paused, overwrites }
@@ -296,14 +296,31 @@ impl Generator {
             5 => MirrorChange::Switch { name },
             6 => MirrorChange::Compare { name },
             7 => MirrorChange::Declare { name, declaration: self.value(), prefixes },
-            _ => {
+            8 => MirrorChange::CompleteSwitch { name },
+            9 => MirrorChange::RemovePaused { name },
+            kind => {
                 let was = known.map_or_else(|| self.progress(), |mirror| mirror.progress.clone());
                 let prefix = prefixes.first().cloned().unwrap_or_default();
                 let write =
                     |this: &mut Self| (Bytes::from([&prefix[..], &this.bytes()[..]].concat()), this.maybe(Self::value));
                 let steps = self.several(2, |this| MirrorStep { now: this.progress(), writes: this.several(3, write) });
-                MirrorChange::Take { name, was, steps }
+                if kind < 16 {
+                    return MirrorChange::Take { name, was, steps };
+                }
+                let steps = steps.into_iter().map(|step| self.leased(step)).collect();
+                MirrorChange::TakeLeased { name, was, steps, completes_leases: self.one_in(2) }
             }
         }
+    }
+
+    fn leased(&mut self, step: MirrorStep) -> LeasedStep {
+        let lease = |this: &mut Self| SourceLease {
+            id: LeaseId::new(this.number()),
+            ttl_ms: this.number(),
+            create_revision: this.revision(),
+            mod_revision: this.revision(),
+        };
+        let leases = step.writes.iter().map(|(key, _)| (key.clone(), self.maybe(lease))).collect();
+        LeasedStep { step, leases }
     }
 }

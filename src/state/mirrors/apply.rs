@@ -1,0 +1,194 @@
+//! Executes mirror commands.
+//!
+//! Every step is computed in full before it changes the state. A fault in a command is a [`Rejection`]; an [`Error`] comes only from
+//! the local disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::leases::{self, MetaKey, Promotion, SourceLease};
+use super::{Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Progress, Registry, written_key};
+use crate::state::internal::{self, InternalChanges, InternalKey};
+use crate::state::level::Level;
+use crate::state::machine::take_over;
+use crate::state::rejection::Rejection;
+use crate::state::scan::LiveScan;
+use crate::state::schema::Applied;
+use crate::state::store::{Space, Store};
+use crate::state::txn::{Executed, Scratch, Stop};
+use crate::storage::{Error, Order};
+use crate::types::{KeyRange, LeaseId, Revision, Turn, WallTime};
+
+/// A step, and the leases that come with it.
+type Step<'a> = (&'a MirrorStep, &'a [(Bytes, Option<SourceLease>)]);
+
+/// Applies a change.
+pub(in crate::state) fn apply(
+    store: &Store,
+    applied: &mut Applied,
+    change: &MirrorChange,
+    at: WallTime,
+) -> Result<Result<(), Rejection>, Error> {
+    Stop::settle(execute(store, applied, change, at))
+}
+
+fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), Stop> {
+    let (level, needed) = (applied.level, change.level());
+    if level < needed {
+        return Err(Rejection::LevelTooLow { level, needed }.into());
+    }
+    match change {
+        MirrorChange::Take { name, was, steps } => {
+            let steps: Vec<Step<'_>> = steps.iter().map(|step| (step, &[][..])).collect();
+            take(store, applied, (name, was), &steps, at).map(drop)
+        }
+        MirrorChange::TakeLeased { name, was, steps, completes_leases } => {
+            let steps: Vec<Step<'_>> = steps.iter().map(|leased| (&leased.step, &leased.leases[..])).collect();
+            if take(store, applied, (name, was), &steps, at)? && *completes_leases {
+                applied.mirrors.meta_mut().with_leases.insert(name.clone());
+                let mut changes = InternalChanges::default();
+                changes.put(MetaKey, &applied.mirrors.0.meta);
+                internal::change(&store.internal, applied, changes)?;
+            }
+            Ok(())
+        }
+        MirrorChange::Remove { name } if level >= Level::CHECKED_APPLY => {
+            leases::promote(store, applied, name, Promotion::SourceLost, at)
+        }
+        MirrorChange::RemovePaused { name } => {
+            expect(applied, name, |mirror| mirror.is_paused)?;
+            leases::promote(store, applied, name, Promotion::SourceLost, at)
+        }
+        MirrorChange::CompleteSwitch { name } => {
+            expect(applied, name, |mirror| mirror.is_switching)?;
+            leases::promote(store, applied, name, Promotion::Switchover, at)
+        }
+        _ => configure(store, applied, change),
+    }
+}
+
+/// Rejects a command whose proposer saw the mirror in another state.
+fn expect(applied: &Applied, name: &str, holds: impl Fn(&Mirror) -> bool) -> Result<(), Rejection> {
+    match holds(applied.mirrors.known(name)?) {
+        true => Ok(()),
+        false => Err(MirrorRefusal::Moved { name: name.to_owned() }.into()),
+    }
+}
+
+/// Applies a change that writes no keys.
+fn configure(store: &Store, applied: &mut Applied, change: &MirrorChange) -> Result<(), Stop> {
+    let (name, mirror) = applied.mirrors.changed(change, applied).map_err(Rejection::from)?;
+    if let MirrorChange::Add { prefixes, overwrites: false, .. } = change
+        && applied.mirrors.get(&name).is_none()
+    {
+        check_empty(&store.users, applied.revision, prefixes)?;
+    }
+    let mut changes = InternalChanges::default();
+    match &mirror {
+        Some(mirror) => changes.put(InternalKey::Mirror(&name), mirror),
+        None => changes.set(InternalKey::Mirror(&name), None),
+    }
+    applied.mirrors.set(name, mirror);
+    Ok(internal::change(&store.internal, applied, changes)?)
+}
+
+/// Pauses all syncs, so that a restored or recovered cluster does not act in place of the original.
+pub(in crate::state) fn pause_all(store: &Store, applied: &mut Applied) -> Result<(), Error> {
+    let names: Vec<String> = applied.mirrors.iter().map(|(name, _)| name.to_owned()).collect();
+    for name in names {
+        apply(store, applied, &MirrorChange::Pause { name, is_paused: true }, WallTime::ZERO)?.unwrap_or_default();
+    }
+    Ok(())
+}
+
+fn check_empty(space: &Space, at: Revision, prefixes: &[Bytes]) -> Result<(), Stop> {
+    for prefix in prefixes {
+        let range = KeyRange::prefix(prefix.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
+        if LiveScan::new(space, &range, at, Order::Ascending, 1).next()?.is_some() {
+            return Err(Rejection::from(MirrorRefusal::NotEmpty { prefix: prefix.clone() }).into());
+        }
+    }
+    Ok(())
+}
+
+/// Applies steps, one revision each, up to the first that is rejected. Returns whether all were applied.
+fn take(
+    store: &Store,
+    applied: &mut Applied,
+    (name, was): (&String, &Progress),
+    steps: &[Step<'_>],
+    at: WallTime,
+) -> Result<bool, Stop> {
+    expect(applied, name, |mirror| !mirror.is_paused && mirror.progress == *was)?;
+    for (nth, step) in steps.iter().enumerate() {
+        let Some(mirror) = applied.mirrors.get(name).map(|mirror| mirror.behind(step.0, at)) else { break };
+        let mut done = match compute(store, applied, name, &mirror.prefixes, *step) {
+            Ok(done) => done,
+            // The progress shows where the command stopped. The next command starts with this step, and gets the rejection.
+            Err(Stop::Rejected(_)) if nth > 0 => return Ok(false),
+            Err(stop) => return Err(stop),
+        };
+        done.internal.put(InternalKey::Mirror(name), &mirror);
+        applied.mirrors.set(name.clone(), Some(mirror));
+        take_over(store, applied, done, at)?;
+    }
+    Ok(true)
+}
+
+/// Computes the effect of one step. Changes nothing.
+fn compute(
+    store: &Store,
+    applied: &Applied,
+    name: &str,
+    prefixes: &[Bytes],
+    (step, source_leases): Step<'_>,
+) -> Result<Executed, Stop> {
+    let mut scratch = Scratch::new(store, applied);
+    for (key, value) in &step.writes {
+        check_owned(prefixes, key)?;
+        match value {
+            Some(value) => drop(scratch.put(&written_key(key)?, value, LeaseId::ZERO)?),
+            // An invalid key does not exist, and deleting it was never an error.
+            None if written_key(key).is_err() => {}
+            None => {
+                if let Some(live) = scratch.find(key)? {
+                    scratch.remove(key.clone(), &live)?;
+                }
+            }
+        }
+    }
+    let mut done = scratch.finish(true, Vec::new())?;
+    if applied.level >= Level::CHECKED_APPLY {
+        for (key, _) in &step.writes {
+            leases::forget(store, applied, name, key, &mut done.internal)?;
+        }
+        for (key, lease) in source_leases {
+            check_owned(prefixes, key)?;
+            leases::record(name, written_key(key)?, *lease, &mut done.internal);
+        }
+    }
+    Ok(done)
+}
+
+fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {
+    match prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+        true => Ok(()),
+        false => {
+            Err(Rejection::Malformed(format!("a sync wrote to {}, which is none of its keys", key.escape_ascii())))
+        }
+    }
+}
+
+/// Reads all mirrors at an internal revision.
+pub(in crate::state) fn load(space: &Space, at: Turn) -> Result<Mirrors, Error> {
+    let mut by_name = BTreeMap::new();
+    for (key, mirror) in internal::page(space, &[internal::MIRROR], None, at, usize::MAX)? {
+        let name = String::from_utf8(key[1..].to_vec());
+        let name = name.map_err(|error| Error::Damaged(format!("the name of a sync: {error}")))?;
+        by_name.insert(name, internal::decode(&mirror)?);
+    }
+    let meta = internal::get_as(space, MetaKey, at)?.unwrap_or_default();
+    Ok(Mirrors(Arc::new(Registry { by_name, meta })))
+}

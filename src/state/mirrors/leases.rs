@@ -1,0 +1,252 @@
+//! Carries leases and fencing tokens across a promotion, from [`Level::CHECKED_APPLY`](crate::state::Level::CHECKED_APPLY) on.
+//!
+//! A mirrored key has no lease, because only the source knows when it expires. An internal record next to the key holds its lease at
+//! the source. Promotion turns these records into real leases with their full TTL, restores the fencing tokens of lock claims, and
+//! moves the next revision above the source's. One command does a bounded part of this, and the last one removes the mirror.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::{Comparing, Mirror, MirrorStep};
+use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
+use crate::state::machine::take_over;
+use crate::state::record::Change;
+use crate::state::rejection::Rejection;
+use crate::state::rights::{Keys, Right, claimed};
+use crate::state::schema::Applied;
+use crate::state::store::Store;
+use crate::state::txn::{Executed, Scratch, Stop};
+use crate::state::view::StateView;
+use crate::storage::Error;
+use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::{Key, LeaseId, Revision, WallTime};
+
+/// The kinds of internal records of this module: the first byte of their keys on disk.
+const SOURCE_LEASE: u8 = 20;
+const META: u8 = 21;
+
+/// The most keys, and about the most bytes of values, that one command attaches leases to. Tests reach the limit with few keys.
+const KEYS_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_000 };
+const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
+
+/// How many revisions a lost source may have written that the mirror never saw.
+const UNSEEN_REVISIONS: u64 = 1_000_000_000;
+
+/// A promotion leaves at least half of all revisions unused, whatever the source reports.
+const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
+
+/// The longest TTL. A key whose TTL is unknown gets it, so that it never expires early.
+const TTL_MAX_MS: u64 = 90 * 24 * 60 * 60 * 1_000;
+
+/// The TTL of a lock claim whose TTL is unknown. A live holder keeps the lease alive.
+const CLAIM_TTL_MS: u64 = 60_000;
+
+/// How many ids are tried for a lease whose own id is taken.
+const ID_ATTEMPTS: usize = 64;
+
+/// The lease that a mirrored key has at its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceLease {
+    /// Its id there.
+    pub id: LeaseId,
+    /// Its TTL in milliseconds; 0 if the source did not reveal it.
+    pub ttl_ms: u64,
+    /// The revision that created the key there: the fencing token of a lock claim.
+    pub create_revision: Revision,
+    /// The revision that last wrote the key there.
+    pub mod_revision: Revision,
+}
+
+/// A step of a mirror, with leases.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeasedStep {
+    /// The writes and the progress.
+    pub step: MirrorStep,
+    /// The leases by local key; `None` for a key that has none any more. A written key that is not listed has none.
+    pub leases: Vec<(Bytes, Option<SourceLease>)>,
+}
+
+/// The key of the record that all mirrors share.
+pub(super) struct MetaKey;
+
+impl RecordKey for MetaKey {
+    fn into_bytes(self) -> Bytes {
+        Bytes::from_static(&[META])
+    }
+}
+
+/// The key of a source lease: a mirror's name and a key. It holds a digest, because the key itself may be too long.
+struct LeaseKey<'a>(&'a str, &'a [u8]);
+
+impl RecordKey for LeaseKey<'_> {
+    fn into_bytes(self) -> Bytes {
+        [&lease_prefix(self.0)[..], &xxh3_128(self.1).to_be_bytes()].concat().into()
+    }
+}
+
+fn lease_prefix(name: &str) -> Vec<u8> {
+    [&[SOURCE_LEASE, name.len() as u8][..], name.as_bytes()].concat()
+}
+
+/// Records the lease that a key has at the source.
+pub(super) fn record(name: &str, key: Key, lease: Option<SourceLease>, changes: &mut InternalChanges) {
+    let record_key = LeaseKey(name, key.as_bytes());
+    match lease.filter(|lease| lease.id != LeaseId::ZERO) {
+        Some(lease) => changes.put(record_key, &(key.clone(), lease)),
+        None => changes.set(record_key, None),
+    }
+}
+
+/// Deletes the record of a key that is overwritten, if there is one.
+pub(super) fn forget(
+    store: &Store,
+    applied: &Applied,
+    name: &str,
+    key: &[u8],
+    changes: &mut InternalChanges,
+) -> Result<(), Error> {
+    if internal::get(&store.internal, LeaseKey(name, key), applied.internal.turn)?.is_some() {
+        changes.set(LeaseKey(name, key), None);
+    }
+    Ok(())
+}
+
+impl StateView {
+    /// The lease that a key of a mirror has at the source. Blocks on the disk.
+    ///
+    /// # Errors
+    /// The local disk failed.
+    pub fn source_lease(&self, mirror: &str, key: &[u8]) -> Result<Option<SourceLease>, Error> {
+        let found: Option<(Key, SourceLease)> =
+            internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.turn)?;
+        Ok(found.map(|(_, lease)| lease))
+    }
+}
+
+/// Why a mirror becomes writable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Promotion {
+    /// The mirror has every write of its source.
+    Switchover,
+    /// The source may have later writes.
+    SourceLost,
+}
+
+/// Attaches the next leases of a mirror, and removes the mirror if none are left.
+pub(super) fn promote(
+    store: &Store,
+    applied: &mut Applied,
+    name: &str,
+    promotion: Promotion,
+    at: WallTime,
+) -> Result<(), Stop> {
+    let mirror = applied.mirrors.known(name).map_err(Rejection::from)?.clone();
+    // A copy, so that a rejection leaves the floor unchanged.
+    let mut next = applied.clone();
+    if !mirror.is_feed() && mirror.progress.source.is_some() {
+        let unseen = if promotion == Promotion::SourceLost { UNSEEN_REVISIONS } else { 0 };
+        let floor = mirror.progress.revision.get().saturating_add(unseen).saturating_add(1).min(REVISION_FLOOR_MAX);
+        let meta = next.mirrors.meta_mut();
+        meta.revision_floor = meta.revision_floor.max(Revision::new(floor));
+    }
+    let (mut done, is_last) = attach_leases(store, &next, name)?;
+    if is_last || promotion == Promotion::SourceLost {
+        // Paused, so that no step overwrites a key that has its lease back. If it is resumed instead, a comparison undoes this.
+        let progress = super::Progress { comparing: Some(Comparing::default()), ..mirror.progress.clone() };
+        let rest = (!is_last).then_some(Mirror { is_paused: true, is_switching: false, progress, ..mirror });
+        match &rest {
+            Some(rest) => done.internal.put(InternalKey::Mirror(name), rest),
+            None => done.internal.set(InternalKey::Mirror(name), None),
+        }
+        next.mirrors.set(name.to_owned(), rest);
+        next.mirrors.meta_mut().with_leases.remove(name);
+    }
+    if next.mirrors.0.meta != applied.mirrors.0.meta {
+        done.internal.put(MetaKey, &next.mirrors.0.meta);
+    }
+    applied.mirrors.clone_from(&next.mirrors);
+    take_over(store, applied, done, at)?;
+    Ok(())
+}
+
+/// Computes the puts that give the next keys their leases, and whether these are the last. Changes nothing.
+fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(Executed, bool), Stop> {
+    let records = internal::page(&store.internal, &lease_prefix(name), None, applied.internal.turn, KEYS_AT_ONCE + 1)?;
+    let mut scratch = Scratch::new(store, applied);
+    let (mut handled, mut bytes) = (Vec::new(), 0);
+    for (_, record) in records.iter().take(KEYS_AT_ONCE) {
+        if bytes >= BYTES_AT_ONCE {
+            break;
+        }
+        let (key, lease): (Key, SourceLease) = internal::decode(record)?;
+        if let Some(live) = scratch.find(key.as_bytes())? {
+            let value = store.users.value(key.as_bytes(), live)?;
+            bytes += value.len();
+            attach(&mut scratch, applied, &key, &value, lease)?;
+        }
+        handled.push(key);
+    }
+    let mut done = scratch.finish(true, Vec::new())?;
+    for key in &handled {
+        done.internal.set(LeaseKey(name, key.as_bytes()), None);
+    }
+    Ok((done, handled.len() == records.len()))
+}
+
+/// Writes a key again, with a lease.
+fn attach(
+    scratch: &mut Scratch<'_>,
+    applied: &Applied,
+    key: &Key,
+    value: &Bytes,
+    lease: SourceLease,
+) -> Result<(), Stop> {
+    let is_claim = claimed(key.as_bytes()) == Some(lease.id);
+    let Some(id) = local_lease(scratch, applied, key, lease, is_claim)? else { return Ok(()) };
+    scratch.put(key, value, id)?;
+    // The holder keeps its fencing token, and the waiters keep their order.
+    let is_past = lease.create_revision < applied.mirrors.next_revision(applied.revision);
+    if is_claim
+        && is_past
+        && lease.create_revision != Revision::ZERO
+        && let Some(Change::Put { create_revision, .. }) = scratch.changes.get_mut(key.as_bytes())
+    {
+        *create_revision = lease.create_revision;
+    }
+    Ok(())
+}
+
+/// Grants or restarts the lease for a key. It keeps its id, so that its holder can keep it alive here, unless an unrelated lease has
+/// that id.
+fn local_lease(
+    scratch: &mut Scratch<'_>,
+    applied: &Applied,
+    key: &Key,
+    source: SourceLease,
+    is_claim: bool,
+) -> Result<Option<LeaseId>, Stop> {
+    let ttl_ms = match source.ttl_ms {
+        0 if is_claim => CLAIM_TTL_MS,
+        0 => TTL_MAX_MS,
+        ttl_ms => ttl_ms.min(TTL_MAX_MS),
+    };
+    let rights: &[Right] = if is_claim { &[Right::Lock, Right::Write] } else { &[Right::Write] };
+    // The owner of a lease can delete its keys by revoking it.
+    let may_delete = |owner: &String| applied.users.check_user(owner, rights, Keys::one(key.as_bytes())).is_ok();
+    let mut id = source.id;
+    for _ in 0..ID_ATTEMPTS {
+        let Some(local) = scratch.leases.find(id)? else {
+            scratch.leases.grant(id, ttl_ms, None)?;
+            return Ok(Some(id));
+        };
+        // Granted for an earlier key, or left from when this cluster was the source.
+        let has_same_ttl = local.ttl_ms == ttl_ms || (is_claim && !local.is_ending());
+        if has_same_ttl && local.key.is_none() && local.owner.as_ref().is_none_or(may_delete) {
+            scratch.leases.restart(id, local);
+            return Ok(Some(id));
+        }
+        id = LeaseId::new((xxh3_64(&id.get().to_le_bytes()) & JSON_INTEGER_MAX).max(1));
+    }
+    Ok(None)
+}

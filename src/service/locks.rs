@@ -83,6 +83,15 @@ fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
         .map_err(|error| LockError::Name(error.to_string()))
 }
 
+/// Whether a key is a claim that lost its lease. A mirror below format level 9 leaves these, and so did `restore --prefix` of earlier
+/// releases. Nobody holds such a claim, and it never expires, so it must not block the lock.
+fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
+    // The length of a random lease id. A shorter suffix is more likely a client's own key.
+    let is_id =
+        |id: &[u8]| (10..=16).contains(&id.len()) && id.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    lease == LeaseId::ZERO && key.get(name.len() + 1..).is_some_and(is_id)
+}
+
 fn held(record: Record) -> Held {
     let Record { key, value, meta } = record;
     Held { key, lease: meta.lease, value, token: meta.create_revision }
@@ -138,8 +147,8 @@ impl Service {
         // Whoever asks again keeps its place.
         let register = Txn { compares: vec![absent], success: vec![put, look.clone()], failure: vec![look.clone()] };
         let mine = own(self.step(caller, register, deadline).await?, lease)?;
+        let mut before = Revision::new(mine.token.get() - 1);
         loop {
-            let before = Revision::new(mine.token.get() - 1);
             if before == Revision::ZERO {
                 return Ok(mine);
             }
@@ -154,6 +163,10 @@ impl Service {
                 return Err(WriteError::Rejected(Rejection::NoSuchLease { lease }).into());
             }
             let Some(other) = records.into_iter().next() else { return Ok(mine) };
+            if is_orphaned_claim(name, other.key.as_ref(), other.meta.lease) {
+                before = Revision::new(other.meta.create_revision.get() - 1);
+                continue;
+            }
             if key_of(name, other.meta.lease)? != other.key {
                 let may_read = self.check(caller, &[Right::Read], Keys::one(other.key.as_ref())).is_ok();
                 let shown = if may_read { other.key.into_bytes() } else { prefix_of(name) };
@@ -221,7 +234,10 @@ impl Service {
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
         let view = self.read(request, Some((&[Right::Lock, Right::Read], (&range).into()))).await?.view;
         let revision = view.revision();
-        let read = move || view.first_created(&range).map_err(|error| ServiceError::Read(error.into()));
+        let lock = name.to_vec();
+        let is_orphan = move |key: &[u8], lease| is_orphaned_claim(&lock, key, lease);
+        let read =
+            move || view.first_created_except(&range, is_orphan).map_err(|error| ServiceError::Read(error.into()));
         let first = self.scan(Some(deadline), read).await?;
         // What else stands there is no claim, and nobody's to tell.
         let first = first.filter(|record| key_of(name, record.meta.lease).is_ok_and(|key| key == record.key));

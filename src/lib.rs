@@ -26,3 +26,6 @@ pub mod transport;
 pub mod types;
 pub mod watch;
 pub mod workload;
+
+#[doc(hidden)]
+pub use sync::keep_feeds;

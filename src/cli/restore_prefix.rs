@@ -2,7 +2,9 @@
 //!
 //! Guarantees: all of it at one revision, or nothing; keys that are there already are refused or, with `--replace`, replaced;
 //! what was there stays in history. Leaves out: subtrees beyond the limits of a transaction, which are refused with the
-//! numbers; leases of keys, and their revisions of old, which mean nothing in another history.
+//! numbers; the old revisions of keys, which mean nothing in another history. `leases` handles keys that had a lease.
+
+mod leases;
 
 use std::ffi::OsString;
 use std::fs::Permissions;
@@ -12,16 +14,19 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use self::leases::Subtree;
 use super::Failure;
 use super::connect::Global;
 use super::facts::{self, size};
 use super::restore::{ask, fetch, restore_failure};
-use crate::api::model::{Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
+use crate::api::model::{
+    Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnReply, TxnRequest,
+};
 use crate::backup::plan::Plan;
 use crate::backup::rebuild::Reached;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
-use crate::client::{Client, ListOptions, WriteOptions};
+use crate::client::{Client, ListOptions};
 use crate::encryption::{self, Keyring};
 use crate::node;
 use crate::state::{RangeRead, Record};
@@ -142,10 +147,13 @@ impl PrefixArgs {
                 bytes_max: TXN_BYTES_MAX,
                 keys_only: false,
             };
-            Ok((machine.reader().view().range(&read)?, reached))
+            let view = machine.reader().view();
+            let page = view.range(&read)?;
+            let subtree = Subtree::new(&view, &page.records)?;
+            Ok((page, subtree, reached))
         });
         let read = reading.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-        let (page, reached) = read.map_err(restore_failure)?;
+        let (page, subtree, reached) = read.map_err(restore_failure)?;
         let bytes = page.records.iter().map(|record| record.key.as_bytes().len() + record.value.len()).sum::<usize>();
         if page.more || page.records.len() > KEYS_MAX || bytes + prefix.len() > TXN_BYTES_MAX {
             return Err(Failure::usage(format!(
@@ -154,7 +162,8 @@ impl PrefixArgs {
                 size(TXN_BYTES_MAX as u64)
             )));
         }
-        if page.records.is_empty() {
+        subtree.note_skipped_claims();
+        if subtree.records.is_empty() {
             return Err(Failure::refused(format!(
                 "cluster {} had no key with this prefix at revision {}; nothing was changed",
                 plan.cluster, reached.revision
@@ -163,15 +172,15 @@ impl PrefixArgs {
         if asks {
             ask(&format!(
                 "{} keys with {} from revision {} of cluster {} are written into {into}; {there} that are there are replaced.",
-                page.records.len(),
+                subtree.records.len(),
                 size(bytes as u64),
                 reached.revision,
                 plan.cluster
             ))
             .await?;
         }
-        let request = transaction(&prefix, page.records, self.replace);
-        write(global, &client, &request, there, &reached).await
+        let answer = subtree.write(&client, |records| transaction(&prefix, records, self.replace)).await?;
+        report(global, &answer, subtree.records.len(), there, &reached)
     }
 }
 
@@ -181,15 +190,7 @@ async fn there(client: &Client, range: &KeyRange) -> Result<u64, Failure> {
     Ok(client.list_page(range, None, options).await?.value.count)
 }
 
-async fn write(
-    global: &Global,
-    client: &Client,
-    request: &TxnRequest,
-    there: u64,
-    reached: &Reached,
-) -> Result<(), Failure> {
-    let keys = request.success.iter().filter(|op| matches!(op, TxnOp::Put(_))).count();
-    let answer = client.txn(request, WriteOptions::default()).await?.value;
+fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: &Reached) -> Result<(), Failure> {
     if !answer.succeeded {
         return Err(Failure::refused("a key with this prefix was made meanwhile; nothing was changed. Run it again"));
     }
@@ -215,7 +216,9 @@ fn transaction(prefix: &[u8], records: Vec<Record>, replace: bool) -> TxnRequest
     };
     let compare = if replace { Vec::new() } else { records.iter().map(absent).collect() };
     let delete = TxnOp::Delete(TxnDelete { selector: Selector::Prefix(prefix.to_vec().into()) });
-    let put = |record: Record| TxnOp::Put(TxnPut { key: record.key.into_bytes(), value: record.value, lease: 0 });
+    let put = |Record { key, value, meta }: Record| {
+        TxnOp::Put(TxnPut { key: key.into_bytes(), value, lease: meta.lease.get() })
+    };
     let success = replace.then_some(delete).into_iter().chain(records.into_iter().map(put)).collect();
     TxnRequest { compare, success, failure: Vec::new() }
 }

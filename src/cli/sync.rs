@@ -2,9 +2,12 @@
 //!
 //! Guarantees: how far a sync is behind is asked of the leader, who alone knows it. Leaves out: bringing the data over (`sync`).
 
+mod switch;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
+use self::switch::Switch;
 use super::Failure;
 use super::cluster::heading;
 use super::connect::Global;
@@ -188,18 +191,6 @@ pub(super) struct Verify {
     name: Name,
 }
 
-/// Switch over, without a loss: clients write here from then on, and the other cluster follows
-///
-/// Nobody writes there any more, the last changes are brought over, and the other cluster keeps its keys as they are here. It is done
-/// once 'sync list' shows no such sync here.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync switch shop")]
-pub(super) struct Switch {
-    /// Which
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
 /// End a sync as it stands, so that clients write here: for when the other cluster is lost
 ///
 /// What that one has and has not been brought over stays there. The answer tells how much that was when it was last seen.
@@ -226,9 +217,7 @@ impl SyncCommand {
             Self::Verify(Verify { name }) => {
                 (name, SyncOrder::Verify, "goes through all keys; 'quorate sync list' tells")
             }
-            Self::Switch(Switch { name }) => {
-                (name, SyncOrder::Switch, "is switched; it is done once 'quorate sync list' does not show it here")
-            }
+            Self::Switch(switch) => return switch.run(global).await,
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
         let sync = global.client()?.order_sync(&name, order).await?.value;
@@ -260,6 +249,7 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
         None => "how much is missing is not known: the sync was paused, or the leader tells nothing of the source"
             .to_owned(),
     };
+    switch::warn_of_low_level(global).await;
     tell(global, &sync, &format!("{name} has ended; clients write here; {here}; {lost}"))
 }
 
@@ -291,7 +281,7 @@ impl Add {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let ToSink { to, changes_only, hold, batch, secret_file, user, sasl } = self.sink;
         let declaration = SyncDeclaration {
-            sink: to.map(|sink| sink.to_string()),
+            sink: to.map(|sink| sink.as_str().to_owned()),
             changes_only,
             hold_bytes: hold.map(|hold| hold.0),
             batch,

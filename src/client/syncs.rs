@@ -3,11 +3,14 @@
 //! Guarantees: declaring the same again comes to the same. Leaves out: what is refused for them, which is [`Error::Refused`] of a write.
 
 use http::{HeaderValue, Method, header};
+use percent_encoding::percent_encode;
 
 use super::call::Call;
+use super::kv::SEGMENT;
 use super::{Answer, Client, Error};
-use crate::api::model::{SyncDeclaration, SyncInfo, SyncsReply};
-use crate::types::Name;
+use crate::api::model::{Code, LeaseReply, SyncDeclaration, SyncInfo, SyncsReply};
+use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::{Key, LeaseId, Name, Revision};
 
 /// What can be ordered of a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,5 +80,41 @@ impl Client {
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be so or not.
     pub async fn order_sync(&self, name: &Name, order: SyncOrder) -> Result<Answer<SyncInfo>, Error> {
         self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/{}", order.as_str()))).await?.json()
+    }
+
+    /// Starts a switchover even if the format level is too low to keep leases and fencing tokens.
+    ///
+    /// # Errors
+    /// As [`Self::order_sync`].
+    pub async fn force_switch(&self, name: &Name) -> Result<Answer<SyncInfo>, Error> {
+        self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/switch?force=true"))).await?.json()
+    }
+
+    /// Checks that the cluster could run a sync, without adding it.
+    pub(crate) async fn check_sync(&self, name: &Name, declaration: &SyncDeclaration) -> Result<(), Error> {
+        let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
+        let call = Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true"));
+        let json = HeaderValue::from_static("application/json");
+        self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await.map(drop)
+    }
+
+    /// Removes a sync only if it is paused.
+    pub(crate) async fn remove_paused_sync(&self, name: &Name) -> Result<(), Error> {
+        self.call(Call::write(Method::DELETE, format!("/v1/syncs/{name}?if_paused=true"))).await.map(drop)
+    }
+
+    /// A linearizable read that needs no permission and reads no key. Returns the revision.
+    pub(crate) async fn read_barrier(&self) -> Result<Revision, Error> {
+        Ok(self.leases(LeaseId::new(JSON_INTEGER_MAX)).await?.revision)
+    }
+
+    /// The TTL in seconds of the lease that a key is attached to. Permission to read the key is enough.
+    pub(crate) async fn lease_ttl(&self, lease: LeaseId, key: &Key) -> Result<u64, Error> {
+        let target = format!("/v1/leases/{lease}?key={}", percent_encode(key.as_ref(), SEGMENT));
+        match self.call(Call::read(Method::GET, target)).await {
+            // An earlier release does not know the parameter.
+            Err(error) if error.code() == Some(Code::BadRequest) => Ok(self.lease(lease).await?.value.ttl_seconds),
+            reply => Ok(reply?.json::<LeaseReply>()?.value.ttl_seconds),
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! Mirrors, as this node knows them, and changes of them.
+//! Mirrors and feeds on this node: their status, metrics, and the commands that change them.
 //!
-//! Guarantees: what is known here is as new as what is applied here; how far a source is ahead is known only where somebody asks it.
-//! Leaves out: fetching the data (`sync`).
+//! Only the leader knows how far a source is ahead. `sync` fetches the data, and `health` has the checks and alarms.
+
+mod health;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,11 +13,12 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::alarms::{Cause, Found};
+pub(crate) use self::health::SyncCheck;
+pub(super) use self::health::causes;
 use super::request::WriteError;
 use super::{Inner, Node};
 use crate::clock::Instant;
-use crate::state::{Level, Mirror, MirrorChange, Mirrors, Operation};
+use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
 use crate::types::{Revision, WallTime};
 use crate::watch;
 
@@ -42,24 +44,14 @@ pub struct SourceSeen {
 }
 
 impl SourceSeen {
+    /// Precedes a key's name at the end of [`Self::trouble`]. Alarms end before it, because every user can read them.
+    pub(crate) const KEY_MARK: &'static str = "; the key is ";
+
     /// About how many bytes are missing where everything up to a revision has arrived.
     #[must_use]
     pub fn bytes_behind(&self, reached: Revision) -> u64 {
         self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
     }
-}
-
-/// Mirrors that do not come further, as the leader tells.
-pub(super) fn causes(node: &Node) -> Found {
-    let mirrors = node.mirrors();
-    let stuck = mirrors.iter().filter_map(|(name, _)| Some((name.to_owned(), node.source_seen(name)?.trouble?)));
-    let cause = |detail| Cause {
-        name: "sync_stuck",
-        since: None,
-        detail,
-        action: "'quorate sync list' tells how far it is; docs/syncs.md what to do",
-    };
-    stuck.map(|(name, detail)| (name, cause(detail))).collect()
 }
 
 /// Tells how far mirrors are, at each scrape, as long as the node is there.
@@ -107,8 +99,12 @@ impl Collector for MirrorCollector {
     }
 }
 
-/// What was seen of all sources, by the names of the mirrors.
-pub(super) type SourcesSeen = Mutex<BTreeMap<String, SourceSeen>>;
+/// What this node knows about syncs beyond the replicated state.
+#[derive(Default)]
+pub(super) struct SourcesSeen {
+    by_name: Mutex<BTreeMap<String, SourceSeen>>,
+    health: health::Health,
+}
 
 impl Node {
     /// All mirrors; none while the node starts.
@@ -137,26 +133,77 @@ impl Node {
         urls.filter(|url| !url.is_empty()).collect()
     }
 
-    /// Changes mirrors; raises the format level where that takes it. It is so on return, and known here.
+    /// The format level that this node has applied.
+    pub(crate) fn applied_level(&self) -> Level {
+        self.0.raft.get().map_or(Level::FIRST, |raft| raft.reader().applied().level)
+    }
+
+    /// Changes mirrors, and raises the format level up to [`Level::FEEDS`] if the change needs it. On return the change is applied on
+    /// this node.
     ///
     /// # Errors
     /// As [`Self::write`], and as [`Self::raise_level`].
     pub async fn change_mirrors(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
+        self.raft().map_err(WriteError::NotReady)?;
+        change.check_keys()?;
         let needed = match &change {
             MirrorChange::Add { prefixes, .. } if prefixes.is_empty() => Level::FEEDS,
-            MirrorChange::Declare { .. } => Level::FEEDS,
-            _ => Level::MIRRORS,
+            change => change.level(),
         };
-        if raft.reader().applied().level < needed {
+        if needed >= Level::CHECKED_APPLY {
+            self.has_level(needed)?;
+        } else if self.applied_level() < needed {
             self.raise_level(needed, deadline).await?;
         }
+        match change {
+            MirrorChange::Remove { .. } | MirrorChange::CompleteSwitch { .. } | MirrorChange::RemovePaused { .. } => {
+                self.promote_mirror(change, deadline).await
+            }
+            change => self.propose_mirror_change(change, deadline).await.map(drop),
+        }
+    }
+
+    /// Returns whether this node has applied the change.
+    async fn propose_mirror_change(&self, change: MirrorChange, deadline: Instant) -> Result<bool, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
         self.command(Operation::Mirror(change), deadline).await?;
-        if !raft.leads() {
-            // Where this fails it is done all the same.
-            let _ = raft.read_barrier(deadline).await;
+        // The change is committed even if the barrier fails.
+        Ok(raft.leads() || raft.read_barrier(deadline).await.is_ok())
+    }
+
+    /// Repeats a removal until the mirror is gone: each command attaches a limited number of leases.
+    async fn promote_mirror(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
+        let name = change.name();
+        let mut is_current = self.propose_mirror_change(change.clone(), deadline).await?;
+        let is_unfinished = |mirror: &Mirror| mirror.is_paused || mirror.is_switching;
+        while self.applied_level() >= Level::CHECKED_APPLY
+            && (!is_current || self.mirrors().get(name).is_some_and(is_unfinished))
+        {
+            is_current = match self.propose_mirror_change(change.clone(), deadline).await {
+                Ok(is_current) => is_current,
+                Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { .. }))) => break,
+                Err(error) => {
+                    let why = format!(
+                        "the promotion of the sync {name} has begun and may be unfinished; repeat it ({error})"
+                    );
+                    return Err(WriteError::OutcomeUnknown(why));
+                }
+            };
         }
         Ok(())
+    }
+
+    /// Removes a mirror only if it is paused.
+    pub(crate) async fn remove_paused_mirror(&self, name: &str, deadline: Instant) -> Result<(), WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        raft.read_barrier(deadline).await.map_err(|error| WriteError::before(super::read::barrier_error(error)))?;
+        let name = name.to_owned();
+        let change = match self.mirrors().get(&name) {
+            Some(mirror) if !mirror.is_paused => return Err(Rejection::from(MirrorRefusal::Moved { name }).into()),
+            _ if self.applied_level() >= Level::CHECKED_APPLY => MirrorChange::RemovePaused { name },
+            _ => MirrorChange::Remove { name },
+        };
+        self.change_mirrors(change, deadline).await
     }
 
     /// Up to which revision of its source a mirror has everything, as far as that is known here.
@@ -169,12 +216,12 @@ impl Node {
     /// What is known here of the source of a mirror; `None` if another node brings it further.
     #[must_use]
     pub fn source_seen(&self, mirror: &str) -> Option<SourceSeen> {
-        self.leads().then(|| self.0.sources.lock().get(mirror).cloned()).flatten()
+        self.leads().then(|| self.0.sources.by_name.lock().get(mirror).cloned()).flatten()
     }
 
     /// Takes note of the source of a mirror; `None` once another node brings it further.
     pub fn note_source(&self, mirror: &str, seen: Option<SourceSeen>) {
-        let mut sources = self.0.sources.lock();
+        let mut sources = self.0.sources.by_name.lock();
         match seen {
             Some(seen) => drop(sources.insert(mirror.to_owned(), seen)),
             None => drop(sources.remove(mirror)),

@@ -58,6 +58,7 @@ pub use membership::{
     Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
 };
 pub use mirrors::SourceSeen;
+pub(crate) use mirrors::SyncCheck;
 pub use neighbours::{Neighbour, advised_rtt};
 pub use open_files::OpenFiles;
 pub use recover::{Founding, NewCluster, Opened, RecoverError, RecoverError as RefoundingError, Survivor, Unfinished};

@@ -7,7 +7,9 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, range, unread};
+use super::follow::drop_invalid_keys;
+use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, bound_after, range, unread};
+use super::source::Source;
 use crate::api::model::{Code, Record, SyncPart};
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
@@ -32,7 +34,7 @@ impl Keeper {
     /// Compares everything with the source as it was at one revision, and mends what differs.
     pub(super) async fn compare(
         &mut self,
-        source: &Client,
+        source: &Source,
         parts: &[SyncPart],
         mut at: Progress,
         newest: Revision,
@@ -41,6 +43,12 @@ impl Keeper {
         let (mut by_key, mut listing) = (None, None);
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = parts.get(comparing.part as usize) else {
+                match Box::pin(self.scan_leases(source, parts, &at)).await {
+                    Err(Stop::Compacted) if newest > at.revision => {
+                        return self.begin_comparing(&at, newest).await.map(drop);
+                    }
+                    scanned => scanned?,
+                }
                 let now = Progress { comparing: None, ..at.clone() };
                 return self.note(&mut at, now).await;
             };
@@ -48,7 +56,7 @@ impl Keeper {
                 *part == comparing.part && (until.is_none() || comparing.behind < *until)
             };
             if !by_key.as_ref().is_some_and(is_behind) {
-                match self.alike(source, part, &comparing, at.revision).await {
+                match self.alike(&source.client, part, &comparing, at.revision).await {
                     Err(Stop::Compacted) if newest > at.revision => {
                         // What was compared until then is compared once more: each key that differs has to be found.
                         return self.begin_comparing(&at, newest).await.map(drop);
@@ -62,14 +70,15 @@ impl Keeper {
                 }
                 continue;
             }
-            let there = match there(source, part, &comparing, at.revision, &mut listing).await {
+            let there = match there(&source.client, part, &comparing, at.revision, &mut listing).await {
                 Err(Stop::Compacted) if newest > at.revision => {
                     return self.begin_comparing(&at, newest).await.map(drop);
                 }
                 there => there?,
             };
             let here = self.here(&part.into, comparing.behind.as_ref()).await?;
-            for step in differences(&at, comparing, there, here, &part.into) {
+            for mut step in differences(&at, comparing, there, here, &part.into) {
+                drop_invalid_keys(source, parts, &mut step).await?;
                 let now = step.now.clone();
                 self.name_differing(&at, &step);
                 self.take(&at, vec![step]).await?;
@@ -111,12 +120,14 @@ impl Keeper {
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(Alike::Differs(None)),
             Err(error) => return Err(error.into()),
         };
-        let last = there.last.map(|last| last.slice(part.from.len()..));
+        let last = there.last.map(|last| without_prefix(&last, &part.from));
         let mut own = range(&part.into, comparing.behind.as_ref())?;
         if let Some(last) = &last {
-            let end = [part.into.as_bytes(), last, &[0]].concat();
-            own = KeyRange::new(own.start().clone(), Some(end.into()))
-                .map_err(|error| Stop::Trouble(error.to_string()))?;
+            match KeyRange::new(own.start().clone(), Some(bound_after(&part.into, last))) {
+                Ok(range) => own = range,
+                // Both bounds are too long to be keys here.
+                Err(_) => return Ok(Alike::Differs(Some(last.clone()))),
+            }
         }
         let (view, skip) = (self.view(None).await?, part.into.len());
         let here = host::blocking(move || view.digest(&own, skip, there.keys as usize + 1, usize::MAX)).await;
@@ -140,6 +151,11 @@ impl Keeper {
         let kept = |one: state::Record| (one.key.as_bytes().slice(prefix.len()..), is_free(&one).then_some(one.value));
         Ok(Side { records: page.records.into_iter().map(kept).collect(), more: page.more })
     }
+}
+
+/// A key of the source without its prefix. Does not panic on a key that the source should not have sent.
+fn without_prefix(key: &Bytes, prefix: &str) -> Bytes {
+    key.slice(prefix.len().min(key.len())..)
 }
 
 /// A listing at the source that can go on: of what, behind which key, and its cursor. Whoever begins one has all its keys counted.
@@ -182,7 +198,7 @@ struct Side {
 
 impl Side {
     fn new(prefix: &str, items: Vec<Record>, more: bool) -> Self {
-        let record = |item: Record| (item.key.slice(prefix.len()..), Some(item.value.unwrap_or_default()));
+        let record = |item: Record| (without_prefix(&item.key, prefix), Some(item.value.unwrap_or_default()));
         Self { records: items.into_iter().map(record).collect(), more }
     }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::EventSink;
 use super::event::{Event, Sign, Teller};
 use super::files::Files;
 use super::keeper::{Keeper, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, Stop, covering, range};
@@ -28,6 +29,7 @@ const SIGN_INTERVAL: Duration = Duration::from_secs(60);
 struct Line {
     declaration: SyncDeclaration,
     files: Files,
+    sink: Option<EventSink>,
     teller: Teller,
     taker: Option<Taker>,
 }
@@ -36,7 +38,10 @@ impl Line {
     async fn reach(&mut self) -> Result<&mut Taker, String> {
         Ok(match &mut self.taker {
             Some(taker) => taker,
-            none => none.insert(Taker::reach(&self.declaration, &self.files).await?),
+            none => none.insert(match &self.sink {
+                Some(sink) => Taker::Given(sink.clone()),
+                None => Taker::reach(&self.declaration, &self.files).await?,
+            }),
         })
     }
 
@@ -55,7 +60,8 @@ impl Keeper {
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
         let own = self.node.status_without_sizes().cluster_id;
         let teller = Teller::new(own, declaration.data.clone());
-        let mut line = Line { declaration: declaration.clone(), files: self.files.clone(), teller, taker: None };
+        let (files, sink) = (self.files.clone(), self.sink.clone());
+        let mut line = Line { declaration: declaration.clone(), files, sink, teller, taker: None };
         // It falls behind also while the sink is away.
         self.saw(self.node.revision());
         // Whoever declares one wants to know at once whether that will do, also while there is nothing to tell.
@@ -203,9 +209,10 @@ impl Keeper {
         until: Instant,
     ) -> Result<(), Stop> {
         let found = tokio::select! {
+            biased;
+            () = self.changed(at, |_| false) => return Err(Stop::Changed),
             found = follower.next() => Some(found),
             () = tokio::time::sleep_until(until) => None,
-            () = self.changed(at, |_| false) => return Err(Stop::Changed),
         };
         match found {
             None => {}

@@ -5,6 +5,7 @@
 
 use std::path::{Component, PathBuf};
 
+use super::sinks::webhook_key;
 use crate::api::model::SyncDeclaration;
 use crate::codec::text;
 use crate::tls::ClientTls;
@@ -33,6 +34,15 @@ impl Files {
         let bytes = std::fs::read(&path).map_err(|error| wrong(error.to_string()))?;
         let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
         Ok(text.trim().to_owned())
+    }
+
+    /// Checks that all files of a declaration can be used. The error never quotes their contents.
+    pub(super) fn check(&self, declaration: &SyncDeclaration) -> Result<(), String> {
+        self.token(declaration)?;
+        if let Some(name) = &declaration.secret_file {
+            webhook_key(&self.line(name)?).map_err(|error| format!("{name}: {error}"))?;
+        }
+        self.tls(declaration).map(drop)
     }
 
     /// The token or password of a declaration.

@@ -7,8 +7,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::files::Files;
+use super::switch::Attempt;
+use super::{Context, EventSink};
 use crate::api::model::{Code, SyncDeclaration};
 use crate::client::Error;
 use crate::clock::{self, Instant};
@@ -18,7 +22,8 @@ use crate::state::{
     Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Page, Progress, RangeRead, Rejection, StateView,
 };
 use crate::storage::Order;
-use crate::types::{KeyRange, Revision};
+use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::{KeyRange, Revision, redact_urls};
 use crate::watch;
 
 /// How long one command may take.
@@ -27,6 +32,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pauses between tries.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+const SWITCH_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// So many revisions are remembered by when they were seen; behind them only the newest.
 const AHEAD_MAX: usize = 1_000;
@@ -41,7 +47,15 @@ pub(super) struct Keeper {
     pub(super) name: String,
     pub(super) news: watch::Receiver<Mirrors>,
     pub(super) files: Files,
+    /// Receives the events of a feed in place of its declared sink.
+    pub(super) sink: Option<EventSink>,
+    /// For work that must outlive this keeper, until the node stops.
+    pub(super) tasks: TaskTracker,
+    pub(super) stopping: CancellationToken,
     pub(super) seen: SourceSeen,
+    /// The position of the source's member that is tried first.
+    pub(super) member: usize,
+    pub(super) attempt: Attempt,
     /// When revisions were first seen that it does not have yet; the oldest first.
     ahead: VecDeque<(Instant, Revision)>,
     /// How many revisions and bytes of them came so far.
@@ -55,6 +69,16 @@ pub(super) enum Stop {
     /// What was to be read was given up.
     Compacted,
     Trouble(String),
+}
+
+impl Stop {
+    /// The reason, for a message.
+    pub(super) fn into_reason(self) -> String {
+        match self {
+            Self::Trouble(why) => why,
+            Self::Changed | Self::Compacted => "the sync or its source changed meanwhile; try again".to_owned(),
+        }
+    }
 }
 
 impl From<Error> for Stop {
@@ -79,8 +103,10 @@ impl From<WriteError> for Stop {
 }
 
 impl Keeper {
-    pub(super) fn new(node: Node, name: String, news: watch::Receiver<Mirrors>, files: Files) -> Self {
-        Self { node, name, news, files, seen: SourceSeen::default(), ahead: VecDeque::new(), came: (0, 0) }
+    pub(super) fn new(context: Context, name: String, news: watch::Receiver<Mirrors>) -> Self {
+        let Context { node, files, sink, tasks, stopping } = context;
+        let (seen, attempt, ahead) = (SourceSeen::default(), Attempt::inherited(), VecDeque::new());
+        Self { node, name, news, files, sink, tasks, stopping, seen, member: 0, attempt, ahead, came: (0, 0) }
     }
 
     /// Never ends by itself.
@@ -96,7 +122,9 @@ impl Keeper {
                 }
                 Err(Stop::Trouble(why)) => {
                     self.tell(Some(why));
-                    tokio::time::sleep(pause).await;
+                    // The source may be read-only during a switchover, so its rounds do not back off as far.
+                    let is_switching = self.node.mirrors().get(&self.name).is_some_and(|mirror| mirror.is_switching);
+                    tokio::time::sleep(if is_switching { pause.min(SWITCH_PAUSE_MAX) } else { pause }).await;
                     pause = (pause * 2).min(RETRY_PAUSE_MAX);
                 }
             }
@@ -111,16 +139,22 @@ impl Keeper {
         let mirror = self.node.mirrors().get(&self.name).cloned().ok_or(Stop::Changed)?;
         let declaration: SyncDeclaration = serde_json::from_slice(&mirror.declaration)
             .map_err(|error| Stop::Trouble(format!("its declaration can't be read: {error}")))?;
-        match mirror.is_feed() {
-            true => self.feed(mirror, &declaration).await,
-            false => self.mirror(mirror, &declaration).await,
+        if mirror.is_feed() {
+            return Box::pin(self.feed(mirror, &declaration)).await;
         }
+        if mirror.is_switching {
+            return Box::pin(self.switch(mirror, &declaration)).await;
+        }
+        self.attempt = Attempt::none();
+        Box::pin(self.mirror(mirror, &declaration)).await
     }
 
     /// Has everybody know what hinders it, if anything does.
     pub(super) fn tell(&mut self, trouble: Option<String>) {
+        // Errors of libraries and of the other cluster may quote URLs.
+        let trouble = trouble.map(|why| redact_urls(&why));
         if let Some(why) = trouble.as_ref().filter(|why| self.seen.trouble.as_ref() != Some(why)) {
-            tracing::warn!(sync = self.name, why, "a sync does not come further");
+            tracing::warn!(sync = self.name, why, "a sync is stuck");
         }
         let reached = self.node.mirrors().get(&self.name).map_or(Revision::ZERO, |mirror| mirror.progress.revision);
         while self.ahead.front().is_some_and(|(_, revision)| *revision <= reached.max(self.seen.reached)) {
@@ -151,7 +185,11 @@ impl Keeper {
 
     /// Brings steps into the state.
     pub(super) async fn take(&mut self, was: &Progress, steps: Vec<MirrorStep>) -> Result<(), Stop> {
-        let change = MirrorChange::Take { name: self.name.clone(), was: was.clone(), steps };
+        self.propose(MirrorChange::Take { name: self.name.clone(), was: was.clone(), steps }).await
+    }
+
+    /// Applies a change that makes progress.
+    pub(super) async fn propose(&mut self, change: MirrorChange) -> Result<(), Stop> {
         self.node.change_mirrors(change, clock::now() + COMMAND_TIMEOUT).await?;
         self.tell(None);
         Ok(())
@@ -207,6 +245,7 @@ impl Keeper {
     /// Waits, unless there is something else to do.
     pub(super) async fn rest(&mut self, period: Duration, at: &Progress) -> Result<(), Stop> {
         tokio::select! {
+            biased;
             () = tokio::time::sleep(period) => Ok(()),
             () = self.changed(at, |mirror| mirror.is_switching) => Err(Stop::Changed),
         }
@@ -233,6 +272,14 @@ pub(super) fn range(prefix: &str, behind: Option<&Bytes>) -> Result<KeyRange, St
     let all = KeyRange::prefix(prefix.to_owned()).map_err(wrong)?;
     match behind {
         None => Ok(all),
-        Some(behind) => KeyRange::new([prefix.as_bytes(), behind, &[0]].concat(), all.end().cloned()).map_err(wrong),
+        Some(behind) => KeyRange::new(bound_after(prefix, behind), all.end().cloned()).map_err(wrong),
     }
+}
+
+/// The bound just after a key, given as prefix and rest. The key may be too long: no valid key lies between it and its truncation.
+pub(super) fn bound_after(prefix: &str, rest: &[u8]) -> Bytes {
+    let mut bound = [prefix.as_bytes(), rest].concat();
+    bound.truncate(KEY_BYTES_MAX);
+    bound.push(0);
+    bound.into()
 }

@@ -5,20 +5,27 @@
 //! deletes nothing; a sink is told of each change at least once. Leaves out: that each change counts once, and that nobody else writes
 //! where a mirror does (`state::mirrors`).
 
+mod checks;
 mod compare;
 mod declared;
 mod event;
 mod feed;
 mod files;
+mod follow;
 mod keeper;
+mod leases;
 mod mirror;
 mod sinks;
+mod source;
+mod switch;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -26,6 +33,7 @@ pub(crate) use self::declared::declare;
 use self::files::Files;
 use self::keeper::Keeper;
 use crate::api::model::SyncDeclaration;
+use crate::host;
 use crate::node::Node;
 use crate::state::Mirror;
 
@@ -46,13 +54,42 @@ struct Kept {
     stop: CancellationToken,
 }
 
-/// Brings all syncs of a node further that has started, until it stops. What they refer to lies in `files`.
+/// Receives the JSON of each event of a feed, in order.
+pub(crate) type EventSink = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// What all keepers of a node share.
+#[derive(Clone)]
+struct Context {
+    node: Node,
+    files: Files,
+    sink: Option<EventSink>,
+    tasks: TaskTracker,
+    stopping: CancellationToken,
+}
+
+/// Runs the syncs of a started node until it stops. `files` is the directory with their secrets and certificates.
 pub(crate) async fn keep(node: Node, files: PathBuf, stopping: CancellationToken) {
+    let (files, tasks) = (Files(files), TaskTracker::new());
+    checks::install(&node, files.clone());
+    host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));
+    run_keepers(Context { node, files, sink: None, tasks, stopping }).await;
+}
+
+/// Runs only the feeds of a started node, and delivers their events to `sink`. For the simulation, which has no sockets or files.
+#[doc(hidden)]
+pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken) {
+    let (files, tasks) = (Files(PathBuf::new()), TaskTracker::new());
+    run_keepers(Context { node, files, sink: Some(sink), tasks, stopping }).await;
+}
+
+async fn run_keepers(context: Context) {
+    let Context { node, tasks, stopping, .. } = &context;
     let Some(mut news) = node.mirror_news() else { return };
-    let (tasks, mut kept) = (TaskTracker::new(), BTreeMap::<String, Kept>::new());
+    let mut kept = BTreeMap::<String, Kept>::new();
     while !stopping.is_cancelled() {
         let mirrors = news.borrow_and_update().clone();
-        let wanted = |name: &str| mirrors.get(name).filter(|mirror| node.leads() && !mirror.is_paused);
+        let runs = |mirror: &&Mirror| node.leads() && !mirror.is_paused && (mirror.is_feed() || context.sink.is_none());
+        let wanted = |name: &str| mirrors.get(name).filter(runs);
         kept.retain(|name, kept| {
             let stays = wanted(name).is_some_and(|mirror| mirror.declaration == kept.declaration);
             if !stays {
@@ -64,10 +101,10 @@ pub(crate) async fn keep(node: Node, files: PathBuf, stopping: CancellationToken
         for (name, mirror) in mirrors.iter() {
             if !kept.contains_key(name) && wanted(name).is_some() {
                 let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());
-                let keeper = Keeper::new(node.clone(), name.to_owned(), news.clone(), Files(files.clone()));
+                let keeper = Keeper::new(context.clone(), name.to_owned(), news.clone());
                 let until = stop.clone();
                 // It is large: a feed may speak to any kind of sink.
-                tasks.spawn(async move { until.run_until_cancelled(Box::pin(keeper.run())).await });
+                host::spawn(tasks, async move { until.run_until_cancelled(Box::pin(keeper.run())).await });
                 kept.insert(name.to_owned(), Kept { declaration, stop });
             }
         }

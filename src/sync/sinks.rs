@@ -17,6 +17,8 @@ use futures::stream;
 use self::kafka::Kafka;
 use self::nats::Nats;
 use self::webhook::Webhook;
+pub(super) use self::webhook::key_of as webhook_key;
+use super::EventSink;
 use super::event::Event;
 use super::files::Files;
 use crate::api::model::SyncDeclaration;
@@ -30,6 +32,8 @@ pub(super) enum Taker {
     Webhook(Webhook),
     Nats(Nats),
     Kafka(Kafka),
+    /// A function in place of the declared sink.
+    Given(EventSink),
 }
 
 impl Taker {
@@ -49,6 +53,13 @@ impl Taker {
             Self::Webhook(webhook) => webhook.take(events).await,
             Self::Nats(nats) => nats.take(events).await,
             Self::Kafka(kafka) => kafka.take(events).await,
+            Self::Given(sink) => {
+                while let Some(event) = events.first() {
+                    sink(event.json.clone()).await?;
+                    events.remove(0);
+                }
+                Ok(())
+            }
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::{HostPort, InvalidValue};
+use super::{HostPort, InvalidValue, redact_url, redact_url_and_path};
 
 /// The longest name of a topic of Kafka, and the longest subject that is taken, in bytes.
 const TOPIC_BYTES_MAX: usize = 249;
@@ -15,7 +15,7 @@ const FORMS: &str = "it must be like https://hooks.example/quorate, nats://10.0.
                      nats+tls:// and kafka+tls:// are encrypted";
 
 /// See the module.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Sink {
     text: String,
     kind: SinkKind,
@@ -44,6 +44,13 @@ pub struct Brokers {
 }
 
 impl Sink {
+    /// The URL of a sink, valid or not, without the parts that may be secret. The path of a webhook is often its credential.
+    #[must_use]
+    pub fn redact(text: &str) -> String {
+        let is_broker = text.starts_with("nats") || text.starts_with("kafka");
+        if is_broker { redact_url(text) } else { redact_url_and_path(text) }
+    }
+
     /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -57,6 +64,13 @@ impl Sink {
     }
 }
 
+impl fmt::Debug for Sink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Sink").field(&Self::redact(&self.text)).finish()
+    }
+}
+
+/// The full URL, which parses to the same sink. Use [`Sink::redact`] for output.
 impl fmt::Display for Sink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
@@ -67,7 +81,7 @@ impl FromStr for Sink {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let invalid = |why: &str| InvalidValue::new(format!("'{text}' {why}; {FORMS}"));
+        let invalid = |why: &str| InvalidValue::new(format!("'{}' {why}; {FORMS}", Self::redact(text)));
         let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid("is no URL"))?;
         if rest.split('/').next().unwrap_or_default().contains('@') {
             // It would stand in the state of every member, and in each list.
@@ -97,6 +111,10 @@ impl FromStr for Sink {
 }
 
 fn brokers(rest: &str, port: u16, is_encrypted: bool, is_name: fn(&str) -> bool) -> Result<Brokers, String> {
+    // The errors below quote parts of the URL.
+    if redact_url(rest).split('/').next() != rest.split('/').next() {
+        return Err("has credentials or a query in place of its servers".to_owned());
+    }
     let (hosts, name) = rest.split_once('/').unwrap_or((rest, ""));
     let server = |host: &str| {
         // The port of an IPv6 address stands behind its bracket.
@@ -108,7 +126,7 @@ fn brokers(rest: &str, port: u16, is_encrypted: bool, is_name: fn(&str) -> bool)
     if !is_name(name) {
         return Err(match name {
             "" => "does not say under which name events are to be filed there".to_owned(),
-            name => format!("has the name '{name}', which can't be one there"),
+            _ => "has a subject or topic that can't be one there".to_owned(),
         });
     }
     Ok(Brokers { servers, name: name.to_owned(), is_encrypted })
@@ -146,6 +164,18 @@ mod tests {
         let servers: Vec<String> = brokers.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["[::1]:9092", "b:9093"]);
         assert_eq!((brokers.name.as_str(), brokers.is_encrypted), ("t", true));
+    }
+
+    #[test]
+    fn errors_and_debug_output_hide_secrets() {
+        for text in
+            ["https://a/secret#c", "htps://a/secret", "kafka://a/b?secret", "nats://u:secret/x@a/b", "nats://a?secret"]
+        {
+            let error = text.parse::<Sink>().unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
+        }
+        let sink: Sink = "https://a/secret?token=secret".parse().unwrap();
+        assert_eq!(format!("{sink:?}"), "Sink(\"https://a/***?***\")");
     }
 
     #[test]

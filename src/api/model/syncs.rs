@@ -14,7 +14,7 @@ use utoipa::{PartialSchema, ToSchema};
 use super::Invalid;
 use super::kv::schema_of;
 use crate::state::MirrorChange;
-use crate::types::{BaseUrl, Brokers, Name, Sink, SinkKind};
+use crate::types::{BaseUrl, Brokers, Name, Sink, SinkKind, redact_url};
 
 /// Keys that are kept in step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ pub struct SyncInfo {
     pub name: String,
     /// URLs of the nodes of the source; none if there is a sink.
     pub source: Vec<String>,
-    /// Who is told of changes.
+    /// The sink. Its query, and the path of a webhook, are shown as `***`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
     /// Which keys.
@@ -195,6 +195,13 @@ const PERIOD_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 60 * 60 * 1_000;
 const VERIFY_MS: RangeInclusive<u64> = 60_000..=10 * 365 * 24 * 60 * 60 * 1_000;
 
 impl SyncDeclaration {
+    /// The same declaration without the parts of its URLs that may be secret, for output.
+    #[must_use]
+    pub fn redacted(self) -> Self {
+        let source = self.source.iter().map(|url| redact_url(url)).collect();
+        Self { source, sink: self.sink.as_deref().map(Sink::redact), ..self }
+    }
+
     /// The command that declares this.
     ///
     /// # Errors
@@ -226,6 +233,13 @@ impl SyncDeclaration {
             return Err(Invalid::request("`data` needs an entry at least, such as {\"from\": \"shop/\"}"));
         }
         for url in &self.source {
+            if redact_url(url) != *url {
+                let remedy = "put the token in a file, and name it in `token_file`";
+                return Err(Invalid::request(format!(
+                    "`source`: '{}' has credentials or a query; {remedy}",
+                    redact_url(url)
+                )));
+            }
             url.parse::<BaseUrl>().map_err(|error| Invalid::request(format!("`source`: {error}")))?;
         }
         if self.cert_file.is_some() != self.cert_key_file.is_some() {

@@ -1,6 +1,9 @@
 //! What a watch of several parts brings over, and which sources are refused.
 
 use super::*;
+use crate::api::model::WatchEvent;
+use crate::sync::follow::step;
+use crate::sync::keeper::covering;
 
 #[test]
 fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
@@ -11,7 +14,7 @@ fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
     let Ok(all) = covering(["", "b"].into_iter()) else { panic!() };
     assert_eq!((all.start().len(), all.end()), (0, None));
     let delete = |key: &'static str| WatchEvent::Delete { key: key.into(), mod_revision: 5, prev: None };
-    let found = step(&Progress::default(), &parts, 5, vec![delete("b/1"), delete("c/1"), delete("d/1")]);
+    let found = step(&Progress::default(), &parts, 5, vec![delete("b/1"), delete("c/1"), delete("d/1")]).step;
     assert_eq!(found.writes, [("x/1".into(), None), ("d/1".into(), None)]);
     assert_eq!(found.now.revision, Revision::new(5));
 }

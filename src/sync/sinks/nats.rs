@@ -33,7 +33,9 @@ impl Nats {
         options = match (declaration.user.clone(), files.token(declaration)?) {
             (Some(user), Some(password)) => options.user_and_password(user, password),
             (_, Some(token)) if token.starts_with(CREDENTIALS) => {
-                options.credentials(&token).map_err(|error| format!("the credentials for NATS: {error}"))?
+                // The parser's error may quote the seed.
+                let invalid = |_| "the token file is not a valid NATS credentials file".to_owned();
+                options.credentials(&token).map_err(invalid)?
             }
             (_, Some(token)) => options.token(token),
             (_, None) => options,

@@ -103,11 +103,13 @@ fn fitting(events: &[Event], most: usize) -> usize {
     events.iter().take(most).take_while(fits).count().max(1)
 }
 
-fn key_of(secret: &str) -> Result<hmac::Key, String> {
+/// The signing key in a secret file.
+pub(in crate::sync) fn key_of(secret: &str) -> Result<hmac::Key, String> {
     let bytes = match secret.strip_prefix(SECRET_PREFIX) {
-        Some(encoded) => STANDARD
-            .decode(encoded)
-            .map_err(|error| format!("the secret is not base64 behind {SECRET_PREFIX}: {error}"))?,
+        // The decoder's error would quote a byte of the secret.
+        Some(encoded) => {
+            STANDARD.decode(encoded).map_err(|_| format!("the secret is not base64 after {SECRET_PREFIX}"))?
+        }
         None => secret.as_bytes().to_vec(),
     };
     if bytes.is_empty() {

@@ -1,0 +1,133 @@
+//! Checks before a sync is added or switched, and the alarms of syncs.
+//!
+//! The checks need files and the other cluster, so `sync` installs them here, where `service` can reach them.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::SourceSeen;
+use crate::clock::{self, Instant};
+use crate::node::alarms::{Cause, Found};
+use crate::node::{Node, WriteError};
+use crate::state::{Mirror, MirrorRefusal, Rejection};
+
+/// How long a failed switchover is reported, unless another one starts.
+const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
+
+/// A check ends this long before the request's deadline, so that the client receives the reason.
+const ANSWER_TIME: Duration = Duration::from_millis(250);
+
+/// A check that changes nothing.
+#[derive(Debug, Clone)]
+pub(crate) enum SyncCheck {
+    /// This node can read the files that a declaration names.
+    Files(Bytes),
+    /// As `Files`, and this node can read and watch the keys at the declaration's source.
+    Source(Bytes),
+    /// A switchover of a mirror can finish. With `force`, also if the format level is too low to keep leases and fencing tokens.
+    Switch { name: String, force: bool },
+}
+
+type Checker = Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// The checks, and the problems that are found outside the replication of a sync.
+#[derive(Default)]
+pub(super) struct Health {
+    checker: OnceLock<Checker>,
+    /// Why this node cannot use the files of a sync, by name.
+    file_problems: Mutex<BTreeMap<String, String>>,
+    /// When and why the last switchover was rolled back, by name.
+    failed_switches: Mutex<BTreeMap<String, (Instant, String)>>,
+}
+
+impl Node {
+    /// Installs the function that runs checks.
+    pub(crate) fn set_sync_checker(&self, checker: Checker) {
+        let _ = self.0.sources.health.checker.set(checker);
+    }
+
+    /// Runs a check. A node that runs no syncs has none.
+    pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
+        let Some(checker) = self.0.sources.health.checker.get() else { return Ok(()) };
+        let time = deadline.saturating_duration_since(clock::now()).saturating_sub(ANSWER_TIME);
+        let checked = tokio::time::timeout(time.max(ANSWER_TIME), checker(self.clone(), check.clone())).await;
+        let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
+        checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
+            let refusal = match check {
+                SyncCheck::Switch { name, .. } => MirrorRefusal::CannotSwitch(format!(
+                    "the sync {name} cannot switch, and nothing was changed: {why}"
+                )),
+                SyncCheck::Files(_) | SyncCheck::Source(_) => MirrorRefusal::Invalid(why),
+            };
+            Rejection::from(refusal).into()
+        })
+    }
+
+    /// Replaces the list of syncs whose files this node cannot use.
+    pub(crate) fn note_sync_file_problems(&self, problems: BTreeMap<String, String>) {
+        *self.0.sources.health.file_problems.lock() = problems;
+    }
+
+    /// Records why a switchover was rolled back; `None` clears the record.
+    pub(crate) fn note_failed_switch(&self, name: &str, reason: Option<String>) {
+        let mut failed = self.0.sources.health.failed_switches.lock();
+        match reason {
+            Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
+            None => drop(failed.remove(name)),
+        }
+    }
+
+    /// Why this node recently rolled back a switchover.
+    pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
+        let mirrors = self.mirrors();
+        let mut failed = self.0.sources.health.failed_switches.lock();
+        failed.retain(|name, (at, _)| at.elapsed() < FAILURE_REPORTED_FOR && mirrors.get(name).is_some());
+        failed.get(name).map(|(_, reason)| reason.clone())
+    }
+}
+
+/// The alarms of all syncs.
+pub(in crate::node) fn causes(node: &Node) -> Found {
+    let mut found = Found::new();
+    for (name, mirror) in node.mirrors().iter() {
+        let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
+            let detail = detail.split(SourceSeen::KEY_MARK).next().unwrap_or_default().to_owned();
+            found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
+        };
+        if let Some(trouble) = node.source_seen(name).and_then(|seen| seen.trouble) {
+            raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
+        }
+        if let Some(problem) = node.0.sources.health.file_problems.lock().get(name) {
+            let action = "copy the sync's files from another member to this node's sync-files directory (--sync-files)";
+            raise("sync_files_missing", &format!("the sync would stop if this node became leader: {problem}"), action);
+        }
+        if let Some(reason) = node.failed_switch(name) {
+            raise("sync_switch_failed", &reason, "fix the cause, then run 'quorate sync switch' again");
+        }
+        if mirror.is_paused && node.leads() {
+            let (detail, action) = paused(mirror);
+            raise("sync_paused", detail, action);
+        }
+    }
+    found
+}
+
+/// The detail and action of the alarm for a paused sync.
+fn paused(mirror: &Mirror) -> (&'static str, &'static str) {
+    if mirror.is_feed() {
+        let detail = "the feed is paused, by 'sync pause', 'recover' or 'restore'; its sink receives no changes";
+        (detail, "run 'quorate sync resume', or 'quorate sync remove' if this cluster must not send changes")
+    } else if mirror.progress.source.is_none() {
+        // Resuming it in the middle of a switchover would discard the writes that the other cluster has not fetched yet.
+        let detail = "the mirror is paused and has never run, as during a switchover; its keys are read-only";
+        (detail, "if the other cluster is switching, wait; otherwise run 'quorate sync promote' to accept writes here")
+    } else {
+        let detail = "the mirror is paused, by 'sync pause', 'recover' or 'restore'; its keys are read-only and stale";
+        (detail, "run 'quorate sync resume', or 'quorate sync promote' to accept writes here")
+    }
+}

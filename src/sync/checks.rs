@@ -1,0 +1,210 @@
+//! The checks before a sync is added or switched, and the periodic check of this node's files. None of them changes anything.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _};
+
+use super::files::Files;
+use super::keeper::{Stop, covering, range};
+use super::mirror::sound;
+use super::source::Source;
+use super::switch::{Phase, Reverse, is_denied};
+use crate::api::model::{Code, SyncDeclaration, SyncInfo, SyncPart};
+use crate::client::{ListOptions, ReadOptions, WatchOptions};
+use crate::clock;
+use crate::host;
+use crate::node::{Node, SyncCheck};
+use crate::state::{Level, Mirror, Progress};
+use crate::types::{Revision, Selector, redact_urls};
+
+/// How long a mirror gets to finish its first copy, or to recover from a problem, before its switchover is refused.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const SETTLE_POLL: Duration = Duration::from_millis(50);
+
+/// How often every node checks the files of all syncs.
+const FILES_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The keys in one page of the search for leases.
+const PAGE_KEYS: u32 = 10_000;
+
+/// Lets the node run checks with these files.
+pub(super) fn install(node: &Node, files: Files) {
+    node.set_sync_checker(Box::new(move |node, check| {
+        let checked = run(node, files.clone(), check);
+        checked.map(|checked| checked.map_err(|stop| redact_urls(&stop.into_reason()))).boxed()
+    }));
+}
+
+/// Keeps the node's list of unusable files current. Never returns.
+pub(super) async fn watch_files(node: Node, files: Files) {
+    loop {
+        let (mirrors, files) = (node.mirrors(), files.clone());
+        let check = move || {
+            let problem = |(name, mirror): (&str, &Mirror)| {
+                let declaration = serde_json::from_slice(&mirror.declaration).ok()?;
+                Some((name.to_owned(), files.check(&declaration).err()?))
+            };
+            mirrors.iter().filter_map(problem).collect::<BTreeMap<_, _>>()
+        };
+        let has_syncs = node.mirrors().iter().next().is_some();
+        let problems = if has_syncs { host::blocking(check).await.unwrap_or_default() } else { BTreeMap::new() };
+        node.note_sync_file_problems(problems);
+        tokio::time::sleep(FILES_INTERVAL).await;
+    }
+}
+
+async fn run(node: Node, files: Files, check: SyncCheck) -> Result<(), Stop> {
+    match check {
+        SyncCheck::Files(declaration) => check_files(&files, &parse(&declaration)?),
+        SyncCheck::Source(declaration) => {
+            let declaration = parse(&declaration)?;
+            check_files(&files, &declaration)?;
+            if declaration.source.is_empty() {
+                Ok(())
+            } else {
+                Box::pin(check_source(&node, &files, &declaration)).await
+            }
+        }
+        SyncCheck::Switch { name, force } => Box::pin(check_switch(&node, &files, &name, force)).await,
+    }
+}
+
+fn parse(declaration: &[u8]) -> Result<SyncDeclaration, Stop> {
+    serde_json::from_slice(declaration).map_err(|error| Stop::Trouble(format!("the declaration is invalid: {error}")))
+}
+
+fn check_files(files: &Files, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    let remedy = "put the sync's files on every member first";
+    files.check(declaration).map_err(|problem| Stop::Trouble(format!("{problem}; {remedy}")))
+}
+
+/// Connects to a source that must be the one of `progress`, and returns its newest revision.
+async fn connect(
+    node: &Node,
+    files: &Files,
+    declaration: &SyncDeclaration,
+    progress: &Progress,
+) -> Result<(Source, Revision), Stop> {
+    let mut source = Source::connect(files, declaration, 0).await.map_err(Stop::Trouble)?;
+    if let Some(why) = source.unreachable.take() {
+        return Err(Stop::Trouble(why));
+    }
+    let (cluster, newest) = source.look(&declaration.data).await?;
+    sound(progress, node.status_without_sizes().cluster_id, cluster, newest).map_err(Stop::Trouble)?;
+    Ok((source, newest))
+}
+
+/// Checks that this node can read and watch all keys of a mirror.
+async fn check_source(node: &Node, files: &Files, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    let (source, _) = connect(node, files, declaration, &Progress::default()).await?;
+    for part in &declaration.data {
+        source.client.digest(&range(&part.from, None)?, 0, 1, ReadOptions::default()).await?;
+    }
+    let selector = Selector::Range(covering(declaration.data.iter().map(|part| part.from.as_str()))?);
+    let mut messages = pin!(source.client.watch_once(&selector, WatchOptions::default()));
+    messages.next().await.transpose()?;
+    Ok(())
+}
+
+/// Checks both directions of a switchover.
+async fn check_switch(node: &Node, files: &Files, name: &str, force: bool) -> Result<(), Stop> {
+    // The command reports an unknown sync, and repeating it during a switchover changes nothing.
+    let Some(mirror) = settled(node, name).await?.filter(|mirror| !mirror.is_switching) else { return Ok(()) };
+    let declaration = parse(&mirror.declaration)?;
+    let reverse = Reverse::new(node, name, &declaration).map_err(Stop::Trouble)?;
+    let (source, newest) = connect(node, files, &declaration, &mirror.progress).await?;
+    let syncs = source.current_syncs().await.map_err(|error| match is_denied(&error) {
+        true => Stop::Trouble(format!("the mirror's user must have the role admin at the source: {error}")),
+        false => error.into(),
+    })?;
+    check_no_conflict(&reverse, &syncs).map_err(Stop::Trouble)?;
+    match source.client.check_sync(&reverse.name, &reverse.declaration).await {
+        Err(error) if error.code() == Some(Code::BadRequest) && error.to_string().contains("dry_run") => {
+            tracing::warn!(
+                sync = name,
+                "the source runs an earlier release; whether it can reach this cluster is not checked"
+            );
+        }
+        Err(error) => {
+            return Err(Stop::Trouble(format!("the source could not mirror this cluster afterwards: {error}")));
+        }
+        Ok(()) => {}
+    }
+    let level = node.applied_level();
+    if force || level >= Level::CHECKED_APPLY {
+        return Ok(());
+    }
+    let loss = if node.revision() < newest {
+        format!("fencing tokens would go backwards, from revision {newest} to {}", node.revision())
+    } else if has_leased_keys(&source, &declaration.data).await? {
+        "keys would lose their leases and never expire".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Stop::Trouble(format!(
+        "at format level {level}, {loss}. Run 'quorate level raise' first, or use --force (force=true) if no client uses locks or \
+         leases under these prefixes"
+    )))
+}
+
+/// The mirror, once it is healthy.
+async fn settled(node: &Node, name: &str) -> Result<Option<Mirror>, Stop> {
+    let began = clock::now();
+    loop {
+        let Some(mirror) = node.mirrors().get(name).cloned() else { return Ok(None) };
+        let obstacle = match node.source_seen(name).and_then(|seen| seen.trouble) {
+            _ if mirror.is_switching => return Ok(Some(mirror)),
+            _ if mirror.is_paused => {
+                return Err(Stop::Trouble(format!("it is paused; run 'quorate sync resume {name}' first")));
+            }
+            Some(trouble) => format!("it is stuck: {trouble}"),
+            None if mirror.compared.is_none() => {
+                "its first copy is not finished; wait until it is following".to_owned()
+            }
+            None => return Ok(Some(mirror)),
+        };
+        if began.elapsed() >= SETTLE_TIME {
+            return Err(Stop::Trouble(obstacle));
+        }
+        tokio::time::sleep(SETTLE_POLL).await;
+    }
+}
+
+/// Checks that no sync of the source is in the way of the reverse mirror.
+fn check_no_conflict(reverse: &Reverse, syncs: &[SyncInfo]) -> Result<(), String> {
+    if reverse.phase(syncs) == Phase::NameTaken {
+        return Err(reverse.name_taken());
+    }
+    let overlaps = |theirs: &SyncPart| {
+        let overlap = |ours: &SyncPart| ours.into.starts_with(&theirs.into) || theirs.into.starts_with(&ours.into);
+        reverse.declaration.data.iter().any(overlap)
+    };
+    let is_in_the_way =
+        |sync: &&SyncInfo| sync.name != reverse.name.as_str() && sync.sink.is_none() && sync.data.iter().any(overlaps);
+    match syncs.iter().find(is_in_the_way) {
+        Some(sync) => {
+            Err(format!("the source mirrors these keys from elsewhere, by its sync {}; switch that first", sync.name))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, Stop> {
+    let options = ListOptions { page_records: Some(PAGE_KEYS), keys_only: true, ..ListOptions::default() };
+    for part in parts {
+        let (keys, mut cursor) = (range(&part.from, None)?, None);
+        loop {
+            let page = source.client.list_page(&keys, cursor.as_deref(), options).await?.value;
+            if page.items.iter().any(|record| record.lease != 0) {
+                return Ok(true);
+            }
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(false)
+}

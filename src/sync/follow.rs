@@ -1,0 +1,228 @@
+//! Follows the source of a mirror: turns a watch into commands, one step for each revision.
+//!
+//! Also keeps keys out of the log that would be invalid under the local prefix.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _};
+
+use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, covering};
+use super::leases::lease_of;
+use super::source::{Source, local_keys, source_key};
+use crate::api::model::{SyncPart, WatchEvent, WatchMessage};
+use crate::client::{ReadOptions, WatchOptions};
+use crate::clock;
+use crate::node::SourceSeen;
+use crate::state::{LeasedStep, MirrorStep, Progress, TXN_REPLY_BYTES_MAX};
+use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
+use crate::types::{Key, Revision, Selector};
+
+/// A larger revision is not applied as one step; a comparison copies it instead. Transactions are smaller, but range deletes may not
+/// be. Each write counts with an overhead.
+const STEP_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+const WRITE_OVERHEAD_BYTES: usize = 80;
+
+/// How often the progress is stored while nothing changes under the prefixes. After a restart the source needs its history from there.
+const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// After this time the source's identity is checked again, and the credential files are read again.
+const FOLLOW_TIME: Duration = Duration::from_secs(60);
+
+/// How many bytes of a key a message shows.
+const SHOWN_KEY_BYTES: usize = 100;
+
+/// The steps that were received and not yet proposed.
+struct Pending<'a> {
+    source: &'a Source,
+    parts: &'a [SyncPart],
+    /// The progress before the steps.
+    at: Progress,
+    steps: Vec<LeasedStep>,
+    keys: usize,
+    bytes: usize,
+    proposed_at: clock::Instant,
+}
+
+impl Keeper {
+    /// Applies changes as they come: up to the revision `until`, or else for [`FOLLOW_TIME`]. Returns the progress. `switches` is the
+    /// state that the caller acted on.
+    pub(super) async fn follow(
+        &mut self,
+        source: &Source,
+        parts: &[SyncPart],
+        at: Progress,
+        until: Option<Revision>,
+        switches: bool,
+    ) -> Result<Progress, Stop> {
+        let options = WatchOptions { from_revision: Some(at.revision.next()), ..WatchOptions::default() };
+        let selector = Selector::Range(covering(parts.iter().map(|part| part.from.as_str()))?);
+        let mut messages = pin!(source.client.watch_once(&selector, options));
+        let (mut received, began) = (at.revision, clock::now());
+        let mut pending = Pending { source, parts, at, steps: Vec::new(), keys: 0, bytes: 0, proposed_at: began };
+        // The newest revision that a probe reported, and its value at the last progress notification.
+        let (mut probed, mut overdue) = (Revision::ZERO, Revision::ZERO);
+        loop {
+            let is_over = match until {
+                Some(until) => pending.at.revision >= until,
+                None => pending.steps.is_empty() && (began.elapsed() >= FOLLOW_TIME || self.lacks_leases()),
+            };
+            if is_over {
+                return Ok(pending.at);
+            }
+            let message = match messages.next().now_or_never() {
+                Some(message) => message,
+                None if !pending.steps.is_empty() => {
+                    self.flush(&mut pending).await?;
+                    continue;
+                }
+                None => tokio::select! {
+                    message = messages.next() => message,
+                    () = self.changed(&pending.at, |mirror| mirror.is_switching != switches) => return Err(Stop::Changed),
+                    () = source.member_failed(&mut probed) => return Err(self.leave_member()),
+                },
+            };
+            match message {
+                Some(Ok(WatchMessage::Changes { revision, events })) => {
+                    let leased = step(&pending.at, parts, revision, events);
+                    self.came(revision.saturating_sub(received.get()), leased.step.payload_len());
+                    received = leased.step.now.revision;
+                    self.enqueue(&mut pending, leased).await?;
+                }
+                Some(Ok(WatchMessage::Progress { revision, leader, .. })) => {
+                    // Behind a load balancer the probes may reach another member than the watch.
+                    if leader.is_none() || revision < overdue.get() {
+                        return Err(self.leave_member());
+                    }
+                    (received, overdue) = (received.max(Revision::new(revision)), probed);
+                }
+                Some(Ok(WatchMessage::Compacted { .. })) => {
+                    self.flush(&mut pending).await?;
+                    return self.begin_comparing(&pending.at, received).await;
+                }
+                Some(Ok(WatchMessage::Leader { .. } | WatchMessage::End { .. })) => {}
+                Some(Err(error)) => return Err(error.into()),
+                // Another cluster may answer at that address by now.
+                None => return Err(Stop::Changed),
+            }
+            self.advance(&mut pending, received, until.is_some()).await?;
+        }
+    }
+
+    /// Makes the next round start with another member of the source.
+    fn leave_member(&mut self) -> Stop {
+        self.member += 1;
+        Stop::Changed
+    }
+
+    /// Accounts for everything received up to a revision, and proposes the steps if there are enough.
+    async fn advance(&mut self, pending: &mut Pending<'_>, received: Revision, is_urgent: bool) -> Result<(), Stop> {
+        self.saw(received);
+        if pending.steps.is_empty() {
+            self.seen.reached = received;
+            // The first message of a watch does not show that an earlier problem is over.
+            self.tell(self.seen.trouble.clone().filter(|_| received < self.seen.revision));
+            if received > pending.at.revision && (is_urgent || pending.proposed_at.elapsed() >= NOTE_INTERVAL) {
+                let step =
+                    MirrorStep { now: Progress { revision: received, ..pending.at.clone() }, writes: Vec::new() };
+                pending.steps.push(LeasedStep { step, leases: Vec::new() });
+            }
+        }
+        if pending.keys >= KEYS_AT_ONCE || pending.bytes >= BYTES_AT_ONCE {
+            self.flush(pending).await?;
+        }
+        Ok(())
+    }
+
+    async fn enqueue(&mut self, pending: &mut Pending<'_>, mut leased: LeasedStep) -> Result<(), Stop> {
+        if is_too_large(&leased.step) {
+            self.flush(pending).await?;
+            return self.begin_comparing(&pending.at, leased.step.now.revision).await.map(drop);
+        }
+        if leased.step.writes.iter().any(|(key, _)| !is_valid(key)) {
+            self.flush(pending).await?;
+            self.saw(leased.step.now.revision);
+            drop_invalid_keys(pending.source, pending.parts, &mut leased.step).await?;
+            leased.leases.retain(|(key, _)| is_valid(key));
+        }
+        if !leased.step.writes.is_empty() {
+            pending.keys += leased.step.writes.len();
+            pending.bytes += leased.step.payload_len();
+            pending.steps.push(leased);
+        }
+        Ok(())
+    }
+
+    /// Proposes the pending steps.
+    async fn flush(&mut self, pending: &mut Pending<'_>) -> Result<(), Stop> {
+        (pending.keys, pending.bytes) = (0, 0);
+        let Some(now) = pending.steps.last().map(|leased| leased.step.now.clone()) else { return Ok(()) };
+        let steps = std::mem::take(&mut pending.steps);
+        self.take_leased(pending.source, pending.parts, &pending.at, steps).await?;
+        // A quota may have rejected a step after the first.
+        if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.progress != now) {
+            return Err(Stop::Changed);
+        }
+        (pending.at, pending.proposed_at) = (now, clock::now());
+        Ok(())
+    }
+}
+
+/// Whether a step would be too large for the log, or be rejected for the size of its keys.
+fn is_too_large(step: &MirrorStep) -> bool {
+    let puts = step.writes.iter().filter(|(_, value)| value.is_some());
+    step.payload_len() + step.writes.len() * WRITE_OVERHEAD_BYTES > STEP_BYTES_MAX
+        || puts.map(|(key, _)| key.len() + WRITE_OVERHEAD_BYTES).sum::<usize>() > TXN_REPLY_BYTES_MAX
+}
+
+fn is_valid(key: &[u8]) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len())
+}
+
+/// Removes the writes of keys that are invalid here and no longer exist at the source. Such a key that still exists stops the mirror:
+/// if it were skipped, a switchover would lose it.
+pub(super) async fn drop_invalid_keys(source: &Source, parts: &[SyncPart], step: &mut MirrorStep) -> Result<(), Stop> {
+    for (local, value) in &step.writes {
+        if value.is_some()
+            && !is_valid(local)
+            && let Some(key) = source_key(parts, local)
+            && source.client.get(&key, ReadOptions::default()).await?.value.is_some()
+        {
+            return Err(Stop::Trouble(invalid_key(&key, local.len())));
+        }
+    }
+    step.writes.retain(|(key, _)| is_valid(key));
+    Ok(())
+}
+
+fn invalid_key(key: &Key, local_len: usize) -> String {
+    let bytes = key.as_bytes();
+    let shown = bytes[..bytes.len().min(SHOWN_KEY_BYTES)].escape_ascii();
+    let more = if bytes.len() > SHOWN_KEY_BYTES { "..." } else { "" };
+    format!(
+        "a key of the source cannot be copied: with the prefix replaced it would have {local_len} bytes, and a key has 1 to \
+         {KEY_BYTES_MAX}. Delete or rename it at the source, and the mirror continues; or add the mirror again with another \
+         prefix{}'{shown}{more}' ({} bytes)",
+        SourceSeen::KEY_MARK,
+        bytes.len()
+    )
+}
+
+/// The step for the changes of one revision of the source.
+pub(super) fn step(at: &Progress, parts: &[SyncPart], revision: u64, events: Vec<WatchEvent>) -> LeasedStep {
+    let (mut writes, mut leases) = (Vec::new(), Vec::new());
+    for event in events {
+        let (lease, key, value) = match event {
+            WatchEvent::Put { record, .. } => (lease_of(&record), record.key, Some(record.value.unwrap_or_default())),
+            WatchEvent::Delete { key, .. } => (None, key, None),
+        };
+        for local in local_keys(parts, &key) {
+            leases.extend(lease.map(|lease| (local.clone(), Some(lease))));
+            writes.push((local, value.clone()));
+        }
+    }
+    LeasedStep {
+        step: MirrorStep { now: Progress { revision: Revision::new(revision), ..at.clone() }, writes },
+        leases,
+    }
+}

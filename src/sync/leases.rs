@@ -1,0 +1,166 @@
+//! Records the leases that a mirror's keys have at the source, so that a promotion can restore them. Needs format level 9.
+//!
+//! Watch events and listings carry only a lease's id, so its TTL is looked up. A scan of all keys covers what no event reported: the
+//! first copy, a comparison, and keys that were copied below level 9.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::keeper::{KEYS_AT_ONCE, Keeper, Stop, range, unread};
+use super::source::{Source, local_keys, source_key};
+use crate::api::model::{Code, Record, SyncPart};
+use crate::client::{Client, Error, ListOptions, ReadOptions};
+use crate::host;
+use crate::state::{LeasedStep, Level, MirrorChange, MirrorStep, Progress, SourceLease};
+use crate::types::{Key, LeaseId, Revision};
+
+/// How many TTLs are looked up at a time.
+const LOOKUPS_AT_ONCE: usize = 32;
+
+/// The keys in one page of a scan.
+const SCAN_KEYS: u32 = 10_000;
+
+/// The TTL for a key that has already expired at the source.
+const EXPIRED_TTL_MS: u64 = 1_000;
+
+/// The lease of a record, without its TTL.
+pub(super) fn lease_of(record: &Record) -> Option<SourceLease> {
+    (record.lease != 0).then(|| SourceLease {
+        id: LeaseId::new(record.lease),
+        ttl_ms: 0,
+        create_revision: Revision::new(record.create_revision),
+        mod_revision: Revision::new(record.mod_revision),
+    })
+}
+
+impl Keeper {
+    /// Whether the format level can store the leases of mirrored keys.
+    pub(super) fn records_leases(&self) -> bool {
+        self.node.applied_level() >= Level::CHECKED_APPLY
+    }
+
+    /// Whether [`Self::scan_leases`] is due.
+    pub(super) fn lacks_leases(&self) -> bool {
+        self.records_leases() && !self.node.mirrors().has_source_leases(&self.name)
+    }
+
+    /// Applies steps with the TTLs of their leases.
+    pub(super) async fn take_leased(
+        &mut self,
+        source: &Source,
+        parts: &[SyncPart],
+        was: &Progress,
+        mut steps: Vec<LeasedStep>,
+    ) -> Result<(), Stop> {
+        if !self.records_leases() || steps.iter().all(|leased| leased.leases.is_empty()) {
+            return self.take(was, steps.into_iter().map(|leased| leased.step).collect()).await;
+        }
+        look_up_ttls(&source.client, parts, &mut steps).await?;
+        let (name, was) = (self.name.clone(), was.clone());
+        self.propose(MirrorChange::TakeLeased { name, was, steps, completes_leases: false }).await
+    }
+
+    /// Makes the recorded leases equal to those at the source at the mirror's revision.
+    pub(super) async fn scan_leases(&mut self, source: &Source, parts: &[SyncPart], at: &Progress) -> Result<(), Stop> {
+        if !self.records_leases() {
+            return Ok(());
+        }
+        let read = ReadOptions { revision: Some(at.revision), ..ReadOptions::default() };
+        let options = ListOptions { read, page_records: Some(SCAN_KEYS), keys_only: true, ..ListOptions::default() };
+        for part in parts.iter().filter(|_| at.revision != Revision::ZERO) {
+            let (keys, mut cursor) = (range(&part.from, None)?, None);
+            loop {
+                let page = match source.client.list_page(&keys, cursor.as_deref(), options).await {
+                    Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Stop::Compacted),
+                    page => page?.value,
+                };
+                let outdated = self.outdated_leases(part, &page.items).await?;
+                for leases in outdated.chunks(KEYS_AT_ONCE) {
+                    let step = MirrorStep { now: at.clone(), writes: Vec::new() };
+                    self.take_leased(source, parts, at, vec![LeasedStep { step, leases: leases.to_vec() }]).await?;
+                }
+                cursor = page.next_cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+        }
+        if self.lacks_leases() {
+            let (name, was) = (self.name.clone(), at.clone());
+            self.propose(MirrorChange::TakeLeased { name, was, steps: Vec::new(), completes_leases: true }).await?;
+        }
+        Ok(())
+    }
+
+    /// The local keys whose recorded lease differs from the source's, or lacks its TTL.
+    async fn outdated_leases(
+        &self,
+        part: &SyncPart,
+        records: &[Record],
+    ) -> Result<Vec<(Bytes, Option<SourceLease>)>, Stop> {
+        let mut wanted = Vec::new();
+        for record in records {
+            let keys = local_keys(std::slice::from_ref(part), &record.key).filter(|key| Key::new(key.clone()).is_ok());
+            wanted.extend(keys.map(|key| (key, lease_of(record))));
+        }
+        let (view, name) = (self.view(None).await?, self.name.clone());
+        let compare = move || {
+            let mut outdated = Vec::new();
+            for (key, lease) in wanted {
+                let recorded = view.source_lease(&name, &key).map_err(|error| error.to_string())?;
+                let lacks_ttl = recorded.is_some_and(|recorded| recorded.ttl_ms == 0);
+                if lacks_ttl || recorded.map(|recorded| SourceLease { ttl_ms: 0, ..recorded }) != lease {
+                    outdated.push((key, lease));
+                }
+            }
+            Ok::<_, String>(outdated)
+        };
+        host::blocking(compare).await.map_err(|error| unread(&error))?.map_err(|error| unread(&error))
+    }
+}
+
+/// Fills in the TTLs, with one lookup for each lease that is still in use after the steps.
+async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedStep]) -> Result<(), Stop> {
+    let mut last = BTreeMap::new();
+    for leased in steps.iter() {
+        for (key, _) in &leased.step.writes {
+            last.remove(key);
+        }
+        last.extend(leased.leases.iter().filter_map(|(key, lease)| Some((key.clone(), (*lease)?))));
+    }
+    let by_id: BTreeMap<LeaseId, (Key, SourceLease)> =
+        last.into_iter().filter_map(|(key, lease)| Some((lease.id, (source_key(parts, &key)?, lease)))).collect();
+    let lookups: Vec<_> = by_id.into_values().map(|(key, lease)| ttl_ms(source, key, lease)).collect();
+    let ttls: BTreeMap<LeaseId, Option<u64>> =
+        stream::iter(lookups).buffer_unordered(LOOKUPS_AT_ONCE).try_collect().await?;
+    for (_, slot) in steps.iter_mut().flat_map(|leased| &mut leased.leases) {
+        if let Some(lease) = *slot
+            && let Some(ttl_ms) = ttls.get(&lease.id)
+        {
+            *slot = ttl_ms.map(|ttl_ms| SourceLease { ttl_ms, ..lease });
+        }
+    }
+    Ok(())
+}
+
+/// The TTL of a key's lease: 0 if the source does not reveal it, `None` if the key does not expire there.
+async fn ttl_ms(source: &Client, key: Key, lease: SourceLease) -> Result<(LeaseId, Option<u64>), Error> {
+    let ttl_ms = match source.lease_ttl(lease.id, &key).await {
+        Ok(seconds) => Some(seconds.saturating_mul(1_000)),
+        Err(Error::Refused(problem)) => match source.get(&key, ReadOptions::default()).await {
+            Ok(answer) => match answer.value {
+                None => Some(EXPIRED_TTL_MS),
+                // Before format level 4 a key could name a lease that never existed.
+                Some(record) if problem.code == Code::LeaseNotFound && lease_of(&record) == Some(lease) => None,
+                Some(_) => Some(0),
+            },
+            // The key cannot be named in a URL.
+            Err(Error::Usage(_)) => Some(0),
+            Err(error) => return Err(error),
+        },
+        Err(error) => return Err(error),
+    };
+    Ok((lease.id, ttl_ms))
+}

@@ -1,0 +1,130 @@
+//! The connection of a mirror to its source cluster.
+//!
+//! A member that is cut off from its leader still serves watches, which then stay silent. A mirror therefore picks a member that
+//! answers a linearizable read, and probes that member again whenever its watch is idle.
+
+use std::time::Duration;
+
+use super::files::Files;
+use super::keeper::Stop;
+use crate::api::model::{SyncDeclaration, SyncInfo, SyncPart};
+use crate::client::{Builder, Client, Error, ReadOptions};
+use crate::types::{ClusterId, Key, Revision};
+
+/// How long a member has to answer a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a watch is idle before its member is probed. With the timeout, this fits between two progress notifications.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Clients of the source.
+pub(super) struct Source {
+    /// Asks the chosen member first, then the others.
+    pub(super) client: Client,
+    /// Asks only the chosen member.
+    member: Client,
+    builder: Builder,
+    /// The position of the chosen member in the declaration.
+    pub(super) position: usize,
+    /// Why no member answered the probe, if none did.
+    pub(super) unreachable: Option<String>,
+}
+
+impl Source {
+    /// Chooses a member, trying the one at position `first` first. Reads the files again, so that new credentials take effect.
+    pub(super) async fn connect(files: &Files, declaration: &SyncDeclaration, first: usize) -> Result<Self, String> {
+        let mut builder = Client::builder().repeats_writes(true);
+        if let Some(tls) = files.tls(declaration)? {
+            builder = builder.tls(tls);
+        }
+        if let Some(token) = files.token(declaration)? {
+            builder = builder.token(token);
+        }
+        let urls = &declaration.source;
+        let (mut position, mut unreachable) = (first % urls.len().max(1), None);
+        for _ in 0..urls.len() {
+            match probe(&single(&builder, &urls[position])?).await {
+                Err(error @ Error::Unavailable { .. }) => {
+                    unreachable = Some(format!("no member of the source answers a linearizable read: {error}"));
+                    position = (position + 1) % urls.len();
+                }
+                // A refusal comes from a working member; the next request reports it.
+                _ => {
+                    unreachable = None;
+                    break;
+                }
+            }
+        }
+        let rotated = urls[position..].iter().chain(&urls[..position]).cloned();
+        let client = builder.clone().endpoints(rotated).build().map_err(|error| error.to_string())?;
+        let member = single(&builder, &urls[position])?;
+        Ok(Self { client, member, builder, position, unreachable })
+    }
+
+    /// Returns once the chosen member fails a probe. Stores the newest revision that it reports in `newest`.
+    pub(super) async fn member_failed(&self, newest: &mut Revision) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            match probe(&self.member).await {
+                Ok(revision) => *newest = revision,
+                Err(Error::Unavailable { .. }) => return,
+                // The watch itself ends if access is lost.
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The id of the source cluster, and its newest revision.
+    pub(super) async fn look(&self, parts: &[SyncPart]) -> Result<(ClusterId, Revision), Stop> {
+        let cluster = ClusterId::new(self.client.status().await?.value.cluster_id);
+        // Any key will do: the response has the revision, and a listing would count all keys.
+        let key = Key::new(match parts.first().map_or("", |part| part.from.as_str()) {
+            // These cannot be keys in a URL.
+            from @ ("" | "." | "..") => format!("{from}-"),
+            from => from.to_owned(),
+        });
+        let key = key.map_err(|error| Stop::Trouble(error.to_string()))?;
+        Ok((cluster, self.client.get(&key, ReadOptions::default()).await?.revision))
+    }
+
+    /// The syncs of the source, including every change that was committed before the call.
+    pub(super) async fn current_syncs(&self) -> Result<Vec<SyncInfo>, Error> {
+        // A member lists syncs from its own state, which the read brings up to date.
+        probe(&self.member).await?;
+        Ok(self.member.syncs().await?.value.syncs)
+    }
+
+    /// The syncs of the source, from its leader if possible: only the leader knows what is upstream of them.
+    pub(super) async fn leader_syncs(&self) -> Result<Vec<SyncInfo>, Error> {
+        let leader = self.client.status().await?.value.leader.map(|leader| leader.client_url);
+        if let Some(url) = leader.filter(|url| !url.is_empty())
+            && let Ok(leader) = single(&self.builder, &url)
+            && let Ok(syncs) = leader.syncs().await
+        {
+            return Ok(syncs.value.syncs);
+        }
+        Ok(self.client.syncs().await?.value.syncs)
+    }
+}
+
+/// A client of one member that gives up quickly.
+fn single(builder: &Builder, url: &str) -> Result<Client, String> {
+    builder.clone().endpoints([url]).timeout(PROBE_TIMEOUT).attempts_max(2).build().map_err(|error| error.to_string())
+}
+
+async fn probe(member: &Client) -> Result<Revision, Error> {
+    member.read_barrier().await
+}
+
+/// The key at the source that a local key is a copy of.
+pub(super) fn source_key(parts: &[SyncPart], local: &[u8]) -> Option<Key> {
+    let mapped = |part: &SyncPart| Some([part.from.as_bytes(), local.strip_prefix(part.into.as_bytes())?].concat());
+    Key::new(parts.iter().find_map(mapped)?).ok()
+}
+
+/// The local keys that a key of the source is copied to.
+pub(super) fn local_keys<'a>(parts: &'a [SyncPart], key: &'a [u8]) -> impl Iterator<Item = bytes::Bytes> + 'a {
+    parts
+        .iter()
+        .filter_map(|part| Some([part.into.as_bytes(), key.strip_prefix(part.from.as_bytes())?].concat().into()))
+}

@@ -1,0 +1,242 @@
+//! The switchover of a mirror, and its rollback.
+//!
+//! 1. The mirror catches up while the source still accepts writes.
+//! 2. It *fences* the source: it adds the reverse mirror there, paused, which makes the keys read-only.
+//! 3. It applies the last changes.
+//! 4. It resumes the reverse mirror. This is the commit point.
+//! 5. It removes itself, and clients write here.
+//!
+//! A rollback removes the reverse mirror only if that is still paused. The source's log therefore decides between commit and rollback,
+//! and the two sides are never both writable. Every round reads the phase from the source, so that a new leader, or a round after a
+//! lost response, continues correctly.
+
+use super::keeper::{COMMAND_TIMEOUT, Keeper, Stop};
+use super::source::Source;
+use crate::api::model::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
+use crate::client::{Error, SyncOrder};
+use crate::clock;
+use crate::host;
+use crate::node::Node;
+use crate::state::{Mirror, MirrorChange};
+use crate::types::Name;
+
+/// After this many failed rounds the switchover is rolled back. A round retries transient errors itself.
+const FAILURES_MAX: u32 = 3;
+
+/// What this leader knows about the switchover that it runs.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    /// Whether the source may be fenced, by this leader or an earlier one.
+    may_be_fenced: bool,
+    failures: u32,
+    /// The reason for the last failure.
+    reason: String,
+}
+
+impl Attempt {
+    /// The state of a new leader, which does not know what its predecessor did.
+    pub(super) fn inherited() -> Self {
+        Self { may_be_fenced: true, ..Self::none() }
+    }
+
+    /// The state while the mirror is not switching.
+    pub(super) fn none() -> Self {
+        Self { may_be_fenced: false, failures: 0, reason: String::new() }
+    }
+}
+
+/// How far a switchover has come at the source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The source accepts writes.
+    Open,
+    /// The reverse mirror is paused.
+    Fenced,
+    /// The reverse mirror runs.
+    Committed,
+    /// The source has an unrelated sync of the same name.
+    NameTaken,
+}
+
+/// The mirror that the source runs after the switchover.
+pub(super) struct Reverse {
+    pub(super) name: Name,
+    pub(super) declaration: SyncDeclaration,
+    own_cluster: u64,
+}
+
+impl Reverse {
+    pub(super) fn new(node: &Node, name: &str, declaration: &SyncDeclaration) -> Result<Self, String> {
+        let source = node.client_urls();
+        if source.is_empty() {
+            return Err("no member of this cluster advertises a client URL; set --advertise-client-url".to_owned());
+        }
+        let back = |part: &SyncPart| SyncPart { from: part.into.clone(), into: part.from.clone() };
+        let declaration =
+            SyncDeclaration { source, data: declaration.data.iter().map(back).collect(), ..declaration.clone() };
+        let name = name.parse().map_err(|error| format!("the name of the sync is invalid: {error}"))?;
+        Ok(Self { name, declaration, own_cluster: node.status_without_sizes().cluster_id.get() })
+    }
+
+    /// The phase that the source's syncs show.
+    pub(super) fn phase(&self, syncs: &[SyncInfo]) -> Phase {
+        let Some(sync) = syncs.iter().find(|sync| sync.name == self.name.as_str()) else { return Phase::Open };
+        let reads_from_here = match sync.source_cluster_id {
+            Some(cluster) => cluster == self.own_cluster,
+            None => sync.source.iter().any(|url| self.declaration.source.contains(url)),
+        };
+        match sync.state {
+            _ if !reads_from_here || sync.data != self.declaration.data => Phase::NameTaken,
+            SyncState::Paused => Phase::Fenced,
+            _ => Phase::Committed,
+        }
+    }
+
+    pub(super) fn name_taken(&self) -> String {
+        format!(
+            "the source has another sync named {}; remove it there, or add this mirror under another name",
+            self.name
+        )
+    }
+}
+
+/// Whether the source refused a request for lack of valid credentials or permissions.
+pub(super) fn is_denied(error: &Error) -> bool {
+    matches!(error.code(), Some(Code::Unauthenticated | Code::PermissionDenied))
+}
+
+impl Keeper {
+    /// Runs one round of a switchover or of its rollback.
+    pub(super) async fn switch(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
+        if self.attempt.failures < FAILURES_MAX {
+            self.node.note_failed_switch(&self.name, None);
+            let round = Box::pin(self.switch_forward(mirror, declaration)).await;
+            let Err(Stop::Trouble(reason)) = &round else { return round };
+            self.attempt.failures += 1;
+            self.attempt.reason.clone_from(reason);
+            if self.attempt.failures < FAILURES_MAX {
+                return round;
+            }
+        }
+        Box::pin(self.roll_back(declaration)).await
+    }
+
+    async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
+        let reverse = Reverse::new(&self.node, &self.name, declaration).map_err(Stop::Trouble)?;
+        let (source, parts) = (self.connect(declaration).await?, &declaration.data);
+        let newest = self.verify_source(&source, parts, &mirror.progress).await?;
+        let phase = reverse.phase(&source.current_syncs().await?);
+        match phase {
+            Phase::NameTaken => return Err(Stop::Trouble(reverse.name_taken())),
+            // The source's later changes are only copies of the keys here.
+            Phase::Committed => return self.complete_switch().await,
+            Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
+        }
+        let mut at = mirror.progress;
+        self.finish_copy(&source, parts, &at, newest).await?;
+        if phase == Phase::Open {
+            // A mirror that is stuck or far behind must not make the source read-only.
+            at = self.follow(&source, parts, at, Some(newest), true).await?;
+        }
+        self.attempt.may_be_fenced = true;
+        if source.client.put_sync(&reverse.name, &reverse.declaration, true, true).await?.value.state
+            == SyncState::Paused
+        {
+            // Read after the fence, so that it covers the last write.
+            let last = self.verify_source(&source, parts, &at).await?;
+            self.follow(&source, parts, at, Some(last), true).await?;
+            source.client.order_sync(&reverse.name, SyncOrder::Resume).await?;
+        }
+        self.complete_switch().await
+    }
+
+    async fn complete_switch(&mut self) -> Result<(), Stop> {
+        let name = self.name.clone();
+        let change = match self.records_leases() {
+            true => MirrorChange::CompleteSwitch { name },
+            false => MirrorChange::Remove { name },
+        };
+        self.node.change_mirrors(change, clock::now() + COMMAND_TIMEOUT).await?;
+        tracing::info!(
+            sync = self.name,
+            "switchover complete; this cluster accepts writes, and the old source mirrors it"
+        );
+        Ok(())
+    }
+
+    /// Makes the source writable again and returns to following, unless the switchover is past its commit point.
+    async fn roll_back(&mut self, declaration: &SyncDeclaration) -> Result<(), Stop> {
+        let (name, reason) = (self.name.clone(), self.attempt.reason.clone());
+        let remedy = format!("if the source refuses writes, run 'quorate sync promote {name}' there");
+        let mut outcome = "the switchover failed and was rolled back".to_owned();
+        if self.attempt.may_be_fenced {
+            match self.unfence(declaration).await {
+                Ok(Some(Phase::Committed)) => return self.complete_switch().await,
+                Ok(Some(_)) => {}
+                Ok(None) => outcome = format!("the switchover failed, and the source denies access ({remedy})"),
+                Err(Stop::Trouble(why)) => {
+                    let state =
+                        "the switchover failed, and both clusters may refuse writes until the rollback succeeds";
+                    return Err(Stop::Trouble(format!("{state} ({why}). The cause: {reason}")));
+                }
+                Err(stop) => return Err(stop),
+            }
+        }
+        tracing::warn!(sync = name, reason, "switchover failed; the mirror follows its source again");
+        self.node.note_failed_switch(&name, Some(format!("{outcome}: {reason}")));
+        // Only a pause clears the switching state, and a pause stops this keeper, so another task must resume the mirror.
+        let (done, finished) = tokio::sync::oneshot::channel();
+        let (node, stopping) = (self.node.clone(), self.stopping.clone());
+        host::spawn(&self.tasks, async move {
+            stopping.run_until_cancelled(pause_and_resume(node, name)).await;
+            let _ = done.send(());
+        });
+        let _ = finished.await;
+        self.attempt = Attempt::none();
+        Ok(())
+    }
+
+    /// Removes the fence if there is one. Returns the phase that the source is left in, or `None` if it denies access.
+    async fn unfence(&mut self, declaration: &SyncDeclaration) -> Result<Option<Phase>, Stop> {
+        // Without client URLs there never was a fence.
+        let Ok(reverse) = Reverse::new(&self.node, &self.name, declaration) else { return Ok(Some(Phase::Open)) };
+        let source = self.connect(declaration).await?;
+        match remove_fence(&source, &reverse).await {
+            Err(error) if is_denied(&error) => Ok(None),
+            phase => Ok(Some(phase?)),
+        }
+    }
+}
+
+async fn remove_fence(source: &Source, reverse: &Reverse) -> Result<Phase, Error> {
+    let phase = reverse.phase(&source.current_syncs().await?);
+    if phase != Phase::Fenced {
+        return Ok(phase);
+    }
+    match source.client.remove_paused_sync(&reverse.name).await {
+        // An earlier release has no conditional removal.
+        Err(error) if error.code() == Some(Code::BadRequest) => {
+            source.client.remove_sync(&reverse.name).await.map(drop)?
+        }
+        removed => removed?,
+    }
+    Ok(Phase::Open)
+}
+
+/// Clears the switching state. If the node stops in between, the mirror stays paused, and the alarm `sync_paused` reports it.
+async fn pause_and_resume(node: Node, name: String) {
+    let pause = |is_paused| {
+        node.change_mirrors(MirrorChange::Pause { name: name.clone(), is_paused }, clock::now() + COMMAND_TIMEOUT)
+    };
+    // An operator's own pause stays in force.
+    if node.mirrors().get(&name).is_none_or(|mirror| !mirror.is_switching) {
+        return;
+    }
+    // Resumed even after an error, because the pause may have been applied.
+    let _ = pause(true).await;
+    for _ in 0..FAILURES_MAX {
+        if pause(false).await.is_ok() {
+            return;
+        }
+    }
+}

@@ -9,6 +9,7 @@ use percent_encoding::percent_decode_str;
 use url::{ParseError, Url};
 
 use super::target::TargetError;
+use crate::types::redact_url;
 
 /// Reads where a store is, and gives it in its one spelling: without slashes that name nothing, and with each character of the
 /// path encoded as a URL must have it, or not at all.
@@ -57,17 +58,14 @@ pub fn normal(text: &str) -> String {
 /// The URL without what may be secret in it.
 pub(super) fn redacted(text: &str) -> String {
     match read(text) {
-        Ok(mut url) => {
+        Ok(mut url) if !url.cannot_be_a_base() => {
             let _ = url.set_password(None);
             let _ = url.set_username("");
             url.set_query(None);
             url.set_fragment(None);
             url.to_string()
         }
-        Err(_) => {
-            let address = text.split('?').next().unwrap_or_default();
-            address.rsplit('@').next().unwrap_or_default().to_owned()
-        }
+        Ok(_) | Err(_) => redact_url(text),
     }
 }
 

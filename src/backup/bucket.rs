@@ -19,6 +19,7 @@ use url::Url;
 use super::target::Options;
 use super::{aws_profile, written};
 use crate::tls;
+use crate::types::redact_urls;
 
 /// How long connecting to a store may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -199,7 +200,7 @@ impl Cloud {
             google_key(&mut settings)?;
         }
         self.complete(&mut settings, tls::has_roots())?;
-        self.built(bucket, settings).map_err(|error| error.to_string())
+        self.built(bucket, settings).map_err(|error| redact_urls(&error.to_string()))
     }
 
     fn built(self, bucket: &str, settings: Options) -> object_store::Result<Arc<dyn ObjectStore>> {

@@ -89,8 +89,9 @@ impl Credentials {
         if plain && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             return Ok(());
         }
+        // Not quoted: the usual mistake is to give the secret itself.
         Err(format!(
-            "\"{name}\" is not allowed as the name of a variable; it must have capital letters, digits and _, and begin \
+            "a value is not allowed as the name of a variable; a name must have capital letters, digits and _, and begin \
              with {}",
             VARIABLE_PREFIXES.join(", ")
         ))
@@ -241,5 +242,6 @@ mod tests {
         for bad in ["PATH", "", "aws_key", "AWS_KEY=1", "DATABASE_PASSWORD"] {
             assert!(Credentials::check_variable(bad).unwrap_err().contains("QUORATE_BACKUP_"), "{bad}");
         }
+        assert!(!Credentials::check_variable("hunter2").unwrap_err().contains("hunter2"));
     }
 }

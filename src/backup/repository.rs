@@ -26,7 +26,7 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
 use super::bandwidth::Bandwidth;
-use crate::types::WallTime;
+use crate::types::{WallTime, redact_urls};
 
 /// Large objects are sent in parts of this size, in bytes, or of more ([`part_bytes`]): above the least that stores take, and
 /// small enough to be held a few times.
@@ -147,7 +147,8 @@ impl StoreError {
     fn of(name: &str, error: &object_store::Error) -> Self {
         use object_store::Error;
         let told = told(error);
-        let why = shortened(&told);
+        // A request URL may hold a signature, such as a SAS token of Azure.
+        let why = shortened(&redact_urls(&told));
         let says = |codes: &[&str]| codes.iter().any(|code| told.contains(code));
         match error {
             _ if says(&NO_BUCKET) => Self::NoBucket { why },
@@ -626,6 +627,12 @@ mod tests {
 
     fn error(text: &str) -> object_store::Error {
         object_store::Error::Generic { store: "S3", source: text.to_owned().into() }
+    }
+
+    #[test]
+    fn a_signature_in_a_request_url_is_not_shown() {
+        let error = StoreError::of("x", &error("Error performing GET https://a.example/b?sv=1&sig=hunter2 in 2s"));
+        assert!(error.to_string().ends_with("GET https://a.example/b?*** in 2s"), "{error}");
     }
 
     #[test]

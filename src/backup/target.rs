@@ -5,6 +5,7 @@
 //! (`probe`).
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -153,7 +154,11 @@ fn folder(url: &Url, shown: &str, make: bool) -> Result<LocalFileSystem, TargetE
     let setup = |why: String| TargetError::Setup { url: shown.to_owned(), why };
     let path = url.to_file_path().map_err(|()| setup("the path is not absolute".into()))?;
     if make {
-        std::fs::create_dir_all(&path).map_err(|error| setup(error.to_string()))?;
+        std::fs::DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(&path)
+            .map_err(|error| setup(error.to_string()))?;
     }
     if !path.is_dir() {
         // Where a disk is not mounted its folder would be made on the one below.
@@ -192,7 +197,13 @@ mod tests {
 
     #[test]
     fn credentials_in_a_url_are_refused_and_not_shown() {
-        for url in ["s3://me:hunter2@bucket/x", "s3://bucket/x?secret=hunter2", "nonsense me:hunter2@x?hunter2"] {
+        for url in [
+            "s3://me:hunter2@bucket/x",
+            "s3://bucket/x?secret=hunter2",
+            "nonsense me:hunter2@x?hunter2",
+            "me:hunter2@bucket",
+            "s3://me:hunter2?x@bucket",
+        ] {
             let text = refused(url, &[]).to_string();
             assert!(!text.contains("hunter2"), "{text}");
         }
@@ -206,6 +217,7 @@ mod tests {
         assert!(matches!(error, TargetError::Setup { .. }), "{error}");
         open(&url, &Options::new()).unwrap();
         assert_eq!(open_existing(&url, &Options::new()).unwrap().url(), url);
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&folder.path().join("a/b").metadata().unwrap()) & 0o777, 0o700);
     }
 
     #[test]

@@ -118,6 +118,9 @@ impl Global {
     /// The token that says who asks, if there is one.
     fn token(&self) -> Result<Option<String>, Failure> {
         match (&self.token_file, &self.token) {
+            (Some(path), _) if !path.exists() && is_token(&path.to_string_lossy()) => Err(Failure::usage(
+                "--token-file was given a token, not a file name; put the token in a file, or in QUORATE_TOKEN",
+            )),
             (Some(path), _) => {
                 let unreadable = |why: String| Failure::usage(format!("{}: {why}", path.display()));
                 let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
@@ -158,6 +161,11 @@ impl Global {
     pub(super) fn out(&self) -> Output {
         Output::new(self.output)
     }
+}
+
+/// Whether a text has the form of a token of a cluster, or of a JWT.
+fn is_token(text: &str) -> bool {
+    text.len() > 60 && !text.contains('/') && (text.starts_with("quorate_") || text.starts_with("eyJ"))
 }
 
 /// How fresh a read must be.

@@ -11,6 +11,7 @@ use clap::error::ErrorKind;
 
 use crate::client;
 use crate::config::ConfigError;
+use crate::types::redact_urls;
 
 /// The exit codes of the contract, besides 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,9 +64,9 @@ impl Failure {
     pub(super) fn report(&self) -> ExitCode {
         match self {
             Self::PipeClosed => ExitCode::SUCCESS,
-            Self::Line(exit, message) => {
+            Self::Line(exit, _) => {
                 // Whoever closed standard error does not want to know.
-                let _ = writeln!(io::stderr(), "quorate: {}", one_line(message));
+                let _ = writeln!(io::stderr(), "quorate: {self}");
                 ExitCode::from(*exit as u8)
             }
         }
@@ -75,7 +76,7 @@ impl Failure {
 /// Says something beside the result, on standard error.
 pub(super) fn note(text: &str) {
     // Whoever closed standard error does not want to know.
-    let _ = writeln!(io::stderr(), "quorate: {text}");
+    let _ = writeln!(io::stderr(), "quorate: {}", without_secrets(text));
 }
 
 /// Its line, without what stands before it on standard error.
@@ -83,7 +84,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PipeClosed => f.write_str("the output was closed"),
-            Self::Line(_, message) => f.write_str(&one_line(message)),
+            Self::Line(_, message) => f.write_str(&one_line(&without_secrets(message))),
         }
     }
 }
@@ -172,6 +173,25 @@ fn command_of(mut command: &clap::Command, words: impl Iterator<Item = OsString>
     path
 }
 
+/// Hides credentials in URLs, and private keys given in place of a file name. The argument parser and libraries quote their input.
+fn without_secrets(text: &str) -> String {
+    let in_pem = |character: char| {
+        character.is_ascii_alphanumeric() || character.is_whitespace() || "+/=-\\".contains(character)
+    };
+    let text = mask_after(&redact_urls(text), "PRIVATE KEY-----", in_pem);
+    mask_after(&text, "AGE-SECRET-KEY-1", |character| character.is_ascii_alphanumeric())
+}
+
+/// Replaces the characters that follow each `marker` and satisfy `is_secret`.
+fn mask_after(mut text: &str, marker: &str, is_secret: impl Fn(char) -> bool) -> String {
+    let mut masked = String::new();
+    while let Some((before, after)) = text.split_once(marker) {
+        text = after.trim_start_matches(&is_secret);
+        masked.extend([before, marker, if text.len() < after.len() { "***" } else { "" }]);
+    }
+    masked + text
+}
+
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -212,5 +232,20 @@ mod tests {
         let definition = Command::new("quorate").subcommand(Command::new("member").subcommand(list));
         let words = ["q", "--endpoint", "x", "member", "list", "--zoom"].map(OsString::from);
         assert_eq!(command_of(&definition, words.into_iter()), "quorate member list");
+    }
+
+    #[test]
+    fn no_failure_shows_a_password_or_a_private_key() {
+        for (message, shown) in [
+            ("invalid value 'https://ada:hunter2@h' for", "invalid value 'https://***@h' for"),
+            (
+                "unexpected '-----BEGIN PRIVATE KEY-----\nMIG+\\nhunter2/=\n-----END PRIVATE KEY-----' found",
+                "unexpected '-----BEGIN PRIVATE KEY-----***' found",
+            ),
+            ("can't read AGE-SECRET-KEY-1HUNTER2: no such file", "can't read AGE-SECRET-KEY-1***: no such file"),
+            ("it begins with AGE-SECRET-KEY-1", "it begins with AGE-SECRET-KEY-1"),
+        ] {
+            assert_eq!(Failure::usage(message).to_string(), shown);
+        }
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::Error;
+use crate::types::redact_url;
 
 /// The most endpoints a client takes.
 const ENDPOINTS_MAX: usize = 64;
@@ -62,12 +63,14 @@ impl Endpoints {
 
 /// One endpoint, checked, without its trailing slash.
 fn check(text: &str) -> Result<String, Error> {
-    let usage = |why: &str| Error::Usage(format!("the endpoint '{text}' {why}; it must be like http://10.0.0.1:7480"));
+    let shown = redact_url(text);
+    let usage = |why: &str| Error::Usage(format!("the endpoint '{shown}' {why}; it must be like http://10.0.0.1:7480"));
     let url = url::Url::parse(text.trim()).map_err(|error| usage(&format!("is no URL ({error})")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(&format!("has the unknown scheme '{}'", url.scheme())));
     }
-    if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
+    let has_credentials = !url.username().is_empty() || url.password().is_some();
+    if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || has_credentials {
         return Err(usage("has more than a host and a port"));
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
@@ -94,5 +97,13 @@ mod tests {
         endpoints.prefer(4);
         assert_eq!(endpoints.at(endpoints.preferred()), "http://b");
         assert_eq!(endpoints.at(endpoints.preferred() + 2), "http://a");
+    }
+
+    #[test]
+    fn a_secret_in_an_endpoint_is_refused_and_not_shown() {
+        for url in ["http://me:hunter2@h", "http://:hunter2@h", "me:hunter2@h:7480", "http://h?token=hunter2"] {
+            let error = check(url).unwrap_err().to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+        }
     }
 }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::{Error, http_client};
 use crate::tls::ClientTls;
+use crate::types::redact_url;
 
 /// Keys of a page. Each value may have 1.5 MiB, as etcd is set up.
 const PAGE_KEYS: u64 = 200;
@@ -51,7 +52,7 @@ pub struct Etcd {
 /// Without the password.
 impl std::fmt::Debug for Etcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Etcd").field(&self.url).finish()
+        f.debug_tuple("Etcd").field(&redact_url(&self.url)).finish()
     }
 }
 
@@ -239,10 +240,10 @@ impl Etcd {
                     continue;
                 }
                 Err(Miss::Refused(status, why)) if !status.is_server_error() => {
-                    return Err(Error::Usage(format!("{}: {status}: {why}", self.url)));
+                    return Err(Error::Usage(format!("{}: {status}: {why}", redact_url(&self.url))));
                 }
-                Err(Miss::Refused(status, why)) => last = format!("{}: {status}: {why}", self.url),
-                Err(Miss::Lost(why)) => last = format!("{}: {why}", self.url),
+                Err(Miss::Refused(status, why)) => last = format!("{}: {status}: {why}", redact_url(&self.url)),
+                Err(Miss::Lost(why)) => last = format!("{}: {why}", redact_url(&self.url)),
             }
             tokio::time::sleep(TRY_PAUSE).await;
         }

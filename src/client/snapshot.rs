@@ -100,7 +100,7 @@ impl Client {
         Ok(SnapshotDownload { revision: Revision::new(revision), sha256, received: 0, hash: Sha256::new(), response })
     }
 
-    /// Downloads a snapshot of this moment into a file, which is replaced if it exists. A download that breaks off is
+    /// Downloads a snapshot of this moment into a file with mode 0600, which is replaced if it exists. A download that breaks off is
     /// begun anew, a few times.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Client {
         let mut downloads = 0;
         loop {
             downloads += 1;
-            let mut file = tokio::fs::File::create(part).await.map_err(|error| local(part, error))?;
+            let mut file = create_private(part).await.map_err(|error| local(part, error))?;
             // That no node can be had was found out by trying for long enough.
             let download = self.snapshot().await?;
             match fill(&mut file, part, download).await {
@@ -135,6 +135,12 @@ impl Client {
             }
         }
     }
+}
+
+/// Creates a file with mode 0600. An existing one is removed first: it would keep its mode, and others may have it open.
+async fn create_private(path: &Path) -> std::io::Result<tokio::fs::File> {
+    let _ = tokio::fs::remove_file(path).await;
+    tokio::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).await
 }
 
 async fn fill(file: &mut tokio::fs::File, path: &Path, mut download: SnapshotDownload) -> Result<SavedSnapshot, Error> {

@@ -8,9 +8,11 @@
 
 use super::backup::{BackupSettings, Lookup, place};
 use super::paths;
+use super::settings::without_values;
 use crate::backup::credentials::Credentials;
 use crate::backup::settings::TargetSettings;
 use crate::node::Declare;
+use crate::types::redact_urls;
 
 /// Options of stores that hold no secret, and name neither a host nor a file, without the name of the cloud in front.
 const OPTIONS_OPEN: [&str; 15] = [
@@ -68,7 +70,8 @@ pub const DECLARE: Declare = Declare { read: declared, allow: Vec::new() };
 /// # Errors
 /// What is wrong with it, and what is allowed.
 fn declared(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
-    let block: BackupSettings = serde_json::from_str(json).map_err(|error| format!("the declaration: {error}"))?;
+    let block: BackupSettings = serde_json::from_str(json)
+        .map_err(|error| format!("the declaration: {}", without_values(&error.to_string())))?;
     check_bucket(&block.url)?;
     let options = block.options.as_ref().map(|options| options.entries()).into_iter().flatten();
     for (option, value) in options {
@@ -119,7 +122,7 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
         return Ok(format!("{setting}={}", value.display()));
     }
     Err(format!(
-        "\"{entry}\" is nothing that could be allowed; it must be credentials_file=PATH, identity_file=PATH, \
+        "\"{setting}\" is nothing that could be allowed; it must be credentials_file=PATH, identity_file=PATH, \
          credentials_env.OPTION=VARIABLE, or options.OPTION=VALUE with one of: {}",
         OPTIONS_BY_NODE.join(", ")
     ))
@@ -176,7 +179,7 @@ fn check_allowed(setting: &str, value: &str, allow: &[String]) -> Result<(), Str
     if allow.contains(&wanted) {
         return Ok(());
     }
-    let here = if allow.is_empty() { "nothing".to_owned() } else { allow.join(", ") };
+    let here = if allow.is_empty() { "nothing".to_owned() } else { redact_urls(&allow.join(", ")) };
     Err(format!(
         "{setting} has a node use its credentials elsewhere, or read its files or variables, so this value must stand in the \
          node's own configuration, too: backup_declare_allow = [\"{setting}=…\"], at the top of the file of every node. \

@@ -14,6 +14,7 @@ use super::sync::SyncSettings;
 use super::values::{Addresses, AuditRules, BaseUrl, HostPort, InitialCluster, Kept, KeyFrom, Name, Rate, Size, Span};
 use super::{ConfigError, LogFormat, paths};
 use crate::codec::text;
+use crate::types::redact_urls;
 
 /// The largest configuration file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -351,8 +352,17 @@ impl Settings {
         toml::from_str(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start).min(text.len());
             let line = text.as_bytes()[..offset].iter().filter(|byte| **byte == b'\n').count() + 1;
-            let why = error.message().replace('\n', ", ");
+            let why = without_values(error.message()).replace('\n', ", ");
             ConfigError::Syntax { path: path.to_owned(), line, why }
         })
     }
+}
+
+/// A parser's message without the string that it quotes from the input, and without credentials in URLs.
+pub(super) fn without_values(message: &str) -> String {
+    // serde writes: invalid type: string "…", expected …
+    let without_string = message.split_once(": string \"").and_then(|(before, rest)| {
+        rest.rsplit_once("\", expected ").map(|(_, expected)| format!("{before}: string, expected {expected}"))
+    });
+    redact_urls(without_string.as_deref().unwrap_or(message))
 }

@@ -443,3 +443,21 @@ fn credentials_come_from_a_file_and_are_never_shown() {
         parse("[[backup]]\nname = 'main'\nurl = 's3://b/p'\noptions = { aws_secret_access_key = 'hidden' }").unwrap();
     assert!(!format!("{given:?}").contains("hidden"));
 }
+
+#[test]
+fn an_error_in_the_file_never_shows_a_secret() {
+    let backup = "[[backup]]\nname = 'main'\nurl = 's3://bucket'\n";
+    for text in [
+        format!("{backup}options = 'aws_secret_access_key=hunter2'"),
+        format!("{backup}options = {{ aws_secret_access_key = \"hunter2 }}"),
+        format!("{backup}options = {{ aws_secret_access_key = hunter2 }}"),
+        format!("{backup}recipients = 'AGE-SECRET-KEY-1hunter2'"),
+        "advertise_client_url = 'https://me:hunter2@host'".to_owned(),
+        "[[sync]]\nname = 'a'\nsource = 'https://me:hunter2@host'\ndata = []".to_owned(),
+    ] {
+        let error = parse(&text).unwrap_err().to_string();
+        assert!(error.starts_with(PATH) && !error.contains("hunter2"), "{error}");
+    }
+    let settings = parse("encryption_key_from = 'command:vault read -token=hunter2 key'").unwrap();
+    assert!(!format!("{settings:?}").contains("hunter2"));
+}

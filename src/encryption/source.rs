@@ -27,7 +27,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const WHAT_A_KEY_IS: &str = "a key is 32 random bytes in hexadecimal or base64, as 'openssl rand -hex 32' prints them";
 
 /// See the module.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum KeySource {
     /// What stands in this file.
     File(PathBuf),
@@ -35,6 +35,17 @@ pub enum KeySource {
     Variable(String),
     /// What this line of the shell prints.
     Command(String),
+}
+
+/// Without the command, which may hold a token.
+impl fmt::Debug for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => f.debug_tuple("File").field(path).finish(),
+            Self::Variable(name) => f.debug_tuple("Variable").field(name).finish(),
+            Self::Command(_) => f.debug_tuple("Command").finish_non_exhaustive(),
+        }
+    }
 }
 
 /// Why there are no keys.

@@ -5,6 +5,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::redact_url;
+
 /// The longest name of a node or a zone, in characters.
 pub const NAME_CHARS_MAX: usize = 64;
 
@@ -85,10 +87,12 @@ impl FromStr for HostPort {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let invalid = || InvalidValue::new(format!("'{text}' is no address; it must be host:port, like 10.0.0.1:7481"));
+        let shown = redact_url(text);
+        let invalid =
+            || InvalidValue::new(format!("'{shown}' is no address; it must be host:port, like 10.0.0.1:7481"));
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port: u16 = port.parse().ok().filter(|port| *port != 0).ok_or_else(|| {
-            InvalidValue::new(format!("'{text}' has no usable port; it must be host:port with a port of 1 to 65535"))
+            InvalidValue::new(format!("'{shown}' has no usable port; it must be host:port with a port of 1 to 65535"))
         })?;
         // Host names, IPv4 and bracketed IPv6 by the rules of URLs; a bare IPv6 address has colons left over and fails.
         match url::Host::parse(host) {
@@ -126,13 +130,15 @@ impl FromStr for BaseUrl {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let invalid = |why: &str| InvalidValue::new(format!("'{text}' {why}; it must be like http://10.0.0.1:7480"));
+        let shown = redact_url(text);
+        let invalid = |why: &str| InvalidValue::new(format!("'{shown}' {why}; it must be like http://10.0.0.1:7480"));
         let url = url::Url::parse(text).map_err(|error| invalid(&format!("is no URL ({error})")))?;
         match url.scheme() {
             "http" | "https" => {}
             other => return Err(invalid(&format!("has the scheme '{other}'"))),
         }
-        if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || has_credentials {
             return Err(invalid("has more than a host and a port"));
         }
         Ok(Self(text.trim_end_matches('/').to_owned()))
@@ -142,5 +148,19 @@ impl FromStr for BaseUrl {
 impl fmt::Display for BaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_in_an_address_is_refused_and_not_shown() {
+        for text in ["http://me:hunter2@h:1", "http://:hunter2@h", "me:hunter2@h:1", "http://h?token=hunter2"] {
+            for error in [text.parse::<BaseUrl>().unwrap_err(), text.parse::<HostPort>().unwrap_err()] {
+                assert!(!error.to_string().contains("hunter2"), "{error}");
+            }
+        }
     }
 }

@@ -1,10 +1,12 @@
 //! Writing an audit log, on a thread of its own.
 //!
 //! Guarantees: numbers have no gaps, also behind a crash, which may only cut off the last record; what can't be written is counted, and
-//! told by the next record that can; a disk that is slow holds up whoever records more than it takes. Leaves out: reading (`files`).
+//! told by the next record that can; a disk that is slow holds up whoever records more than it takes. If a file is removed,
+//! renamed or truncated, the log continues in a new one and records which numbers are affected. Leaves out: reading (`files`).
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,8 +35,8 @@ const SYNC_EVERY: Duration = Duration::from_secs(1);
 /// After so long it is tried again whether a disk that failed takes something.
 const TRY_EVERY: Duration = Duration::from_secs(5);
 
-/// With nothing to do the thread looks up after so long.
-const IDLE: Duration = Duration::from_secs(3_600);
+/// How often an idle writer checks that its files are still there.
+const IDLE: Duration = Duration::from_secs(1);
 
 /// A new file begins once one takes this part of what all may take, or so many bytes: files are read whole.
 const FILES: u64 = 8;
@@ -86,6 +88,10 @@ struct Writer {
     left_out: u64,
     /// Since when something is written that may not be on disk.
     unsynced: Option<Instant>,
+    /// Whether the newest file was removed or changed, so that the next record starts a new one.
+    needs_new_file: bool,
+    /// Records about such files that are not written yet.
+    notices: Vec<Record>,
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -106,10 +112,7 @@ impl AuditLog {
     }
 
     fn resume(folder: &Path, node: &str, bytes_max: u64) -> io::Result<Self> {
-        let mut builder = fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        builder.recursive(true).create(folder)?;
+        fs::DirBuilder::new().mode(0o700).recursive(true).create(folder)?;
         let (mut parts, mut next, mut after, mut was_cut) = (files::list(folder)?, 1, String::new(), false);
         while let Some(newest) = parts.last_mut() {
             let text = fs::read(newest.path(folder))?;
@@ -146,6 +149,8 @@ impl AuditLog {
             after,
             left_out: u64::from(was_cut),
             unsynced: None,
+            needs_new_file: false,
+            notices: Vec::new(),
         };
         std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&waiting))?;
         let log = Self { folder, id, seen, places: Arc::new(Semaphore::new(WAITING_MAX)), orders };
@@ -225,11 +230,12 @@ impl Writer {
             match orders.recv_timeout(if fails { TRY_EVERY } else { pause }) {
                 Ok(first) => self.carry_out(std::iter::once(first).chain(orders.try_iter().take(WAITING_MAX))),
                 Err(RecvTimeoutError::Timeout) if fails => {
+                    self.check_files(true);
                     let again = "records can be written again".to_owned();
                     let outcome = self.write(vec![Record { request: again, ..Record::default() }]);
                     self.see(outcome);
                 }
-                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Timeout) => self.carry_out(std::iter::empty()),
                 Err(RecvTimeoutError::Disconnected) => return self.sync(),
             }
             if self.unsynced.is_some_and(|since| since.elapsed() >= SYNC_EVERY) {
@@ -244,7 +250,9 @@ impl Writer {
             records.extend(record.map(|record| *record));
             waiting.extend(done);
         }
-        if !records.is_empty() {
+        // A busy writer checks the newest file only; an idle one, or one that a reader waits for, checks all.
+        self.check_files(records.is_empty());
+        if !records.is_empty() || !self.notices.is_empty() {
             let count: u64 = records.iter().map(|record| 1 + record.left_out).sum();
             let outcome = self.write(records);
             if outcome.is_err() {
@@ -276,21 +284,63 @@ impl Writer {
         }
     }
 
-    /// Writes all of them, or none.
-    fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
-        let newest = self.seen.parts.lock().last().copied();
+    /// Notices files that another program has removed, renamed or truncated: the newest, or `all`.
+    fn check_files(&mut self, all: bool) {
+        let parts = self.seen.parts.lock().clone();
+        let from = if all { 0 } else { parts.len().saturating_sub(1) };
+        for (at, part) in parts.iter().enumerate().skip(from) {
+            let (path, next) = (part.path(&self.folder), parts.get(at + 1));
+            let found = match fs::metadata(&path) {
+                Ok(found) => Some(found),
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
+                Err(_) => continue,
+            };
+            let open = self.file.as_ref().filter(|_| next.is_none()).and_then(|file| file.metadata().ok());
+            let is_replaced = open.zip(found.as_ref()).is_some_and(|(open, found)| open.ino() != found.ino());
+            let bytes = found.map_or(0, |found| found.len());
+            if bytes == part.bytes && !is_replaced {
+                continue;
+            }
+            if next.is_none() {
+                self.sync();
+                (self.file, self.needs_new_file) = (None, true);
+            }
+            let mut known = self.seen.parts.lock();
+            known.iter_mut().filter(|known| known.first == part.first).for_each(|known| known.bytes = bytes);
+            known.retain(|known| known.bytes > 0);
+            let (first, last) = (part.first, next.map_or(self.next, |next| next.first).saturating_sub(1));
+            tracing::warn!(path = %path.display(), first, last, "an audit file was removed or changed; the log continues");
+            let request = format!("audit files were removed or changed: records {first} to {last}");
+            self.notices.push(Record { request, ..Record::default() });
+        }
+    }
+
+    /// Opens the file that takes the next record.
+    fn current_file(&mut self) -> io::Result<Part> {
+        let newest = self.seen.parts.lock().last().copied().filter(|_| !self.needs_new_file);
         let newest = newest.filter(|part| part.bytes < (self.bytes_max / FILES).min(FILE_BYTES_MAX));
         let part = newest.unwrap_or(Part { first: self.next, log: self.id, bytes: 0 });
         if newest.is_none() || self.file.is_none() {
             self.sync();
-            self.file = Some(open(&part.path(&self.folder))?);
+            // Not recursively: a data directory that was removed must not come back.
+            if fs::DirBuilder::new().mode(0o700).create(&self.folder).is_ok() {
+                File::open(self.folder.join(".."))?.sync_all()?;
+            }
+            let file = open(&part.path(&self.folder))?;
             File::open(&self.folder)?.sync_all()?;
+            self.file = Some(file);
         }
+        Ok(part)
+    }
+
+    /// Writes all of them, or none.
+    fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
+        let part = self.current_file()?;
         let (mut text, mut next, mut after, mut left_out) =
             (String::new(), self.next, self.after.clone(), self.left_out);
         left_out += self.seen.missed.swap(0, Ordering::Relaxed);
         self.left_out = left_out;
-        for record in records {
+        for record in self.notices.iter().cloned().chain(records) {
             let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(clock::wall().get()));
             let left_out = record.left_out + std::mem::take(&mut left_out);
             let record =
@@ -303,9 +353,13 @@ impl Writer {
         let Some(file) = &mut self.file else { return Ok(()) };
         if let Err(error) = file.write_all(text.as_bytes()) {
             // What went of it would stand before the next try.
-            file.set_len(part.bytes)?;
-            return Err(error);
+            let cut = file.set_len(part.bytes);
+            // It may be a new file, which is not among the parts yet.
+            self.file = None;
+            return cut.and(Err(error));
         }
+        self.notices.clear();
+        self.needs_new_file = false;
         (self.next, self.after, self.left_out) = (next, after, left_out);
         self.unsynced.get_or_insert_with(clock::now);
         let mut parts = self.seen.parts.lock();
@@ -401,20 +455,46 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         log.tell(record("one"), true).await;
-        // Stands in the way of the next file.
+        drop(log);
         let folder = dir.path().join(FOLDER);
         fs::remove_dir_all(&folder).unwrap();
         let again = AuditLog::open(dir.path(), "n1", 0).unwrap();
         again.tell(record("two"), true).await;
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(dir.path()).unwrap();
         again.tell(record("three"), true).await;
         assert!(again.trouble().unwrap().1.contains("No such file"), "{:?}", again.trouble());
-        fs::create_dir(&folder).unwrap();
+        fs::create_dir(dir.path()).unwrap();
         again.tell(record("four"), true).await;
         assert_eq!(again.trouble(), None);
-        let path = fs::read_dir(&folder).unwrap().next().unwrap().unwrap().path();
-        let (record, _) =
-            Record::open(fs::read_to_string(path).unwrap().trim_end()).map(|(record, _)| (record, ())).unwrap();
-        assert_eq!((record.seq, record.request.as_str(), record.left_out), (3, "four", 1));
+        let records = told(&all(&again, 0).await);
+        assert!(records[0].1.starts_with("audit files were removed"), "{records:?}");
+        assert_eq!((records[0].0, records[0].2), (3, 1), "the first record that can be written counts the lost one");
+        assert_eq!(records.last().unwrap().1, "four");
+    }
+
+    #[tokio::test]
+    async fn the_log_continues_after_its_file_is_removed_or_rotated() {
+        let changes: [fn(&Path); 5] = [
+            |file| fs::remove_file(file).unwrap(),
+            |file| fs::remove_dir_all(file.parent().unwrap()).unwrap(),
+            |file| fs::rename(file, file.with_extension("jsonl.1")).unwrap(),
+            // logrotate's `create`, and its `copytruncate`.
+            |file| fs::rename(file, file.with_extension("jsonl.1")).and_then(|()| fs::write(file, "")).unwrap(),
+            |file| fs::write(file, "").unwrap(),
+        ];
+        for change in changes {
+            let dir = tempfile::tempdir().unwrap();
+            let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
+            log.tell(record("one"), true).await;
+            let mut lines = all(&log, 0).await;
+            change(&fs::read_dir(dir.path().join(FOLDER)).unwrap().next().unwrap().unwrap().path());
+            log.tell(record("two"), true).await;
+            assert_eq!(log.trouble(), None);
+            drop(log);
+            // Read from the disk, and chained to the records that were taken away.
+            lines.extend(all(&AuditLog::open(dir.path(), "n1", 1 << 20).unwrap(), 0).await);
+            let requests: Vec<String> = told(&lines).into_iter().map(|(_, request, _)| request).collect();
+            assert_eq!(requests[1..4], ["one", "audit files were removed or changed: records 1 to 2", "two"]);
+        }
     }
 }

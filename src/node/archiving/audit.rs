@@ -84,7 +84,9 @@ async fn copy(
         }
         // Older ones may be gone.
         let first = crate::audit::number(&text).unwrap_or(last + 1);
-        last = first + count - 1;
+        // So may some in between, if a file was removed.
+        let last_line = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        last = last_line.and_then(crate::audit::number).unwrap_or(first + count - 1);
         let keys_of = keys.clone();
         let sealing = host::blocking(move || {
             let mut writer = SealWriter::new(Vec::new(), &keys_of)?;
@@ -132,5 +134,25 @@ mod tests {
             told.extend(text.lines().map(|line| chain.read(line).unwrap().request));
         }
         assert_eq!(told[1..], ["one", "two", "stopped"]);
+    }
+
+    #[tokio::test]
+    async fn no_record_is_copied_twice_after_a_file_was_removed() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        // So small that each long record ends a file.
+        let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
+        for _ in 0..2 {
+            log.tell(Record { request: "x".repeat(2_048), ..Record::default() }, true).await;
+        }
+        let files = std::fs::read_dir(dir.path().join("audit")).unwrap().map(|entry| entry.unwrap().path());
+        std::fs::remove_file(files.max().unwrap()).unwrap();
+        log.end().await;
+        let repository = target::open(&format!("file://{}", store.path().display()), &Options::new()).unwrap();
+        marker::ensure(&repository).await.unwrap();
+        let (folder, mut copied) = ("00000000000000ab/audit/n1/0000000000000001", None);
+        for _ in 0..2 {
+            copy(&log, folder, &Recipients::default(), &repository, &mut copied).await.unwrap();
+        }
+        assert_eq!((copied, repository.list(folder, None).await.unwrap().len()), (Some(5), 1));
     }
 }

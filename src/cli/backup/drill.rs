@@ -15,6 +15,7 @@ use serde_json::json;
 use super::check::CheckArgs;
 use super::room;
 use crate::api::ApiConfig;
+use crate::api::model::Code;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::cluster_name;
 use crate::backup::plan::{self, Plan, Target, Window};
@@ -32,9 +33,9 @@ use crate::cli::{Failure, recover};
 use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
-    ArchiveConfig, BuildMemory, DrillOrder, Emptied, MemberPolicy, NodeConfig, Origin, Restorable, Restored,
+    ArchiveConfig, BuildMemory, DrillOrder, Emptied, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable, Restored,
 };
-use crate::raft::{Engines, LogConfig, RaftConfig, Raise, Timers};
+use crate::raft::{Engines, LogConfig, RaftConfig, Raise, Recovered, Timers};
 use crate::server::{Server, ServerConfig};
 use crate::service::NewToken;
 use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
@@ -235,13 +236,18 @@ async fn sign_in(server: &Server) -> Result<String, String> {
     Ok(new.text)
 }
 
+/// The failure for a restored cluster that serves something else than was restored.
+fn wrong(what: &str) -> Failure {
+    Failure::integrity(format!("what was restored {what}"))
+}
+
 /// Starts the node and asks it; tells when it served, and how many keys were read one by one.
 async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), Failure> {
-    let wrong = |what: String| Failure::integrity(format!("what was restored {what}"));
     // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
     let here =
         |what: String| Failure::unavailable(format!("what was restored {what}; that may be due to this machine"));
     server.start().await.map_err(|error| here(format!("can't be started: {error}")))?;
+    check_hash(&server.node().status(), &restored.made)?;
     let deadline = clock::now() + SERVE_TIMEOUT;
     while let Err(why) = server.node().ready(clock::now() + REQUEST_TIMEOUT).await {
         if clock::now() > deadline {
@@ -250,33 +256,59 @@ async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), F
         tokio::time::sleep(SERVE_PAUSE).await;
     }
     let served_at = clock::now();
-    let expected = format!("{:032x}", restored.reached.hash);
-    let found = server.node().status().state_hash;
-    if found != expected {
-        return Err(wrong(format!("serves a state of hash {found}, not {expected}")));
-    }
     let mut builder =
         Client::builder().endpoints([format!("http://{}", server.client_addr())]).timeout(REQUEST_TIMEOUT);
     if server.node().asks_for_users() {
         builder = builder.token(sign_in(server).await.map_err(here)?);
     }
     let client = builder.build()?;
-    let options = ListOptions { page_records: Some(SAMPLE_MAX), ..ListOptions::default() };
+    let read_keys = check_reads(&client, &restored.made).await?;
+    check_write(&client, &restored.made).await?;
+    Ok((served_at, read_keys))
+}
+
+/// Compares the state that the node has loaded with the one that was built, which replay has compared with the archive.
+///
+/// Called right after the start, before the node expires leases, counts quotas or raises the format level: each changes the hash.
+fn check_hash(status: &NodeStatus, made: &Recovered) -> Result<(), Failure> {
+    // The first leader appends one blank entry.
+    let is_unchanged = status.applied_index <= Some(made.position.index.next());
+    let expected = format!("{:032x}", made.hash);
+    if is_unchanged && status.state_hash != expected {
+        return Err(wrong(&format!("serves a state of hash {}, not {expected}", status.state_hash)));
+    }
+    Ok(())
+}
+
+/// Counts the keys and reads a sample one by one. Returns the size of the sample.
+async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Failure> {
+    // At the restored revision, because leases may expire meanwhile.
+    let read = || ReadOptions { revision: Some(made.revision), ..ReadOptions::default() };
+    let options = ListOptions { read: read(), page_records: Some(SAMPLE_MAX), ..ListOptions::default() };
     let page = client.list_page(&KeyRange::all(), None, options).await?.value;
-    if page.count != restored.made.keys {
-        return Err(wrong(format!("lists {} keys, not {}", page.count, restored.made.keys)));
+    if page.count != made.keys {
+        return Err(wrong(&format!("lists {} keys, not {}", page.count, made.keys)));
     }
     for record in &page.items {
-        let key = Key::new(record.key.clone()).map_err(|error| wrong(format!("lists an invalid key: {error}")))?;
-        let found = client.get(&key, ReadOptions::default()).await?.value;
+        let key = Key::new(record.key.clone()).map_err(|error| wrong(&format!("lists an invalid key: {error}")))?;
+        let found = client.get(&key, read()).await?.value;
         if found.is_none_or(|found| (found.value, found.mod_revision) != (record.value.clone(), record.mod_revision)) {
-            return Err(wrong(format!("gives another value of {key} than it lists")));
+            return Err(wrong(&format!("gives another value of {key} than it lists")));
         }
     }
+    Ok(page.items.len())
+}
+
+/// Writes a key, which must get a new revision.
+async fn check_write(client: &Client, made: &Recovered) -> Result<(), Failure> {
     let probe = Key::new("quorate-drill").expect("it is a valid key");
-    let written = client.put(&probe, Bytes::from_static(b"drill"), WriteOptions::default()).await?.value;
-    if written.mod_revision <= restored.made.revision.get() {
-        return Err(wrong(format!("gives revision {} a second time", written.mod_revision)));
+    match client.put(&probe, Bytes::from_static(b"drill"), WriteOptions::default()).await {
+        Ok(written) if written.value.mod_revision <= made.revision.get() => {
+            Err(wrong(&format!("gives revision {} a second time", written.value.mod_revision)))
+        }
+        Ok(_) => Ok(()),
+        // A mirror owns the key, or its quota is full: the original cluster refused such a write as well.
+        Err(error) if matches!(error.code(), Some(Code::Conflict | Code::QuotaExceeded)) => Ok(()),
+        Err(error) => Err(error.into()),
     }
-    Ok((served_at, page.items.len()))
 }

@@ -125,12 +125,12 @@ async fn establish(
     machine.pause_mirrors()?;
     machine.publish();
     let (folder, cluster) = (into.join(SNAPSHOTS), founder.cluster);
-    let SnapshotSummary { keys, file_bytes, .. } =
+    let SnapshotSummary { meta, keys, file_bytes, .. } =
         blocking(move || complete(&machine, draft, &folder, cluster)).await?;
     begin_log(&into.join("log"), position, config).await?;
     sync(&into.join(ENGINES))?;
     sync(into)?;
-    Ok(Recovered { position, revision_before, revision, keys, snapshot_bytes: file_bytes })
+    Ok(Recovered { position, revision_before, revision, keys, snapshot_bytes: file_bytes, hash: meta.hash })
 }
 
 /// Brings a state to disk: into its engine and, beside that, into the snapshot.

@@ -149,6 +149,8 @@ pub struct Recovered {
     pub keys: u64,
     /// Size of the snapshot file in bytes.
     pub snapshot_bytes: u64,
+    /// The state hash that the new cluster starts with. It differs from that of the source where syncs were paused.
+    pub hash: u128,
 }
 
 /// Why there is nothing to found a cluster from, or it can't be made.

@@ -114,12 +114,14 @@ impl Recover {
         };
         survivor.permits(&founding).map_err(failure)?;
         let told = facts(&survivor);
+        let notice = if self.from.is_some() { encryption.notice() } else { "" };
         if asks {
-            ask(&survivor)?;
+            ask(&survivor, notice)?;
         } else if matches!(global.output, Format::Text) {
             let mut out = global.out();
             out.text(&text(&told))?;
             out.text(&meaning(&survivor))?;
+            out.text(notice)?;
             out.finish()?;
         }
         encryption.begin()?;
@@ -161,11 +163,11 @@ fn look(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
 }
 
 /// Tells what there is, and asks on the terminal whether to go on.
-fn ask(survivor: &Survivor) -> Result<(), Failure> {
+fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     let cluster = survivor.survey().cluster;
     // On standard error: the output may be for a program.
     let mut terminal = std::io::stderr().lock();
-    let told = format!("{}{}", text(&facts(survivor)), meaning(survivor));
+    let told = format!("{}{}{notice}", text(&facts(survivor)), meaning(survivor));
     write!(terminal, "{told}\nThis can't be taken back by a command. To go on, type the cluster id {cluster}: ")?;
     terminal.flush()?;
     confirmed(cluster, &mut std::io::stdin().lock())

@@ -160,7 +160,7 @@ impl Restore {
                 &plan,
                 &identities,
                 asks,
-                self.encryption.is_given(),
+                self.encryption.source()?.is_some(),
             ))
             .await;
         }
@@ -178,7 +178,7 @@ impl Restore {
             }
         };
         let told = self.facts(&repository, &catalogue, &plan);
-        self.confirm(global, &told, &plan, asks).await?;
+        self.confirm(global, &told, &(meaning(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
         let staged = fetch(&repository, &plan, &identities, &emptied.stage()).await?;
@@ -261,8 +261,8 @@ impl Restore {
     }
 
     /// Tells what is to be done, and asks on the terminal whether to go on.
-    async fn confirm(&self, global: &Global, told: &[Fact], plan: &Plan, asks: bool) -> Result<(), Failure> {
-        let text = format!("{}{}", text(told), meaning(plan));
+    async fn confirm(&self, global: &Global, told: &[Fact], meaning: &str, asks: bool) -> Result<(), Failure> {
+        let text = text(told) + meaning;
         if asks {
             return ask(&text).await;
         }

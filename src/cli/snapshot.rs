@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::Failure;
 use super::connect::Global;
 use super::output::Format;
+use super::unlocking::EncryptionArg;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 
 /// Snapshot files: save, look into, verify
@@ -40,6 +41,8 @@ pub(super) struct Save {
 pub(super) struct Inspect {
     /// The file; '-' is standard input
     file: PathBuf,
+    #[command(flatten)]
+    encryption: EncryptionArg,
 }
 
 /// Read a snapshot file to its end and check everything in it
@@ -48,6 +51,8 @@ pub(super) struct Inspect {
 pub(super) struct Verify {
     /// The file; '-' is standard input
     file: PathBuf,
+    #[command(flatten)]
+    encryption: EncryptionArg,
 }
 
 impl SnapshotCommand {
@@ -63,11 +68,13 @@ impl SnapshotCommand {
                     ("sha256", json!(hex(&saved.sha256))),
                 ]
             }
-            Self::Inspect(Inspect { file }) => {
+            Self::Inspect(Inspect { file, encryption }) => {
+                encryption.unlock_existing(&file)?;
                 let meta = snapshot::inspect(source(&file)?).map_err(|error| failure(&file, &error))?;
                 meta_facts(&meta)
             }
-            Self::Verify(Verify { file }) => {
+            Self::Verify(Verify { file, encryption }) => {
+                encryption.unlock_existing(&file)?;
                 let summary = snapshot::verify(source(&file)?).map_err(|error| failure(&file, &error))?;
                 let mut facts = meta_facts(&summary.meta);
                 facts.extend([

@@ -1,46 +1,105 @@
-//! `--encryption-key-from` of the commands that work on the directory of a stopped node.
+//! The encryption key of the commands that work on a data directory or a snapshot file.
 //!
-//! Guarantees: a command that only looks, or is declined, makes no keyring. Leaves out: `serve`, whose key is a setting (`config`).
+//! It comes from the same flag, variable or configuration file as for `serve`, in the same order of precedence. A command that only
+//! reads, or is declined, creates no keyring.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{Failure, recover};
-use crate::config::KeyFrom;
-use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
+use crate::config::{KeyFrom, Settings};
+use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
+
+/// How to give a key.
+const GIVE_KEY: &str = "give the key with --encryption-key-from or --config";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EncryptionArg {
-    /// Where the key of an encrypted data directory comes from: FILE, env:NAME or command:LINE; a new one is encrypted with it
+    /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE; a new data directory is encrypted with it
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
+    /// Configuration file of the node; only its encryption_key_from is used
+    #[arg(long, env = "QUORATE_CONFIG", hide_env_values = true, value_name = "FILE")]
+    config: Option<PathBuf>,
 }
 
 impl EncryptionArg {
-    pub(super) fn is_given(&self) -> bool {
-        self.encryption_key_from.is_some()
+    /// Where the key comes from, if there is one.
+    pub(super) fn source(&self) -> Result<Option<KeySource>, Failure> {
+        let from = match (&self.encryption_key_from, &self.config) {
+            (Some(from), _) => Some(from.clone()),
+            (None, Some(config)) => Settings::from_file(config)?.encryption_key_from,
+            (None, None) => None,
+        };
+        Ok(from.map(|KeyFrom(source)| source))
     }
 
-    /// Unlocks the encrypted directories that hold what is `read`, and the one that is `written`.
+    /// Unlocks the encrypted files and directories among those that are `read`, and the directory that is `written`.
     pub(super) fn unlock<'a>(&self, read: &[&Path], written: Option<&'a Path>) -> Result<Encryption<'a>, Failure> {
-        let Some(KeyFrom(source)) = &self.encryption_key_from else { return Ok(Encryption(None)) };
+        // A plaintext snapshot stays readable wherever it was saved.
+        let is_encrypted = |path: &&Path| match path.is_file() {
+            true => encryption::is_encrypted_file(path),
+            false => encryption::directory_of(path).is_some(),
+        };
+        let read: Vec<&Path> = read.iter().copied().filter(is_encrypted).collect();
+        if let Some(file) = read.iter().find(|path| encryption::directory_of(path).is_none()) {
+            return Err(Failure::usage(format!(
+                "{} is encrypted, and needs the file '{KEYRING}' from the data directory of the node that wrote it; \
+                 copy that file into the same folder, and {GIVE_KEY}",
+                file.display()
+            )));
+        }
+        if read.is_empty() && written.is_none() {
+            return Ok(Encryption(None));
+        }
+        let Some(source) = self.source()? else {
+            // A directory reports it itself.
+            return match read.iter().find(|path| path.is_file()) {
+                Some(path) => Err(key_missing(path)),
+                None => Ok(Encryption(None)),
+            };
+        };
         let masters = written.map_or_else(|| source.read(), |dir| source.read_for(dir));
         let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
-        unlock(&masters, read, written).map_err(|error| recover::failure(error.into()))?;
+        unlock(&masters, &read, written).map_err(|error| recover::failure(error.into()))?;
         Ok(Encryption(written.map(|dir| (dir, masters))))
+    }
+
+    /// Unlocks one file or data directory, if it is encrypted. Takes no lock, so its node may be running.
+    pub(super) fn unlock_existing(&self, path: &Path) -> Result<(), Failure> {
+        drop(self.unlock(&[path], None)?);
+        if path.join(KEYRING).is_file() && encryption::keyring_of(path).is_none() {
+            return Err(key_missing(path));
+        }
+        Ok(())
     }
 }
 
 /// The directory that is to be written with a key, if there is one.
-#[must_use = "a new directory is written in the clear until this is begun"]
+#[must_use = "a new directory is written in plaintext until this is begun"]
 pub(super) struct Encryption<'a>(Option<(&'a Path, MasterKeys)>);
 
 impl Encryption<'_> {
+    /// Says whether a new directory will be encrypted, before the operator confirms.
+    pub(super) fn notice(&self) -> &'static str {
+        match self.0 {
+            Some(_) => "Encryption at rest: the new directory will be encrypted.\n",
+            None => {
+                "Encryption at rest: the new directory will NOT be encrypted, and a node that has a key will refuse it. To \
+                 encrypt it, give --encryption-key-from or --config.\n"
+            }
+        }
+    }
+
     /// Gives a new directory its keyring: once the command is confirmed, and holds the lock.
     pub(super) fn begin(self) -> Result<(), Failure> {
         let Some((dir, masters)) = self.0 else { return Ok(()) };
         node::unlock_held(dir, &masters).map(drop).map_err(|error| recover::failure(error.into()))
     }
+}
+
+fn key_missing(path: &Path) -> Failure {
+    Failure::usage(format!("{} is encrypted; {GIVE_KEY}", path.display()))
 }
 
 fn unlock(masters: &MasterKeys, read: &[&Path], written: Option<&Path>) -> Result<(), DirectoryError> {

@@ -112,6 +112,12 @@ impl DataFile {
     }
 }
 
+/// Whether a file can be read and begins as an encrypted one.
+pub(crate) fn is_encrypted_file(path: &Path) -> bool {
+    let mut magic = [0; FILE_MAGIC.len()];
+    File::open(path).and_then(|file| file.read_exact_at(&mut magic, 0)).is_ok() && magic == FILE_MAGIC
+}
+
 /// Where a block begins on disk.
 fn begin_of(block: u64) -> u64 {
     block.saturating_mul(STORED_BYTES).saturating_add(HEAD_BYTES as u64)

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 pub use cipher::NotAuthentic;
+pub(crate) use file::is_encrypted_file;
 pub use file::{DataFile, FILE_MAGIC};
 pub use keyring::{KEYRING, Keyring, KeyringError, OVERHEAD_BYTES};
 pub use rotation::Rotation;

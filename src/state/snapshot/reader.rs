@@ -386,8 +386,7 @@ fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordO
     let mut magic = Vec::new();
     source.read_up_to(&mut magic, MAGIC.len())?;
     if magic == FILE_MAGIC {
-        let why =
-            "it is encrypted at rest; 'quorate recover --from' reads it where it lies, with --encryption-key-from";
+        let why = "it is encrypted at rest; give it by its path, next to or below the node's 'keyring' file, with --encryption-key-from";
         return Err(source.failed(io::Error::other(why)));
     }
     if !MAGIC.starts_with(&magic) {

@@ -8,6 +8,7 @@
 
 pub mod files;
 pub(crate) mod page_cache;
+pub(crate) mod reload;
 
 use std::any::Any;
 use std::cell::RefCell;

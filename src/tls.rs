@@ -5,6 +5,7 @@
 
 mod authority;
 mod client;
+mod expiry;
 mod members;
 mod names;
 mod node;
@@ -13,6 +14,7 @@ mod stream;
 
 pub use authority::{Authority, Issued};
 pub use client::{ClientTls, what_to_do};
+pub(crate) use expiry::{ChainLink, Expiry};
 pub use node::{NodeTls, TlsFiles};
 pub use stream::Stream;
 

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::Failure;
+use super::admin_recovery::RecoverAdmin;
 use super::cluster::heading;
 use super::connect::Global;
 use super::failure::note;
@@ -33,6 +34,7 @@ pub(super) enum AuthCommand {
     Enable(Enable),
     Disable(Disable),
     SignIn(SignIn),
+    Recover(RecoverAdmin),
     #[command(subcommand)]
     User(UserCommand),
     #[command(subcommand)]
@@ -268,10 +270,9 @@ fn until(expires_unix_ms: Option<u64>) -> String {
 
 impl AuthCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let client = global.client()?;
         match self {
             Self::Status(Status {}) => {
-                let told = client.auth().await?.value;
+                let told = global.client()?.auth().await?.value;
                 let text = match &told.user {
                     _ if !told.enabled => "everybody is served; 'quorate auth enable' changes that".to_owned(),
                     Some(user) => {
@@ -284,7 +285,7 @@ impl AuthCommand {
             Self::Enable(Enable { user }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());
                 let own = own.map_err(|error| Failure::unavailable(error.to_string()))?.text;
-                let new = client.enable_auth(&user, Some(own.clone())).await;
+                let new = global.client()?.enable_auth(&user, Some(own.clone())).await;
                 let new = new.map_err(|error| match error {
                     Error::OutcomeUnknown { .. } => {
                         Failure::from(error).with(&format!("if it is so, the token is {own}"))
@@ -302,15 +303,17 @@ impl AuthCommand {
                 tell(global, &new)
             }
             Self::Disable(Disable {}) => {
-                let told = client.disable_auth().await?.value;
+                let told = global.client()?.disable_auth().await?.value;
                 say(global, &told, "everybody is served")
             }
             Self::SignIn(SignIn { user, ttl }) => {
+                let client = global.client()?;
                 let password = password(&format!("Password of {user}: "))?;
                 let ttl_seconds = Some(ttl.0.as_secs().max(1));
                 let request = SignInRequest { user: user.to_string(), password, ttl_seconds };
                 tell(global, &client.sign_in(&request).await?.value)
             }
+            Self::Recover(command) => command.run(global).await,
             Self::User(command) => command.run(global).await,
             Self::Role(command) => command.run(global).await,
             Self::Token(command) => command.run(global).await,

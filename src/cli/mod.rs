@@ -4,6 +4,7 @@
 //! with `quorate:`; the exit code is that of `failure::Exit`; a reader that closes the pipe ends a command quietly.
 //! Leaves out: the work itself; commands talk to [`crate::client`], [`crate::workload`] and the node.
 
+mod admin_recovery;
 mod alarms;
 mod archive;
 mod audit;
@@ -19,6 +20,7 @@ mod doctor;
 mod environment;
 mod facts;
 mod failure;
+mod hangup;
 mod interrupt;
 mod kv;
 mod leader;
@@ -28,6 +30,7 @@ mod lock;
 mod member;
 mod output;
 mod pairs;
+mod permissions;
 mod quota;
 mod recover;
 mod restore;
@@ -142,6 +145,7 @@ fn dispatch(cli: Cli, unread: &[String]) -> Result<ExitCode, Failure> {
     if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
         unread.iter().for_each(|name| failure::note(&format!("{name} is no variable of this program, and ignored")));
     }
+    prepare_process(&cli.command)?;
     let done = match cli.command {
         Command::Lock(lock) => return of_command(client_command(async { lock.run(global).await })),
         Command::Elect(elect) => return of_command(client_command(async { elect.run(global).await })),
@@ -180,6 +184,15 @@ fn dispatch(cli: Cli, unread: &[String]) -> Result<ExitCode, Failure> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
+/// Sets the umask and SIGHUP handling for the commands that need them. `lock` and `elect` must pass theirs on unchanged.
+fn prepare_process(command: &Command) -> Result<(), Failure> {
+    let serves = matches!(command, Command::Serve(_) | Command::Dev(_));
+    if serves || matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Backup(_) | Command::Auth(_)) {
+        permissions::restrict_new_files();
+    }
+    if serves { hangup::survive() } else { Ok(()) }
+}
+
 /// The exit code of a command that was run for another one.
 fn of_command(done: Result<Option<i32>, Failure>) -> Result<ExitCode, Failure> {
     Ok(ExitCode::from(u8::try_from(done?.unwrap_or_default()).unwrap_or(u8::MAX)))
@@ -213,5 +226,16 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn help_never_shows_the_value_of_a_variable() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            for argument in command.get_arguments().filter(|argument| argument.get_env().is_some()) {
+                assert!(argument.is_hide_env_values_set(), "{} of {}", argument.get_id(), command.get_name());
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::future::Future;
 use std::io;
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{self, SignalKind};
 use tokio_util::sync::CancellationToken;
 
-use super::Failure;
+use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ServeConfig};
 use crate::host::files::{self, RAISE_LIMIT};
@@ -58,7 +59,7 @@ pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure>
     let stop = CancellationToken::new();
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
-        let signals = signal()?;
+        let signals = hangup::reload_until(signal()?)?;
         let (here, history) = (config.said.clone(), config.history);
         let jwt =
             config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
@@ -67,11 +68,12 @@ pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure>
         let extras = Extras { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
-        let peers = config.peer_addr.clone();
+        let (peers, tls) = (config.peer_addr.clone(), extras.tls.clone());
         let server = Server::open_with(extras, config).await.map_err(|error| failure(&error))?;
+        tls.into_iter().for_each(|tls| server.node().watch_certificates(tls));
         let clients = server.client_addr();
         tracing::info!(version = VERSION, name, data_dir = %data_dir.display(), clients, peers, "starting");
-        run_server(&server, (here, history), signals, || {}, &stop).await
+        run_server(&server, (here, history, data_dir), signals, || {}, &stop).await
     })
 }
 
@@ -100,7 +102,7 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
         let stop = stop.clone();
         thread::Builder::new().name("signals".into()).spawn(move || {
             let wait = block_on(1, async move {
-                let signals = signal()?;
+                let signals = hangup::reload_until(signal()?)?;
                 tokio::select! {
                     () = signals => stop.cancel(),
                     () = stop.cancelled() => {}
@@ -180,7 +182,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
         let (here, history) = (config.said.clone(), config.history);
-        let extras = extras(&config);
+        let (extras, data_dir) = (extras(&config), config.data_dir.clone());
         let mut config = server_config(config);
         // It runs where people browse the web.
         config.api.local_hosts_only = true;
@@ -190,22 +192,24 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
             )),
             error => failure(&error),
         })?;
-        run_server(&server, (here, history), stop.cancelled(), ready, stop).await
+        run_server(&server, (here, history, data_dir), stop.cancelled(), ready, stop).await
     })
 }
 
 /// Starts a node, tells when it serves, and runs it until `signals`.
 async fn run_server(
     server: &Server,
-    (here, history): (Whereabouts, History),
+    (here, history, data_dir): (Whereabouts, History, PathBuf),
     signals: impl Future<Output = ()>,
     ready: impl FnOnce(),
     stop: &CancellationToken,
 ) -> Result<(), Failure> {
+    permissions::restrict_existing_data(&data_dir);
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
         server.make_known(here);
         server.keep_history(history);
+        server.node().serve_admin_recovery(data_dir);
         while let Err(reason) = server.node().ready(clock::now() + READY_PROBE).await {
             tracing::debug!(reason, "not ready yet");
             tokio::time::sleep(READY_PAUSE).await;

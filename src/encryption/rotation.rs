@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{KeySource, Keyring, MasterKeys};
 use crate::host;
+use crate::host::reload::ReloadTimer;
 
-/// How often a file is read, and a command run.
+/// How often a file is read, and a command run. SIGHUP does either at once.
 const FILE_EVERY: Duration = Duration::from_secs(2);
 const COMMAND_EVERY: Duration = Duration::from_secs(60);
 
@@ -52,7 +53,7 @@ impl Rotation {
             KeySource::Command(_) => Some(COMMAND_EVERY),
             KeySource::Variable(_) => None,
         };
-        let mut told = None;
+        let (mut told, mut timer) = (None, every.map(ReloadTimer::new));
         loop {
             let looked = self.look(&stop).await.map_err(|error| error.to_string());
             let fingerprint = self.keyring.fingerprint();
@@ -72,8 +73,8 @@ impl Rotation {
             }
             self.available.get_or_create(&[("fingerprint", fingerprint)]).set(looked.is_ok().into());
             told = looked.err();
-            let Some(every) = every else { return };
-            if stop.run_until_cancelled(tokio::time::sleep(every)).await.is_none() {
+            let Some(timer) = &mut timer else { return };
+            if stop.run_until_cancelled(timer.wait()).await.is_none() {
                 return;
             }
         }

@@ -3,6 +3,7 @@
 //! The door is [`Node`]. Guarantees: it can be asked from the first moment on, and says "not ready" until it is; a directory
 //! that is not this node's is refused, and one whose log is damaged or lost never votes. Leaves out: HTTP (`api`) and processes (`cli`).
 
+pub(crate) mod admin_recovery;
 mod alarms;
 mod archiving;
 mod aside;

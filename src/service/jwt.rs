@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock;
 use crate::codec::text;
 use crate::host;
+use crate::host::reload::ReloadTimer;
 use crate::types::{InvalidValue, Name, WallTime};
 
 /// How often the file of keys is looked at.
@@ -248,8 +249,8 @@ impl JwtKeys {
 
     /// Takes over what changes in the file, until `stop`.
     pub async fn follow_file(self, stop: CancellationToken) {
-        let mut told = false;
-        while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+        let (mut told, mut timer) = (false, ReloadTimer::new(LOOK_EVERY));
+        while stop.run_until_cancelled(timer.wait()).await.is_some() {
             let path = self.0.settings.keys.clone();
             let Ok(read) = host::blocking(move || Loaded::read(&path)).await else { continue };
             match read {

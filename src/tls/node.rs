@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,27 +22,22 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
-use tokio::time::sleep;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
 use super::members::MemberVerifier;
 use super::names::{self, MemberName};
-use super::{Stream, pem};
-use crate::host;
+use super::pem::{self, file_error as wrong};
+use super::{Expiry, Stream};
+use crate::host::reload::ReloadTimer;
 use crate::types::{InvalidValue, Name};
+use crate::{clock, host};
 
 /// How often the files are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// From here on it is told again and again that the certificate expires.
-const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-
 /// How often it is told, in looks at the files: twice a day.
 const TELL_EVERY_LOOKS: u64 = 12 * 60 * 60 / LOOK_EVERY.as_secs();
-
-/// The last second of the year 9999, up to which a certificate can be valid.
-const END_OF_TIME: Duration = Duration::from_secs(253_402_300_799);
 
 /// The type of the first record of TLS. No other protocol here begins like that.
 const HANDSHAKE: u8 = 0x16;
@@ -73,7 +68,7 @@ struct Shared {
     node: String,
     allows_clear: bool,
     loaded: ArcSwap<Loaded>,
-    /// When the certificate expires, in seconds of Unix time.
+    /// When the first certificate of the chain expires, in seconds of Unix time.
     expires: Gauge,
 }
 
@@ -81,7 +76,7 @@ struct Shared {
 struct Loaded {
     digest: [u8; 32],
     cluster: Name,
-    expires: u64,
+    expires: Expiry,
     from_members: TlsAcceptor,
     to_members: TlsConnector,
     from_clients: TlsAcceptor,
@@ -102,7 +97,7 @@ impl NodeTls {
     pub fn open(files: TlsFiles, node: &str, allows_clear: bool) -> Result<Self, InvalidValue> {
         let loaded = Loaded::read(&files, node)?;
         let expires = Gauge::default();
-        expires.set(i64::try_from(loaded.expires).unwrap_or(i64::MAX));
+        expires.set(i64::try_from(loaded.expires.at).unwrap_or(i64::MAX));
         let loaded = ArcSwap::from_pointee(loaded);
         Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_clear, loaded, expires })))
     }
@@ -111,10 +106,20 @@ impl NodeTls {
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "certificate_expires_timestamp",
-            "When this node's certificate expires, in Unix time",
+            "When the first certificate of this node's chain expires (its own, an intermediate or the root), in Unix time",
             Unit::Seconds,
             self.0.expires.clone(),
         );
+    }
+
+    /// The first certificate of the chain to expire.
+    pub(crate) fn expiry(&self) -> Expiry {
+        self.0.loaded.load().expires
+    }
+
+    /// The files that it was read from.
+    pub(crate) fn files(&self) -> &TlsFiles {
+        &self.0.files
     }
 
     /// Whether connections in the clear are served as well.
@@ -174,14 +179,13 @@ impl NodeTls {
         hung_up || matches!(said, Some(Error::InvalidMessage(_)))
     }
 
-    /// Takes over what changes in the files, until `stop`.
+    /// Loads the files again when they change, and at once on SIGHUP, until `stop`.
     pub async fn follow_files(self, stop: CancellationToken) {
         let (mut told, mut failed) = (String::new(), 0_u64);
+        let mut timer = ReloadTimer::new(LOOK_EVERY);
         for looks in 0_u64.. {
             self.tell_expiry(looks);
-            if stop.run_until_cancelled(sleep(LOOK_EVERY)).await.is_none() {
-                return;
-            }
+            let Some(is_requested) = stop.run_until_cancelled(timer.wait()).await else { return };
             let tls = self.clone();
             let Ok(read) = host::blocking(move || tls.read_anew()).await else { continue };
             match read {
@@ -190,6 +194,9 @@ impl NodeTls {
                     tracing::info!(certificate = %self.0.files.certificate.display(), "new certificates are in force");
                 }
                 Ok(false) => told.clear(),
+                Err(error) if is_requested => {
+                    tracing::warn!(%error, "the certificates can't be reloaded; the previous ones stay in force");
+                }
                 // As they are changed one after the other, they may not fit together for a moment.
                 Err(error) if error.to_string() != told => (told, failed) = (error.to_string(), 0),
                 Err(_) if !failed.is_multiple_of(TELL_EVERY_LOOKS) => failed += 1,
@@ -208,16 +215,17 @@ impl NodeTls {
             return Ok(false);
         }
         let new = Loaded::read(files, node)?;
-        expires.set(i64::try_from(new.expires).unwrap_or(i64::MAX));
+        expires.set(i64::try_from(new.expires.at).unwrap_or(i64::MAX));
         loaded.store(Arc::new(new));
         Ok(true)
     }
 
     fn tell_expiry(&self, looks: u64) {
-        let left = self.0.loaded.load().expires.saturating_sub(UnixTime::now().as_secs());
-        if looks.is_multiple_of(TELL_EVERY_LOOKS) && left < EXPIRES_SOON.as_secs() {
-            let (certificate, days) = (self.0.files.certificate.display(), left / (24 * 60 * 60));
-            tracing::warn!(%certificate, days, "the certificate of this node expires soon; put a new one in its place");
+        let (expiry, now) = (self.expiry(), clock::wall());
+        if looks.is_multiple_of(TELL_EVERY_LOOKS) && expiry.is_soon(now) {
+            let certificate = self.0.files.certificate.display();
+            let days = expiry.at.saturating_sub(now.get() / 1_000) / (24 * 60 * 60);
+            tracing::warn!(%certificate, link = ?expiry.link, days, "a certificate of this node expires soon; replace it");
         }
     }
 }
@@ -244,10 +252,6 @@ fn digest(files: &TlsFiles) -> Result<[u8; 32], InvalidValue> {
     Ok(digest.finalize().into())
 }
 
-fn wrong(path: &Path, why: impl std::fmt::Display) -> InvalidValue {
-    InvalidValue::new(format!("{}: {why}", path.display()))
-}
-
 impl Loaded {
     fn read(files: &TlsFiles, node: &str) -> Result<Self, InvalidValue> {
         let digest = digest(files)?;
@@ -265,7 +269,8 @@ impl Loaded {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = MemberVerifier::new(name.cluster.clone(), authorities, Arc::clone(&provider))
             .map_err(|error| wrong(&files.authority, error))?;
-        let expires = check(&verifier, &chain, files, &name)?;
+        check(&verifier, &chain, files, &name)?;
+        let expires = Expiry::earliest(&chain, &pem::certificates(&files.authority)?);
         let verifier = Arc::new(verifier);
         let broken = |error: Error| match error {
             Error::InconsistentKeys(_) => wrong(
@@ -312,13 +317,13 @@ impl Loaded {
     }
 }
 
-/// Looks at this node's own certificate as other members will; gives the time when it expires.
+/// Looks at this node's own certificate as other members will.
 fn check(
     verifier: &MemberVerifier,
     chain: &[CertificateDer<'static>],
     files: &TlsFiles,
     name: &MemberName,
-) -> Result<u64, InvalidValue> {
+) -> Result<(), InvalidValue> {
     let anybody = ServerName::try_from("member").map_err(|error| wrong(&files.certificate, error))?;
     let at = |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &anybody, &[], time).map(drop);
     let now = UnixTime::now();
@@ -339,12 +344,7 @@ fn check(
             error => format!("can't be used ({error})"),
         };
         wrong(&files.certificate, format!("the certificate of {name} {why}"))
-    })?;
-    // What is wrong with it at the end of time is that it has expired, and when.
-    match at(UnixTime::since_unix_epoch(END_OF_TIME)) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => Ok(not_after.as_secs()),
-        _ => Ok(END_OF_TIME.as_secs()),
-    }
+    })
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! Guarantees: an alarm stands as long as its cause does, under one name, with the time at which it began, and says what to
 //! do; the log tells once that it is raised and once that it is over. Leaves out: telling others (`archiving`, `api`).
 
+mod certificates;
 mod clocks;
 mod disk;
 mod group;
@@ -72,6 +73,8 @@ pub(super) enum Watcher {
     Node,
     /// `archiving`.
     Backups,
+    /// `certificates`.
+    Certificates,
 }
 
 /// The alarms of one watcher, by name and subject.

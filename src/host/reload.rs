@@ -1,0 +1,58 @@
+//! Requests to reload files at once, as on SIGHUP.
+//!
+//! A signal belongs to the process, so a request reaches every [`ReloadTimer`] in it. No request is missed, not even one made before
+//! the timer existed; requests in quick succession may count as one.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+static REQUESTS: AtomicU64 = AtomicU64::new(0);
+static REQUESTED: Notify = Notify::const_new();
+
+/// Wakes every timer.
+pub(crate) fn request() {
+    REQUESTS.fetch_add(1, Ordering::SeqCst);
+    REQUESTED.notify_waiters();
+}
+
+/// Paces a task that reads a file periodically.
+#[derive(Debug)]
+pub(crate) struct ReloadTimer {
+    interval: Duration,
+    requests_seen: u64,
+}
+
+impl ReloadTimer {
+    pub(crate) const fn new(interval: Duration) -> Self {
+        Self { interval, requests_seen: 0 }
+    }
+
+    /// Waits for the interval or for a request. Returns whether there was a request.
+    pub(crate) async fn wait(&mut self) -> bool {
+        // Created before the counter is read, so that a request in between wakes it.
+        let requested = REQUESTED.notified();
+        if REQUESTS.load(Ordering::SeqCst) == self.requests_seen {
+            let _ = tokio::time::timeout(self.interval, requested).await;
+        }
+        let requests = REQUESTS.load(Ordering::SeqCst);
+        std::mem::replace(&mut self.requests_seen, requests) != requests
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_ends_one_wait_whether_it_comes_before_or_during_it() {
+        let interval = Duration::from_secs(10);
+        request();
+        let (mut timer, interval_passed) = (ReloadTimer::new(interval), tokio::time::sleep(interval));
+        assert!(timer.wait().await);
+        assert!(tokio::join!(biased; timer.wait(), async { request() }).0);
+        assert!(futures::FutureExt::now_or_never(interval_passed).is_none());
+        assert!(!timer.wait().await);
+    }
+}

@@ -1,0 +1,63 @@
+//! The alarm for a certificate that expires soon: the node's own, an intermediate, or the root.
+//!
+//! It ends once the node has loaded a chain that lasts longer. Certificates of clients are not checked.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::{Cause, Found, INTERVAL, Watcher};
+use crate::node::Node;
+use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
+use crate::types::WallTime;
+use crate::{clock, host};
+
+impl Node {
+    /// Raises and ends the alarm `certificate_expiring` until the node stops.
+    pub(crate) fn watch_certificates(&self, tls: NodeTls) {
+        let (board, stopping) = (self.0.alarms.clone(), self.0.stopping.clone());
+        host::spawn(&self.0.background, async move {
+            while !stopping.is_cancelled() {
+                board.update(Watcher::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
+                stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
+            }
+        });
+    }
+}
+
+fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Found {
+    if !expiry.is_soon(now) {
+        return Found::new();
+    }
+    let (subject, file) = match expiry.link {
+        ChainLink::Node => ("node", &files.certificate),
+        ChainLink::Intermediate => ("intermediate", &files.certificate),
+        ChainLink::Root => ("root", &files.authority),
+    };
+    let verb = if expiry.at < now.get() / 1_000 { "expired" } else { "expires" };
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry.at));
+    let cause = Cause {
+        name: "certificate_expiring",
+        since: None,
+        detail: format!("the {subject} certificate in {} {verb} at {time}", file.display()),
+        action: "replace the certificate before new connections fail; the node loads new files within ten seconds, or on SIGHUP",
+    };
+    vec![(subject.to_owned(), cause)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alarm_is_active_from_two_weeks_before_expiry_and_names_the_file() {
+        const DAY: u64 = 24 * 60 * 60;
+        let files =
+            TlsFiles { certificate: "n1.crt".into(), key: "n1.key".into(), authority: "ca.crt".into(), clients: None };
+        let details = |link, day: u64| {
+            let found = causes(Expiry { at: 20 * DAY, link }, &files, WallTime::new(day * DAY * 1_000));
+            found.into_iter().map(|(_, cause)| cause.detail).collect::<Vec<_>>()
+        };
+        assert_eq!(details(ChainLink::Node, 6), [""; 0]);
+        assert_eq!(details(ChainLink::Node, 7), ["the node certificate in n1.crt expires at 1970-01-21T00:00:00Z"]);
+        assert_eq!(details(ChainLink::Root, 21), ["the root certificate in ca.crt expired at 1970-01-21T00:00:00Z"]);
+    }
+}

@@ -1,0 +1,171 @@
+//! Which certificate of a node's chain expires first: its own, an intermediate, or the root.
+//!
+//! Other certificates in the CA file do not count, so an old root that is kept during a rotation raises no alarm.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use chrono::NaiveDateTime;
+use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::ParsedCertificate;
+
+use crate::types::WallTime;
+
+/// A certificate expires soon once less than this time is left.
+const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+
+/// The last second of the year 9999, up to which a certificate can be valid.
+const END_OF_TIME: u64 = 253_402_300_799;
+
+/// DER tags.
+const VERSION: u8 = 0xA0;
+const UTC_TIME: u8 = 0x17;
+
+/// The position of a certificate in a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ChainLink {
+    Node,
+    Intermediate,
+    Root,
+}
+
+/// When a certificate expires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Expiry {
+    /// In seconds of Unix time.
+    pub(crate) at: u64,
+    pub(crate) link: ChainLink,
+}
+
+impl Expiry {
+    /// The earliest expiry in `chain` and among those of the `authorities` that it leads to.
+    pub(super) fn earliest(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Self {
+        let link = |at: usize| if at == 0 { ChainLink::Node } else { ChainLink::Intermediate };
+        let own = chain.iter().enumerate().filter_map(|(at, der)| Some(Self { at: not_after(der)?, link: link(at) }));
+        let roots = roots(chain, authorities).into_values().map(|at| Self { at, link: ChainLink::Root });
+        own.chain(roots).min().unwrap_or(Self { at: END_OF_TIME, link: ChainLink::Node })
+    }
+
+    /// Whether it is near, or has passed.
+    pub(crate) fn is_soon(self, now: WallTime) -> bool {
+        self.at.saturating_sub(now.get() / 1_000) < EXPIRES_SOON.as_secs()
+    }
+}
+
+/// The expiry of each authority that a chain leads to, by subject. Of an authority that was renewed, the newer certificate counts.
+fn roots(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> BTreeMap<Vec<u8>, u64> {
+    let mut roots = BTreeMap::new();
+    let Some(Ok(leaf)) = chain.first().map(ParsedCertificate::try_from) else { return roots };
+    // The CA file may hold an intermediate as well as the root above it.
+    let intermediates = [&chain[1..], authorities].concat();
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    for authority in authorities {
+        let mut alone = RootCertStore::empty();
+        let leads_to_it = alone.add(authority.clone()).is_ok()
+            && verify_server_cert_signed_by_trust_anchor(&leaf, &alone, &intermediates, UnixTime::now(), algorithms)
+                .is_ok();
+        if let (true, Some(anchor), Some(at)) = (leads_to_it, alone.roots.first(), not_after(authority)) {
+            let latest = roots.entry(anchor.subject.to_vec()).or_insert(at);
+            *latest = at.max(*latest);
+        }
+    }
+    roots
+}
+
+/// The `notAfter` field of a certificate (RFC 5280, 4.1). webpki does not expose it, and does not read it from roots.
+fn not_after(certificate: &[u8]) -> Option<u64> {
+    let (_, signed) = elements(certificate).next()?;
+    let (_, fields) = elements(signed).next()?;
+    // Serial number, signature algorithm and issuer come first.
+    let (_, validity) = elements(fields).filter(|(tag, _)| *tag != VERSION).nth(3)?;
+    let (tag, time) = elements(validity).nth(1)?;
+    let century = match (tag, time.first()?) {
+        (UTC_TIME, b'5'..) => "19",
+        (UTC_TIME, _) => "20",
+        _ => "",
+    };
+    let time = format!("{century}{}", str::from_utf8(time).ok()?);
+    let time = NaiveDateTime::parse_from_str(&time, "%Y%m%d%H%M%SZ").ok()?;
+    u64::try_from(time.and_utc().timestamp()).ok()
+}
+
+/// Tag and content of each DER element in a sequence, up to the first that is malformed.
+fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || {
+        let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
+        let (length, rest) = match first {
+            0..=0x7F => (usize::from(first), rest),
+            0x81..=0x83 => {
+                let (digits, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
+                (digits.iter().fold(0, |length, digit| length * 256 + usize::from(*digit)), rest)
+            }
+            _ => return None,
+        };
+        let (content, rest) = rest.split_at_checked(length)?;
+        der = rest;
+        Some((tag, content))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    type Signer = Issuer<'static, KeyPair>;
+
+    /// A certificate that expires when `year` begins; self-signed without `by`.
+    fn issue(name: &str, year: i32, key: KeyPair, by: Option<&Signer>) -> (CertificateDer<'static>, Signer) {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_after = date_time_ymd(year, 1, 1);
+        if name != "node" {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        let certificate = by.map_or_else(|| params.self_signed(&key), |by| params.signed_by(&key, by)).unwrap();
+        (certificate.der().clone(), Issuer::new(params, key))
+    }
+
+    fn key() -> KeyPair {
+        KeyPair::generate().unwrap()
+    }
+
+    fn expiry(year: i32, link: ChainLink) -> Expiry {
+        Expiry { at: date_time_ymd(year, 1, 1).unix_timestamp().try_into().unwrap(), link }
+    }
+
+    #[test]
+    fn the_earliest_expiry_of_node_intermediate_and_root_counts() {
+        for (years, expected) in [
+            ([2100, 2200, 2300], expiry(2100, ChainLink::Node)),
+            ([2200, 2100, 2300], expiry(2100, ChainLink::Intermediate)),
+            ([2200, 2300, 2049], expiry(2049, ChainLink::Root)),
+            ([2200, 2300, 1999], expiry(1999, ChainLink::Root)),
+        ] {
+            let (root, by_root) = issue("root", years[2], key(), None);
+            let (intermediate, by_intermediate) = issue("intermediate", years[1], key(), Some(&by_root));
+            let (node, _) = issue("node", years[0], key(), Some(&by_intermediate));
+            assert_eq!(Expiry::earliest(&[node.clone(), intermediate.clone()], std::slice::from_ref(&root)), expected);
+            assert_eq!(Expiry::earliest(&[node], &[intermediate, root]).at, expected.at);
+        }
+    }
+
+    #[test]
+    fn an_unrelated_or_renewed_root_does_not_count() {
+        let root_key = key();
+        let (old, _) = issue("root", 2001, KeyPair::from_pem(&root_key.serialize_pem()).unwrap(), None);
+        let (renewed, by_root) = issue("root", 2100, root_key, None);
+        let (unrelated, _) = issue("other", 2002, key(), None);
+        let (node, _) = issue("node", 2200, key(), Some(&by_root));
+        assert_eq!(Expiry::earliest(&[node], &[old, renewed, unrelated]), expiry(2100, ChainLink::Root));
+    }
+
+    #[test]
+    fn a_truncated_certificate_has_no_expiry() {
+        let (der, _) = issue("root", 2100, key(), None);
+        assert!((0..der.len()).all(|length| not_after(&der[..length]).is_none()));
+    }
+}

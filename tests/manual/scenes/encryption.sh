@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# security.md: encryption at rest.
+# security.md: encryption at rest, and the runbooks that need its key.
 
 printed security '--encryption-key-from'
 says '^600$' stat -c %a data.key
@@ -16,3 +16,25 @@ says last_log quorate recover --data-dir /var/lib/quorate --encryption-key-from 
 
 DATA_KEY=$(<data.key) alone 1 --encryption-key-from env:DATA_KEY
 says telltale-value quorate get telltale-key
+
+# runbooks.md and recovery.md, with the key in the configuration as those pages say.
+echo "encryption_key_from = '$PWD/data.key'" >/etc/quorate.toml
+export QUORATE_CONFIG=/etc/quorate.toml
+alone 1
+quorate snapshot save plain.snapshot
+printed runbooks 'snapshot verify'
+told ^sha256
+lost=$(quorate auth enable)
+printed runbooks 'auth recover'
+told "$(cut -d _ -f 2 <<<"$lost")" "created by 'quorate auth recover' on n1"
+
+systemctl stop quorate
+snapshots=(/var/lib/quorate/snapshots/*.snapshot)
+cp "${snapshots[-1]}" last.snapshot
+cp /var/lib/quorate/keyring .
+types "$(quorate snapshot inspect last.snapshot | awk '/^cluster_id/ { print $2 }')"
+printed recovery '--from last.snapshot'
+told 'will be encrypted'
+quorate serve --name n1 --data-dir /var/lib/quorate.new
+says telltale-value quorate get telltale-key
+ends 1 grep -r telltale /var/lib/quorate.new

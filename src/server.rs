@@ -1,4 +1,4 @@
-//! One whole member: its listeners, its node, its HTTP edge and its figures, started and stopped together.
+//! One whole member: its listeners, its node, its service, its HTTP front end and its figures, started and stopped together.
 //!
 //! Guarantees: nothing is written before both ports are ours; health and "not ready" are answered while the cluster forms;
 //! stopping drains clients first, then Raft, then peers, and a leader can hand over before. Leaves out: flags, signals, logs and
@@ -20,6 +20,7 @@ use crate::encryption::{KeyError, KeySource, Rotation};
 use crate::host;
 use crate::net;
 use crate::node::{self, DirectoryError, History, Node, NodeConfig, StartError, Whereabouts};
+use crate::service::Service;
 use crate::state::Grant;
 use crate::sync;
 use crate::telemetry::Metrics;
@@ -178,17 +179,18 @@ impl Server {
         let client_addr = clients.local_addr().map_or(config.client_addr, |address| address.to_string());
         let text = metrics.clone();
         let api_metrics = metrics.register(ApiMetrics::register);
-        let api = Api::new(node.clone(), config.api, api_metrics, move || text.encode());
+        let service = Arc::new(Service::new(node.clone(), config.api.service()));
         if let Some(Audit { rules, bytes_max }) = audit {
             let log = AuditLog::open(&config.node.data_dir, &config.node.member.name, bytes_max);
             let log = log.map_err(|(path, source)| DirectoryError::Io { action: "write", path, source });
             let log = log.map_err(StartError::from)?;
-            api.audit_to(log.clone(), &rules);
+            service.audit_to(log.clone(), &rules);
             node.audit_to(log);
         }
-        client_rate_max.into_iter().for_each(|rate| api.bound_rates(rate));
-        setup_secret.into_iter().for_each(|secret| api.set_up_by(secret));
-        jwt.iter().for_each(|keys| api.sign_in_by(keys.clone()));
+        client_rate_max.into_iter().for_each(|rate| service.set_rate_limit(rate));
+        setup_secret.into_iter().for_each(|secret| service.set_up_by(secret));
+        jwt.iter().for_each(|keys| service.sign_in_by(keys.clone()));
+        let api = Api::with_service(service, config.api, api_metrics, move || text.encode());
         let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {
             node,

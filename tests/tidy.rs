@@ -151,6 +151,7 @@ const ROOMS: &[Room] = &[
             "transport",
             "state::Grant",
             "node",
+            "service",
             "api",
             "sync",
         ],
@@ -445,6 +446,20 @@ fn crates(source: &Source) -> Vec<Finding> {
     findings
 }
 
+/// The HTTP front end reaches the node only through `service`, so that it cannot bypass authorization.
+fn front_ends(source: &Source) -> Vec<Finding> {
+    // The public constructor `Api::new` takes a node, and only hands it to a service.
+    if source.room() != Some("api") || source.path == "src/api/compat.rs" {
+        return Vec::new();
+    }
+    let reaches_node = |mention: &&Mention| {
+        let is_accessor = mention.after_dot && mention.empty_call && mention.starts_with("node");
+        is_accessor || mention.segments.iter().any(|segment| segment == "Node")
+    };
+    let offences = source.mentions.iter().filter(|mention| !mention.in_test).filter(reaches_node);
+    offences.map(|mention| source.finding(mention.line, "`api` may not use the node; call `service`")).collect()
+}
+
 /// Nothing in `state/` that could make two replicas differ.
 fn determinism(source: &Source) -> Vec<Finding> {
     if source.room() != Some("state") {
@@ -671,6 +686,11 @@ fn a_crate_that_belongs_to_a_room_is_named_nowhere_else() {
 }
 
 #[test]
+fn the_http_front_end_never_uses_the_node() {
+    assert_clean(sources().iter().flat_map(front_ends));
+}
+
+#[test]
 fn the_state_machine_mentions_nothing_that_differs_between_replicas() {
     assert_clean(sources().iter().flat_map(determinism));
 }
@@ -770,6 +790,16 @@ mod planted {
         check(crates, "src/raft/log.rs", "use crate::storage::sled::Engine;\nuse crate::{storage::{sled::X}};", &[]);
         check(crates, "src/raft/log.rs", "fn f(s: S) { s.sled.flush(); let sled = 1; }", &[]);
         check(crates, "tests/storage.rs", "use sled::Db;", &[]);
+    }
+
+    #[test]
+    fn a_front_end_that_uses_the_node_is_found() {
+        let code = "use crate::node::{ReadError,\n Node as N};\nfn f(api: &Api) {\n api.service().node().users();\n}";
+        check(front_ends, "src/api/users.rs", code, &[2, 4]);
+        check(front_ends, "src/api/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
+        check(front_ends, "src/api/users.rs", "use crate::node::NodeStatus;\nfn f(a: A) { a.node.get(); }", &[]);
+        check(front_ends, "src/api/compat.rs", code, &[]);
+        check(front_ends, "src/service/users.rs", code, &[]);
     }
 
     #[test]

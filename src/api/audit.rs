@@ -19,9 +19,9 @@ use super::problem::Failure;
 use super::users::TOKENS;
 use crate::audit::Record;
 use crate::codec::text;
-use crate::node::ReadError;
 use crate::service::{Deed, Ended, Telling};
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::{redact_url_and_path, redact_urls};
 
 /// The fields of orders that nobody else may read.
 const SECRETS: [&str; 2] = ["password", "token"];
@@ -67,7 +67,7 @@ pub(super) fn end(api: &Api, deed: Option<Deed>, finished: &Finished, client: Op
             request,
             request_id: response.headers().get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
             code: failure.as_ref().map(|failure| failure.class().code.to_string()),
-            revision: call.revision.unwrap_or_else(|| api.node().revision()).get(),
+            revision: call.revision.unwrap_or_else(|| api.service().revision()).get(),
             order: call.order.get().filter(|_| is_taken).and_then(|order| without_secrets(order)),
         }
     };
@@ -79,8 +79,20 @@ fn without_secrets(order: &[u8]) -> Option<serde_json::Value> {
     let mut order: serde_json::Value = serde_json::from_str(&text::read(order).ok()?).ok()?;
     if let Some(fields) = order.as_object_mut() {
         SECRETS.iter().for_each(|secret| drop(fields.remove(*secret)));
+        fields.iter_mut().for_each(|(name, value)| redact_strings(value, name == "sink"));
     }
     Some(order)
+}
+
+/// Removes credentials from the URLs in a value. The path of a sink is often its credential.
+fn redact_strings(value: &mut serde_json::Value, is_sink: bool) {
+    match value {
+        serde_json::Value::String(text) if is_sink => *text = redact_url_and_path(text),
+        serde_json::Value::String(text) => *text = redact_urls(text),
+        serde_json::Value::Array(items) => items.iter_mut().for_each(|item| redact_strings(item, is_sink)),
+        serde_json::Value::Object(fields) => fields.values_mut().for_each(|field| redact_strings(field, is_sink)),
+        _ => {}
+    }
 }
 
 /// The audit log of this node
@@ -99,15 +111,8 @@ fn without_secrets(order: &[u8]) -> Option<serde_json::Value> {
 ))]
 pub(super) async fn get_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let after = call.query(&["after"])?.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default();
-    let pass = api.admission().streams.enter(1)?;
-    let none = || ReadError::NotReady("it keeps no audit log".to_owned());
-    let log = api.service().audit_log().ok_or_else(none)?.clone();
-    let unreadable = |error: std::io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
-    let begin = log.behind(after).await.map_err(unreadable)?;
-    let pages = stream::try_unfold((log, begin, pass), |(log, place, pass)| async move {
-        let (page, next) = log.page(place).await?;
-        Ok::<_, std::io::Error>((!page.is_empty()).then_some((page, (log, next, pass))))
-    });
+    let reader = api.service().read_audit_log(call.request(api, after)?).await?;
+    let pages = stream::try_unfold(reader, |reader| reader.next_page());
     let mut response = Response::new(Body::from_stream(pages));
     response.headers_mut().insert(header::CONTENT_TYPE, LINES);
     Ok(response)
@@ -123,5 +128,8 @@ mod tests {
             without_secrets(b"\xef\xbb\xbf{\"user\":\"ada\",\"password\":\"hunter22\",\"token\":\"quorate_1\"}");
         assert_eq!(order, Some(serde_json::json!({"user": "ada"})));
         assert_eq!(without_secrets(b"hunter22"), None);
+        let sync = br#"{"sink":"https://hooks.test/hunter22","source":["https://ada:hunter22@n1.test:7480"]}"#;
+        let recorded = without_secrets(sync).unwrap().to_string();
+        assert!(!recorded.contains("hunter22") && recorded.contains("hooks.test") && recorded.contains("n1.test"));
     }
 }

@@ -16,7 +16,8 @@ use super::model::{
     Problem,
 };
 use super::problem::{Failure, NotTaken};
-use crate::node::{BackupChange, BackupChangeOptions, BackupError};
+use crate::node::{BackupChange, BackupChangeOptions};
+use crate::service::Request;
 
 /// What stands before the name in the path.
 const PATH_PREFIX: &str = "/v1/backups/";
@@ -38,7 +39,7 @@ const BODY_BYTES_MAX: usize = 1_024;
 ))]
 pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let backups = api.node().backups().await?.into_iter().map(BackupInfo::from).collect();
+    let backups = api.service().backups(&call.caller).await?.into_iter().map(BackupInfo::from).collect();
     json(StatusCode::OK, &BackupsReply { backups })
 }
 
@@ -53,16 +54,7 @@ pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Fai
 ))]
 pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = name(call);
-    let mut all = api.node().backups().await?;
-    match all.iter().position(|place| place.name == name) {
-        Some(at) => json(StatusCode::OK, &BackupInfo::from(all.swap_remove(at))),
-        None => {
-            let known: Vec<_> = all.into_iter().map(|place| place.name).collect();
-            let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-            Err(BackupError::Unknown { name: name.to_owned(), known }.into())
-        }
-    }
+    json(StatusCode::OK, &BackupInfo::from(api.service().backup(&call.caller, name(call)).await?))
 }
 
 /// Declare a place for backups
@@ -156,7 +148,7 @@ async fn change(
     options: BackupChangeOptions,
     success: StatusCode,
 ) -> Result<Response, Failure> {
-    let changed = api.node().change_backups(change, options, call.deadline(api)?).await?;
+    let changed = api.service().change_backups(call.request(api, (change, options))?).await?;
     let status = if options.dry_run { StatusCode::OK } else { success };
     json(status, &BackupChangeReply::of(changed, options.dry_run))
 }
@@ -184,7 +176,7 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let path = call.head.uri.path();
     let name = path.strip_prefix(PATH_PREFIX).and_then(|rest| rest.strip_suffix(RUN)).unwrap_or_default();
-    let node = api.node().send_full(name, deadline).await?;
+    let node = api.service().run_backup(Request { caller: call.caller.clone(), deadline, operation: name }).await?;
     json(StatusCode::ACCEPTED, &BackupRunReply { name: name.to_owned(), node: node.get() })
 }
 
@@ -198,9 +190,7 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
 ))]
 pub(super) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let node = api.node();
-    let (alarms, silent) = node.alarms().await?;
-    let alarms = alarms.iter().map(|(id, alarm)| AlarmInfo::of(*id, &node.member(*id).name, alarm)).collect();
-    let silent = silent.into_iter().map(|id| node.member(id).name).collect();
+    let (alarms, silent) = api.service().alarms(&call.caller).await?;
+    let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
     json(StatusCode::OK, &AlarmsReply { alarms, silent })
 }

@@ -197,10 +197,7 @@ impl Call {
         if !self.prefers("redirect") {
             return None;
         }
-        let (id, leader) = api.node().leader()?;
-        if id == api.node().status_without_sizes().id || leader.client_url.is_empty() {
-            return None;
-        }
+        let leader = api.service().other_leader().filter(|leader| !leader.client_url.is_empty())?;
         let path = self.head.uri.path_and_query().map_or("/", |path| path.as_str());
         let location = format!("{}{path}", leader.client_url.trim_end_matches('/'));
         let mut response = Response::new(Body::empty());
@@ -220,7 +217,7 @@ impl Call {
         let details = self.headers().get(&DETAILS).is_some_and(|value| value.as_bytes() == b"1");
         let is_unknown = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
-        let revision = self.revision.unwrap_or_else(|| api.node().revision());
+        let revision = self.revision.unwrap_or_else(|| api.service().revision());
         headers.insert(REVISION, HeaderValue::from(revision.get()));
         if let Some(proven) = self.staleness {
             let unknown = HeaderValue::from_static("unknown");
@@ -244,7 +241,7 @@ impl Call {
     }
 
     fn details(&self, api: &Api, headers: &mut HeaderMap) {
-        let status = api.node().status_without_sizes();
+        let Some(status) = api.service().response_details(&self.caller) else { return };
         let mut set = |name: &'static str, value: HeaderValue| headers.insert(HeaderName::from_static(name), value);
         set("quorate-term", status.term.get().into());
         set("quorate-cluster", status.cluster_id.get().into());
@@ -261,7 +258,7 @@ impl Call {
     fn problem(&mut self, api: &Api, failure: &Failure) -> Response {
         let class = failure.class();
         let unavailable = matches!(class.status.as_u16(), 429 | 503 | 504);
-        let leader = unavailable.then(|| api.node().leader()).flatten();
+        let leader = unavailable.then(|| api.service().leader()).flatten();
         let request_id = self.request_id();
         let problem = Problem {
             kind: format!("urn:quorate:problem:{}", class.code),

@@ -13,7 +13,6 @@ use super::call::{Call, json};
 use super::edge::Api;
 use super::model::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply};
 use super::problem::{Failure, NotTaken};
-use crate::node::ReadError;
 use crate::state::Level;
 use crate::types::NodeId;
 
@@ -27,7 +26,7 @@ const LEADER_EXAMPLE: &str = "{\"to\": 2}";
 ))]
 pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &StatusReply::from(api.node().status()))
+    json(StatusCode::OK, &StatusReply::from(api.service().status(&call.caller)?))
 }
 
 /// How the group does
@@ -42,7 +41,7 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &ClusterReply::from(api.node().cluster().await.map_err(ReadError::NotReady)?))
+    json(StatusCode::OK, &ClusterReply::from(api.service().cluster(&call.caller).await?))
 }
 
 /// Move the leadership
@@ -63,8 +62,7 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
 ))]
 pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let order: LeaderRequest = body::order(api, call, body, LEADER_EXAMPLE).await?;
-    let moved = api.node().transfer_leadership(NodeId::new(order.to), call.deadline(api)?).await?;
-    let leader = api.node().member(moved.leader);
+    let (moved, leader) = api.service().transfer_leadership(call.request(api, NodeId::new(order.to))?).await?;
     let reply = LeaderReply { leader: (moved.leader, leader).into(), term: moved.term.get(), moved: moved.moved };
     json(StatusCode::OK, &reply)
 }
@@ -86,7 +84,7 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
 ))]
 pub(super) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let order: LevelRequest = body::order(api, call, body, "{\"level\": 2}").await?;
-    let level = api.node().raise_level(Level::new(order.level), call.deadline(api)?).await?;
+    let level = api.service().raise_level(call.request(api, Level::new(order.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
 }
 

@@ -104,7 +104,7 @@ pub struct InvalidConfig {
 
 impl ApiConfig {
     /// What of it bounds the doors together.
-    pub(super) fn service(&self) -> Limits {
+    pub(crate) fn service(&self) -> Limits {
         Limits {
             in_flight_max: self.in_flight_max,
             in_flight_bytes_max: self.in_flight_bytes_max,

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -23,23 +22,19 @@ use super::guard;
 use super::metrics::ApiMetrics;
 use super::problem::{EdgeError, Failure};
 use super::request_log::RequestLog;
-use super::routes::{Asks, Route};
+use super::routes::Route;
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::net::Open;
-use crate::node::Node;
-use crate::service::{Admission, Caller, Deed, JwtKeys, Service, ServiceError, SetupSecret};
-use crate::state::{Grant, Keys, Right};
-
-/// How long an order waits until this node knows what the others do.
-const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+use crate::service::{Admission, Credentials, JwtKeys, Service, ServiceError, SetupSecret};
+use crate::state::Grant;
 
 /// The HTTP edge of one node: a cheap handle.
 #[derive(Clone)]
 pub struct Api(Arc<Shared>);
 
 struct Shared {
-    service: Service,
+    service: Arc<Service>,
     config: ApiConfig,
     metrics: ApiMetrics,
     metrics_text: Box<dyn Fn() -> String + Send + Sync>,
@@ -49,15 +44,15 @@ struct Shared {
 }
 
 impl Api {
-    /// The edge of `node`. `metrics_text` gives what `/metrics` answers.
-    pub fn new(
-        node: Node,
+    /// The HTTP front end of `service`. `metrics_text` gives what `/metrics` answers.
+    pub(crate) fn with_service(
+        service: Arc<Service>,
         config: ApiConfig,
         metrics: ApiMetrics,
         metrics_text: impl Fn() -> String + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(Shared {
-            service: Service::new(node, config.service()),
+            service,
             config,
             metrics,
             metrics_text: Box::new(metrics_text),
@@ -68,10 +63,6 @@ impl Api {
 
     pub(super) fn service(&self) -> &Service {
         &self.0.service
-    }
-
-    pub(super) fn node(&self) -> &Node {
-        self.service().node()
     }
 
     /// Has what is asked for recorded in the node's audit log: of keys what one of these rules names.
@@ -91,7 +82,7 @@ impl Api {
 
     /// Lets each client ask so often in a second: a user, or an address without one.
     pub fn bound_rates(&self, per_second: u32) {
-        self.service().bound_rates(per_second);
+        self.service().set_rate_limit(per_second);
     }
 
     /// From now on what goes on for ever ends with this.
@@ -127,10 +118,10 @@ impl Api {
         let _in_flight = Open::new(metrics.in_flight.clone());
         let (head, body) = request.into_parts();
         let is_write = !matches!(head.method, Method::GET | Method::HEAD);
-        let is_order = route.is_some_and(|route| route.is_order(&head.method));
+        let kind = route.map(|route| route.kind(&head.method));
         let mut call = Call::new(head);
-        let deed = self.service().begin(is_order, || audit::request(&call, client));
-        call.caller = Caller::new(client, deed.as_ref().map(Deed::trail));
+        let (caller, deed) = self.service().begin(kind, client, || audit::request(&call, client));
+        call.caller = caller;
         // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
         let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
@@ -162,51 +153,13 @@ impl Api {
         self.0.log.tell(None, finished, took)
     }
 
-    /// Finds out who asks, and whether the endpoint serves them.
-    async fn admit(&self, route: Route, call: &mut Call) -> Result<(), Failure> {
-        let asks = route.asks_for();
-        if asks == Asks::Admin && route.is_order(&call.head.method) {
-            // A node that lags behind may not know yet that users are asked for, or who is an administrator no more. Without a leader it
-            // goes by what it knows: no order is carried out then.
-            let deadline = call.deadline(self)?.min(clock::now() + CATCH_UP_TIME);
-            Box::pin(self.node().catch_up(deadline)).await;
-        }
-        if asks == Asks::Nothing || !self.node().asks_for_users() {
-            if asks != Asks::Nothing && route.is_order(&call.head.method) {
-                self.admit_without_users(route, call)?;
-            }
-            return self.count(route, call);
-        }
-        let shown = credentials::of(&call.head)?;
-        call.caller = self.service().recognise(&call.caller, shown, call.deadline(self)?).await?;
-        let checked = match asks {
-            Asks::Nothing | Asks::User => self.service().check_known(&call.caller),
-            Asks::Admin => self.service().check(&call.caller, &[Right::Admin], Keys::ALL),
-        };
-        checked.map_err(ServiceError::from)?;
-        self.count(route, call)
-    }
-
-    /// Whether an order is taken where nothing is known of users.
-    fn admit_without_users(&self, route: Route, call: &Call) -> Result<(), Failure> {
-        let may = self.service().may_set_up(&credentials::of(&call.head).unwrap_or_default());
-        // A node that starts has its audit log already, and must not turn away for good who may be an administrator.
-        if !may || route == Route::Audit {
-            self.node().knows_users()?;
-        }
-        if may { Ok(()) } else { Err(EdgeError::NoSetupSecret.into()) }
-    }
-
-    /// Counts a request against the rate of its client. Not those about the node: whoever checks its health must not be shut out.
-    fn count(&self, route: Route, call: &Call) -> Result<(), Failure> {
-        if route.is_admitted() { Ok(self.service().count(&call.caller)?) } else { Ok(()) }
-    }
-
     async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
         guard::check(&call.head, self.config())?;
         let route = route.ok_or(EdgeError::UnknownEndpoint)?;
-        call.pass = route.is_admitted().then(|| self.admission().requests.enter(1)).transpose()?;
-        self.admit(route, call).await?;
+        let shown = credentials::of(&call.head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail));
+        // A malformed timeout is refused by the handlers that take one.
+        let deadline = self.service().deadline(call.timeout().unwrap_or_default());
+        call.pass = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
         route.handle(self, call, body).await
     }
 }

@@ -31,6 +31,6 @@ use crate::types::Revision;
 ))]
 pub(super) async fn post_compact(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let order: CompactRequest = body::order(api, call, body, "{\"revision\": 1000}").await?;
-    let oldest = api.node().compact(Revision::new(order.revision), call.deadline(api)?).await?;
+    let oldest = api.service().compact(call.request(api, Revision::new(order.revision))?).await?;
     json(StatusCode::OK, &CompactReply { compacted_revision: oldest.get() })
 }

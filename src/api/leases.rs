@@ -18,9 +18,9 @@ use super::model::{
 use super::path::key_in;
 use super::problem::{EdgeError, Failure, NotTaken};
 use crate::host;
-use crate::node::{LeaseTime, ReadError, WriteError};
-use crate::service::{Freshness, ServiceError};
-use crate::state::{Keys, Lease, OpReply, Rejection, RequestId, Right, StateView, Txn, TxnOp};
+use crate::node::WriteError;
+use crate::service::ServiceError;
+use crate::state::{Lease, OpReply, Rejection, RequestId, Txn, TxnOp};
 use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
 
@@ -75,23 +75,10 @@ pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, 
     let query = call.query(&["after", "limit"])?;
     let after = LeaseId::new(query.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default());
     let limit = query.number("limit", 1..=PAGE_MAX as u64)?.unwrap_or(PAGE_DEFAULT) as usize;
-    let deadline = call.deadline(api)?;
-    let view = call.read(api, Freshness::default(), None).await?;
-    let (mut found, mut after, mut more) = (Vec::new(), after, true);
-    // Those of others are passed over.
-    while more && found.len() < limit {
-        let view = view.clone();
-        let read = move || view.leases(after, limit + 1).map_err(|error| Failure::from(ReadError::from(error)));
-        let mut page = api.service().scan(Some(deadline), read).await?;
-        more = page.len() > limit;
-        page.truncate(limit);
-        after = page.last().map_or(after, |(id, _)| *id);
-        found.extend(page.into_iter().filter(|(id, lease)| api.service().may_use(&call.caller, *id, lease)));
-    }
-    more |= found.len() > limit;
-    found.truncate(limit);
+    let page = api.service().leases(call.request(api, (after, limit))?).await?;
+    call.revision = Some(page.revision);
     let reply = |(id, lease): (LeaseId, Lease)| LeaseReply { id: id.get(), ttl_seconds: lease.ttl_ms / 1_000 };
-    json(StatusCode::OK, &LeasesReply { leases: found.into_iter().map(reply).collect(), more })
+    json(StatusCode::OK, &LeasesReply { leases: page.leases.into_iter().map(reply).collect(), more: page.more })
 }
 
 /// Grant a lease
@@ -143,26 +130,12 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
 ))]
 pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (id, deadline) = (id(call, "")?, call.deadline(api)?);
-    let LeaseTime { left, .. } = api.node().lease_time(id, deadline).await?;
-    api.service().check_lease(&call.caller, id, deadline).await?;
-    let view = call.read(api, Freshness::default(), None).await?;
-    let (lease, mut keys) = api.service().scan(Some(deadline), move || read(&view, id)).await?;
-    // Of others' keys not even the names.
-    keys.retain(|key| api.service().check(&call.caller, &[Right::Read], Keys::one(key)).is_ok());
-    let more = keys.len() > PAGE_MAX;
-    keys.truncate(PAGE_MAX);
-    let lease = LeaseReply { id: id.get(), ttl_seconds: lease.ttl_ms / 1_000 };
-    let info = LeaseInfo::new(lease, seconds(left), keys, more);
+    let id = id(call, "")?;
+    let status = api.service().lease(call.request(api, (id, PAGE_MAX))?).await?;
+    call.revision = Some(status.revision);
+    let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
+    let info = LeaseInfo::new(lease, seconds(status.left), status.keys, status.more);
     super::call::counted_json(api, &info)
-}
-
-fn read(view: &StateView, id: LeaseId) -> Result<(Lease, Vec<bytes::Bytes>), Failure> {
-    let failed = |error| Failure::from(ReadError::from(error));
-    let lease = view.lease(id).map_err(failed)?;
-    let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
-    let keys = view.lease_keys(id, &lease, PAGE_MAX + 1).map_err(failed)?;
-    Ok((lease, keys.into_iter().map(crate::types::Key::into_bytes).collect()))
 }
 
 /// Revoke a lease
@@ -235,9 +208,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
 pub(super) async fn keep_lease(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let id = id(call, "/keepalive")?;
-    let deadline = call.deadline(api)?;
-    api.service().check_lease(&call.caller, id, deadline).await?;
-    let LeaseTime { ttl, .. } = api.node().keep_lease(id, deadline).await?;
+    let ttl = api.service().keep_lease(call.request(api, id)?).await?;
     json(StatusCode::OK, &LeaseReply { id: id.get(), ttl_seconds: seconds(ttl) })
 }
 
@@ -261,34 +232,11 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
     let raw = call.head.uri.path().strip_prefix(OUTCOME_PREFIX).unwrap_or_default();
     let key = String::from_utf8(key_in(raw)?.into_bytes().into()).ok();
     let key = key.ok_or_else(|| Invalid::request("an idempotency key is text; this one is not UTF-8"))?;
-    let view = call.read(api, Freshness::default(), None).await?;
-    let (done, reply) = view
-        .answer(&api.service().own_name(&call.caller, &key))
-        .map_err(ReadError::from)?
-        .ok_or(EdgeError::OutcomeNotFound)?;
-    // What was read then may be out of reach by now.
-    for key in keys_told(&reply.responses) {
-        api.service().check(&call.caller, &[Right::Read], Keys::one(key)).map_err(ServiceError::from)?;
-    }
+    let (revision, stored) = api.service().stored_response(call.request(api, key.as_str())?).await?;
+    call.revision = Some(revision);
+    let (done, reply) = stored.ok_or(EdgeError::OutcomeNotFound)?;
     let reply = OutcomeReply { key, done_unix_ms: done.get(), reply: TxnReply::from(reply) };
     super::call::counted_json(api, &reply)
-}
-
-/// The keys whose values stand in an answer.
-fn keys_told(replies: &[OpReply]) -> Vec<&[u8]> {
-    fn told(reply: &OpReply) -> Vec<&[u8]> {
-        match reply {
-            OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
-                records.iter().map(|record| record.key.as_ref()).collect()
-            }
-            OpReply::Updated { previous, .. } => vec![previous.key.as_ref()],
-            OpReply::Txn { responses, .. } => keys_told(responses),
-            OpReply::Put { .. } | OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => {
-                Vec::new()
-            }
-        }
-    }
-    replies.iter().flat_map(told).collect()
 }
 
 /// The id in the path, with what is to stand behind it.

@@ -10,6 +10,7 @@ mod backups;
 mod body;
 mod call;
 mod cluster;
+mod compat;
 mod config;
 mod connection;
 mod credentials;

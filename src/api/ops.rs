@@ -19,8 +19,7 @@ use super::model::{Problem, RawBytes};
 use super::problem::{EdgeError, Failure};
 use crate::encryption::DataFile;
 use crate::host;
-use crate::node::ReadError;
-use crate::service::TIMEOUT_MAX;
+use crate::service::{Request, TIMEOUT_MAX};
 use crate::telemetry;
 
 const SNAPSHOT_REVISION: HeaderName = HeaderName::from_static("quorate-snapshot-revision");
@@ -60,7 +59,7 @@ pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
 pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let deadline = call.deadline(api)?;
-    api.node().ready(deadline).await.map_err(ReadError::NotReady)?;
+    api.service().ready(deadline).await?;
     Ok(text(TEXT, "ready\n"))
 }
 
@@ -75,7 +74,7 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
 pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let weight = |media_type| welcome(call.headers(), media_type).weight;
-    let metrics = api.metrics_text();
+    let metrics = api.service().visible_metrics(&call.caller, api.metrics_text())?;
     let mut response = match weight("text/plain") > weight("application/openmetrics-text") {
         true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
         false => text(OPEN_METRICS, metrics),
@@ -99,8 +98,8 @@ pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
 pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let deadline = api.service().deadline(call.timeout()?.or(Some(TIMEOUT_MAX)));
-    let pass = api.admission().streams.enter(1)?;
-    let snapshot = api.node().snapshot(deadline).await?;
+    let request = Request { caller: call.caller.clone(), deadline, operation: () };
+    let (snapshot, pass) = api.service().snapshot(request).await?;
     let unreadable = |error: io::Error| {
         EdgeError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };

@@ -33,12 +33,6 @@ pub(super) enum Failure {
     Write(#[from] WriteError),
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error(transparent)]
-    Transfer(#[from] TransferError),
-    #[error(transparent)]
-    Member(#[from] MemberError),
-    #[error(transparent)]
-    Backup(#[from] BackupError),
     #[error("{}{}", .0, match .0 {
         ServiceError::DeadlinePassed => "; ask for less, or allow more with quorate-timeout",
         _ => "",
@@ -61,10 +55,6 @@ impl From<Scarce> for Failure {
 pub(super) enum EdgeError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all")]
     UnknownEndpoint,
-    #[error(
-        "until users are asked for, this takes the setup secret as a token: what the nodes have in --setup-secret-file"
-    )]
-    NoSetupSecret,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
     MethodNotAllowed { method: Method, allowed: &'static str },
     #[error("the request has too many headers or too long ones; {headers} headers and {bytes} bytes are allowed")]
@@ -158,9 +148,6 @@ impl Failure {
             Self::Invalid(invalid) => of_invalid(invalid),
             Self::Write(error) => of_write(error),
             Self::Read(error) => of_read(error),
-            Self::Transfer(error) => of_transfer(error),
-            Self::Member(error) => of_member(error),
-            Self::Backup(error) => of_backup(error),
             Self::Service(error) => of_service(error),
             Self::Lock(LockError::Taken(_)) => {
                 Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::LockHeld) }
@@ -306,6 +293,10 @@ fn of_service(error: &ServiceError) -> Class {
         ServiceError::Busy(_) => Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
         ServiceError::DeadlinePassed => Class::later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
         ServiceError::Internal(_) => failed(),
+        ServiceError::SetupSecretRequired => of_denial(&Denial::NotSignedIn),
+        ServiceError::Transfer(error) => of_transfer(error),
+        ServiceError::Member(error) => of_member(error),
+        ServiceError::Backup(error) => of_backup(error),
         ServiceError::Denied(denial) => of_denial(denial),
         ServiceError::Write(error) => of_write(error),
         ServiceError::Read(error) => of_read(error),
@@ -326,7 +317,6 @@ fn of_denial(denial: &Denial) -> Class {
 
 fn of_edge(error: &EdgeError) -> Class {
     match error {
-        EdgeError::NoSetupSecret => of_denial(&Denial::NotSignedIn),
         EdgeError::UnknownEndpoint => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
         EdgeError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
         EdgeError::HeadersTooLarge { .. } => {

@@ -14,8 +14,7 @@ use super::edge::Api;
 use super::model::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
 use super::path::key_in;
 use super::problem::{Failure, NotTaken};
-use crate::node::WriteError;
-use crate::state::Rejection;
+use crate::service::{Request, SetQuota};
 
 /// What stands before a prefix in a path.
 const PATH_PREFIX: &str = "/v1/quotas/";
@@ -37,15 +36,9 @@ const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 ))]
 pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let deadline = call.deadline(api)?;
-    let quotas = api.node().quotas(deadline).await?;
-    let total = match quotas.get(b"") {
-        Some(total) => total.into(),
-        None => {
-            let used_bytes = Some(api.node().stored_bytes(Bytes::new(), deadline).await?);
-            QuotaInfo { prefix: Bytes::new(), limit_bytes: None, used_bytes, counting: false }
-        }
-    };
+    let (quotas, stored_bytes) = api.service().quotas(call.request(api, ())?).await?;
+    let unlimited = || QuotaInfo { prefix: Bytes::new(), limit_bytes: None, used_bytes: stored_bytes, counting: false };
+    let total = quotas.get(b"").map_or_else(unlimited, Into::into);
     json(StatusCode::OK, &QuotasReply { total, quotas: quotas.iter().map(Into::into).collect() })
 }
 
@@ -96,9 +89,7 @@ pub(super) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Res
 ))]
 pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let prefix = prefix(call)?;
-    let quota = api.node().quotas(call.deadline(api)?).await?.get(&prefix);
-    let quota = quota.ok_or(WriteError::Rejected(Rejection::NoSuchQuota { prefix }))?;
+    let quota = api.service().quota(call.request(api, prefix(call)?)?).await?;
     json(StatusCode::OK, &QuotaInfo::from(quota))
 }
 
@@ -158,11 +149,8 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
     let deadline = call.deadline(api)?;
     let held = body::ordered(api, call, body, body::ORDER_BYTES_MAX).await?;
     let SetQuotaRequest { limit_bytes } = body::object(&held.bytes, EXAMPLE)?;
-    if limit_bytes == 0 {
-        let detail = "limit_bytes is 0, which would allow nothing; it must be 1 at least, and DELETE removes a quota";
-        return Err(Invalid::request(detail).into());
-    }
-    let quota = api.node().set_quota(prefix, limit_bytes, force, deadline).await?;
+    let operation = SetQuota { prefix, limit_bytes, force };
+    let quota = api.service().set_quota(Request { caller: call.caller.clone(), deadline, operation }).await?;
     let status = if quota.used_bytes.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
     json(status, &QuotaInfo::from(quota))
 }
@@ -170,5 +158,5 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
 async fn remove(api: &Api, call: &Call, prefix: Bytes) -> Result<Response, Failure> {
     call.query(&[])?;
     call.refuse_name()?;
-    json(StatusCode::OK, &QuotaInfo::from(api.node().remove_quota(prefix, call.deadline(api)?).await?))
+    json(StatusCode::OK, &QuotaInfo::from(api.service().remove_quota(call.request(api, prefix)?).await?))
 }

@@ -20,11 +20,12 @@ use super::{
     audit, backups, cluster, digest, history, kv, leases, list, locks, members, openapi, ops, quotas, syncs, txn,
     users, watch,
 };
+use crate::service::RequestKind;
 
 /// Makes [`Route`] of a table. The names in front are those by which handlers refer to what they are given.
 macro_rules! endpoints {
     (|$api:ident, $call:ident, $body:ident| $(
-        $route:ident $template:literal admitted: $admitted:literal {
+        $route:ident $template:literal {
             $($method:ident $(| $also:ident)? => $answer:expr,)+
         }
     )+) => {
@@ -55,13 +56,6 @@ macro_rules! endpoints {
                 }
             }
 
-            /// Whether it counts against the requests at work.
-            pub(super) const fn is_admitted(self) -> bool {
-                match self {
-                    $(Self::$route => $admitted,)+
-                }
-            }
-
             /// Has its handler answer. Each is boxed by itself: one future for all would have the size of the largest, and be copied
             /// several times for each request.
             pub(super) fn handle<'a>(
@@ -81,181 +75,175 @@ macro_rules! endpoints {
     };
 }
 
-// What tells how the node does is not admitted: it must not be shut out by load. `HEAD` stands where a check by a load balancer
-// or a cache makes sense.
+// `HEAD` is allowed where a check by a load balancer or a cache makes sense.
 endpoints! {
     |api, call, body|
-    Key "/v1/kv/{key}" admitted: true {
+    Key "/v1/kv/{key}" {
         GET | HEAD => kv::get_key(api, call).await,
         PUT => kv::put_key(api, call, body).await,
         DELETE => kv::delete_key(api, call).await,
     }
-    Keys "/v1/kv" admitted: true {
+    Keys "/v1/kv" {
         GET => list::list_keys(api, call).await,
         DELETE => kv::delete_keys(api, call).await,
     }
-    Digest "/v1/digest" admitted: true {
+    Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
-    Txn "/v1/txn" admitted: true {
+    Txn "/v1/txn" {
         POST => txn::run_txn(api, call, body).await,
     }
-    Watch "/v1/watch" admitted: true {
+    Watch "/v1/watch" {
         GET => watch::watch(api, call).await,
     }
-    Outcome "/v1/outcomes/{key}" admitted: true {
+    Outcome "/v1/outcomes/{key}" {
         GET => leases::get_outcome(api, call).await,
     }
-    Leases "/v1/leases" admitted: true {
+    Leases "/v1/leases" {
         GET => leases::list_leases(api, call).await,
         POST => leases::post_lease(api, call, body).await,
     }
-    Lease "/v1/leases/{id}" admitted: true {
+    Lease "/v1/leases/{id}" {
         GET => leases::get_lease(api, call).await,
         DELETE => leases::delete_lease(api, call).await,
     }
-    LeaseKeepalive "/v1/leases/{id}/keepalive" admitted: true {
+    LeaseKeepalive "/v1/leases/{id}/keepalive" {
         POST => leases::keep_lease(api, call).await,
     }
-    Lock "/v1/locks/{name}" admitted: true {
+    Lock "/v1/locks/{name}" {
         GET => locks::get_lock(api, call).await,
         POST => locks::post_lock(api, call, body).await,
         DELETE => locks::delete_lock(api, call).await,
     }
-    Election "/v1/elections/{name}" admitted: true {
+    Election "/v1/elections/{name}" {
         GET => locks::get_election(api, call).await,
         POST => locks::post_election(api, call, body).await,
         DELETE => locks::delete_election(api, call).await,
     }
-    Compact "/v1/compact" admitted: false {
+    Compact "/v1/compact" {
         POST => history::post_compact(api, call, body).await,
     }
-    Quotas "/v1/quotas" admitted: false {
+    Quotas "/v1/quotas" {
         GET | HEAD => quotas::list_quotas(api, call).await,
         PUT => quotas::put_total_quota(api, call, body).await,
         DELETE => quotas::delete_total_quota(api, call).await,
     }
-    Quota "/v1/quotas/{prefix}" admitted: false {
+    Quota "/v1/quotas/{prefix}" {
         GET | HEAD => quotas::get_quota(api, call).await,
         PUT => quotas::put_quota(api, call, body).await,
         DELETE => quotas::delete_quota(api, call).await,
     }
-    Status "/v1/status" admitted: false {
+    Status "/v1/status" {
         GET | HEAD => cluster::get_status(api, call),
     }
-    Cluster "/v1/cluster" admitted: false {
+    Cluster "/v1/cluster" {
         GET | HEAD => cluster::get_cluster(api, call).await,
     }
-    Leader "/v1/cluster/leader" admitted: false {
+    Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
     }
-    Level "/v1/cluster/level" admitted: false {
+    Level "/v1/cluster/level" {
         POST => cluster::post_level(api, call, body).await,
     }
-    Members "/v1/cluster/members" admitted: false {
+    Members "/v1/cluster/members" {
         POST => members::post_member(api, call, body).await,
     }
-    Member "/v1/cluster/members/{id}" admitted: false {
+    Member "/v1/cluster/members/{id}" {
         PATCH => members::patch_member(api, call, body).await,
         DELETE => members::delete_member(api, call).await,
     }
-    Snapshot "/v1/snapshot" admitted: true {
+    Snapshot "/v1/snapshot" {
         GET => ops::get_snapshot(api, call).await,
     }
-    Backups "/v1/backups" admitted: false {
+    Backups "/v1/backups" {
         GET | HEAD => backups::list_backups(api, call).await,
         POST => backups::post_backup(api, call, body).await,
     }
-    Backup "/v1/backups/{name}" admitted: false {
+    Backup "/v1/backups/{name}" {
         GET | HEAD => backups::get_backup(api, call).await,
         PATCH => backups::patch_backup(api, call, body).await,
         DELETE => backups::delete_backup(api, call).await,
     }
-    BackupRun "/v1/backups/{name}/run" admitted: false {
+    BackupRun "/v1/backups/{name}/run" {
         POST => backups::run_backup(api, call, body).await,
     }
-    Syncs "/v1/syncs" admitted: false {
+    Syncs "/v1/syncs" {
         GET | HEAD => syncs::list_syncs(api, call),
     }
-    Sync "/v1/syncs/{name}" admitted: false {
+    Sync "/v1/syncs/{name}" {
         GET | HEAD => syncs::get_sync(api, call),
         PUT => syncs::put_sync(api, call, body).await,
         DELETE => syncs::delete_sync(api, call).await,
     }
-    SyncOrder "/v1/syncs/{name}/{order}" admitted: false {
+    SyncOrder "/v1/syncs/{name}/{order}" {
         POST => syncs::order_sync(api, call).await,
     }
-    Audit "/v1/audit" admitted: false {
+    Audit "/v1/audit" {
         GET => audit::get_audit(api, call).await,
     }
-    Alarms "/v1/alarms" admitted: false {
+    Alarms "/v1/alarms" {
         GET | HEAD => backups::list_alarms(api, call).await,
     }
-    Auth "/v1/auth" admitted: false {
-        GET | HEAD => users::get_auth(api, call),
+    Auth "/v1/auth" {
+        GET | HEAD => users::get_auth(api, call).await,
     }
-    AuthEnable "/v1/auth/enable" admitted: false {
+    AuthEnable "/v1/auth/enable" {
         POST => users::enable_auth(api, call, body).await,
     }
-    AuthDisable "/v1/auth/disable" admitted: false {
+    AuthDisable "/v1/auth/disable" {
         POST => users::disable_auth(api, call).await,
     }
-    SignIn "/v1/auth/sign-in" admitted: true {
+    SignIn "/v1/auth/sign-in" {
         POST => users::sign_in(api, call, body).await,
     }
-    Users "/v1/auth/users" admitted: false {
-        GET | HEAD => users::list_users(api, call),
+    Users "/v1/auth/users" {
+        GET | HEAD => users::list_users(api, call).await,
     }
-    User "/v1/auth/users/{name}" admitted: false {
-        GET | HEAD => users::get_user(api, call),
+    User "/v1/auth/users/{name}" {
+        GET | HEAD => users::get_user(api, call).await,
         PUT => users::put_user(api, call, body).await,
         DELETE => users::delete_user(api, call).await,
     }
-    Roles "/v1/auth/roles" admitted: false {
-        GET | HEAD => users::list_roles(api, call),
+    Roles "/v1/auth/roles" {
+        GET | HEAD => users::list_roles(api, call).await,
     }
-    Role "/v1/auth/roles/{name}" admitted: false {
-        GET | HEAD => users::get_role(api, call),
+    Role "/v1/auth/roles/{name}" {
+        GET | HEAD => users::get_role(api, call).await,
         PUT => users::put_role(api, call, body).await,
         DELETE => users::delete_role(api, call).await,
     }
-    Tokens "/v1/auth/tokens" admitted: false {
-        GET | HEAD => users::list_tokens(api, call),
+    Tokens "/v1/auth/tokens" {
+        GET | HEAD => users::list_tokens(api, call).await,
         POST => users::post_token(api, call, body).await,
     }
-    Token "/v1/auth/tokens/{id}" admitted: false {
+    Token "/v1/auth/tokens/{id}" {
         DELETE => users::delete_token(api, call).await,
     }
-    Healthz "/healthz" admitted: false {
+    Healthz "/healthz" {
         GET | HEAD => ops::get_healthz(call),
     }
-    Readyz "/readyz" admitted: false {
+    Readyz "/readyz" {
         GET | HEAD => ops::get_readyz(api, call).await,
     }
-    Metrics "/metrics" admitted: false {
+    Metrics "/metrics" {
         GET | HEAD => ops::get_metrics(api, call),
     }
-    OpenApi "/openapi.json" admitted: false {
+    OpenApi "/openapi.json" {
         GET | HEAD => openapi::get_openapi(call),
     }
 }
 
-/// Whom an endpoint serves where users are asked for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asks {
-    /// Everybody.
-    Nothing,
-    /// Users; what they may do with keys is decided behind it.
-    User,
-    /// Those who look after the cluster.
-    Admin,
-}
-
 impl Route {
-    /// Whom it serves.
-    pub(super) const fn asks_for(self) -> Asks {
+    /// What kind of request this is, which decides how the service admits it.
+    pub(super) fn kind(self, method: &Method) -> RequestKind {
+        let changes = !matches!(*method, Method::GET | Method::HEAD);
+        let admin = if changes { RequestKind::AdminChange } else { RequestKind::AdminRead };
         match self {
-            Self::Healthz | Self::Readyz | Self::OpenApi | Self::SignIn => Asks::Nothing,
+            Self::Healthz | Self::Readyz | Self::OpenApi => RequestKind::Probe,
+            Self::SignIn => RequestKind::SignIn,
+            Self::Status | Self::Cluster | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
+            Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
+            Self::Auth | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key
             | Self::Keys
             | Self::Digest
@@ -266,14 +254,9 @@ impl Route {
             | Self::Lease
             | Self::LeaseKeepalive
             | Self::Lock
-            | Self::Election
-            | Self::Status
-            | Self::Cluster
-            | Self::Alarms
-            | Self::Metrics
-            | Self::Auth
-            | Self::Tokens
-            | Self::Token => Asks::User,
+            | Self::Election => RequestKind::Data,
+            Self::Snapshot => RequestKind::Snapshot,
+            Self::Audit => RequestKind::AuditLog,
             Self::Compact
             | Self::Quotas
             | Self::Quota
@@ -281,30 +264,18 @@ impl Route {
             | Self::Level
             | Self::Members
             | Self::Member
-            | Self::Snapshot
             | Self::Backups
             | Self::Backup
             | Self::BackupRun
             | Self::Syncs
             | Self::Sync
             | Self::SyncOrder
-            | Self::Audit
             | Self::AuthEnable
             | Self::AuthDisable
             | Self::Users
             | Self::User
             | Self::Roles
-            | Self::Role => Asks::Admin,
-        }
-    }
-
-    /// Whether such a request is one that the cluster has to obey, or that gives all away: of each there is a record.
-    pub(super) fn is_order(self, method: &Method) -> bool {
-        let changes = !matches!(*method, Method::GET | Method::HEAD);
-        match self {
-            Self::Snapshot | Self::Audit => true,
-            Self::SignIn | Self::Tokens | Self::Token => changes,
-            _ => changes && self.asks_for() == Asks::Admin,
+            | Self::Role => admin,
         }
     }
 
@@ -314,7 +285,7 @@ impl Route {
             Some((prefix, _)) => path.starts_with(prefix),
             None => route.template() == path,
         };
-        Self::ALL.iter().any(|route| !route.is_admitted() && is_at(route))
+        Self::ALL.iter().any(|route| !route.kind(&Method::GET).is_limited() && is_at(route))
     }
 }
 

@@ -11,8 +11,9 @@ use super::call::{Call, json};
 use super::edge::Api;
 use super::model::{ComparedInfo, Invalid, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply};
 use super::problem::{Failure, NotTaken};
-use crate::node::{SourceSeen, WriteError};
-use crate::state::{Mirror, MirrorChange, MirrorRefusal, Rejection};
+use crate::node::SourceSeen;
+use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
+use crate::state::Mirror;
 use crate::types::Name;
 
 const SYNCS: &str = "/v1/syncs/";
@@ -24,26 +25,21 @@ const EXAMPLE: &str =
 /// The most bytes of a declaration.
 const DECLARATION_BYTES_MAX: usize = 16 * 1024;
 
-fn unknown(name: &str) -> Failure {
-    WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { name: name.to_owned() })).into()
-}
-
-fn info(api: &Api, name: &str, mirror: &Mirror) -> SyncInfo {
+fn info(status: SyncStatus) -> SyncInfo {
+    let SyncStatus { name, mirror, seen, reached: revision } = status;
     let SyncDeclaration { source, sink, data, .. } = serde_json::from_slice(&mirror.declaration).unwrap_or_default();
-    let state = match mirror {
+    let state = match &mirror {
         Mirror { is_paused: true, .. } => SyncState::Paused,
         Mirror { is_switching: true, .. } => SyncState::Switching,
         Mirror { progress, .. } if progress.comparing.is_none() => SyncState::Following,
         Mirror { compared: None, .. } => SyncState::Copying,
         Mirror { .. } => SyncState::Verifying,
     };
-    let seen = api.node().source_seen(name);
     let looked_at = seen.as_ref().filter(|seen| seen.at.is_some() && mirror.progress.source.is_some());
-    let revision = api.node().mirror_reached(name, mirror);
     let source_revision = looked_at.map(|seen| seen.revision.max(revision).get());
     let compared = mirror.compared.filter(|_| !mirror.is_feed());
     SyncInfo {
-        name: name.to_owned(),
+        name,
         source,
         sink,
         data,
@@ -65,11 +61,6 @@ fn info(api: &Api, name: &str, mirror: &Mirror) -> SyncInfo {
     }
 }
 
-fn told(api: &Api, status: StatusCode, name: &str) -> Result<Response, Failure> {
-    let mirrors = api.node().mirrors();
-    json(status, &info(api, name, mirrors.get(name).ok_or_else(|| unknown(name))?))
-}
-
 /// The name in the path, without what stands behind it.
 fn name(call: &Call) -> &str {
     let rest = call.head.uri.path().strip_prefix(SYNCS).unwrap_or_default();
@@ -86,7 +77,7 @@ fn name(call: &Call) -> &str {
 ))]
 pub(super) fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let syncs = api.node().mirrors().iter().map(|(name, mirror)| info(api, name, mirror)).collect();
+    let syncs = api.service().syncs(&call.caller)?.into_iter().map(info).collect();
     json(StatusCode::OK, &SyncsReply { syncs })
 }
 
@@ -101,7 +92,7 @@ pub(super) fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    told(api, StatusCode::OK, name(call))
+    json(StatusCode::OK, &info(api.service().sync(&call.caller, name(call))?))
 }
 
 /// Keep keys as they are in another cluster, or tell others of changes
@@ -133,13 +124,10 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     let held = body::ordered(api, call, body, DECLARATION_BYTES_MAX).await?;
     let declaration: SyncDeclaration = body::object(&held.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
-    match api.node().change_mirrors(add, deadline).await {
-        Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))) if overwrites => {
-            api.node().change_mirrors(declaration.replace(&name)?, deadline).await?;
-        }
-        added => added?,
-    }
-    told(api, StatusCode::CREATED, &name.to_string())
+    let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
+    let operation = DeclareSync { name: name.to_string(), add, replace };
+    let declared = api.service().declare_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
+    json(StatusCode::CREATED, &info(declared))
 }
 
 /// End a sync
@@ -159,14 +147,12 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
 pub(super) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     call.refuse_name()?;
-    end(api, call, name(call)).await
+    control(api, call, SyncAction::Promote).await
 }
 
-async fn end(api: &Api, call: &Call, name: &str) -> Result<Response, Failure> {
-    let before = api.node().mirrors().get(name).map(|mirror| info(api, name, mirror));
-    let remove = MirrorChange::Remove { name: name.to_owned() };
-    api.node().change_mirrors(remove, call.deadline(api)?).await?;
-    json(StatusCode::OK, &before.ok_or_else(|| unknown(name))?)
+async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response, Failure> {
+    let status = api.service().control_sync(call.request(api, (name(call), action))?).await?;
+    json(if action == SyncAction::Switch { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
 }
 
 /// Pause, resume, verify, switch or promote a sync
@@ -192,34 +178,16 @@ async fn end(api: &Api, call: &Call, name: &str) -> Result<Response, Failure> {
 pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     call.refuse_name()?;
-    let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-    let name = name(call).to_owned();
-    let change = match order {
-        "pause" => MirrorChange::Pause { name: name.clone(), is_paused: true },
-        "resume" => MirrorChange::Pause { name: name.clone(), is_paused: false },
-        "verify" => MirrorChange::Compare { name: name.clone() },
-        "switch" => MirrorChange::Switch { name: name.clone() },
-        "promote" => MirrorChange::Remove { name: name.clone() },
+    let action = match call.head.uri.path().rsplit('/').next().unwrap_or_default() {
+        "pause" => SyncAction::Pause,
+        "resume" => SyncAction::Resume,
+        "verify" => SyncAction::Verify,
+        "switch" => SyncAction::Switch,
+        "promote" => SyncAction::Promote,
         other => {
             let detail = format!("'{other}' is no order for a sync; pause, resume, verify, switch and promote are");
             return Err(Invalid::request(detail).into());
         }
     };
-    if order == "promote" {
-        return end(api, call, &name).await;
-    }
-    let declaration = api.node().mirrors().get(&name).map(|mirror| mirror.declaration.clone()).unwrap_or_default();
-    if order == "verify"
-        && serde_json::from_slice::<SyncDeclaration>(&declaration).is_ok_and(|declaration| declaration.changes_only)
-    {
-        return Err(Invalid::request(format!("{name} tells only changes, and not what is there")).into());
-    }
-    if order == "switch" && api.node().mirrors().get(&name).is_some_and(Mirror::is_feed) {
-        return Err(Invalid::request(format!("{name} has no source that it could switch with")).into());
-    }
-    api.node().change_mirrors(change, call.deadline(api)?).await?;
-    match order {
-        "switch" => told(api, StatusCode::ACCEPTED, &name),
-        _ => told(api, StatusCode::OK, &name),
-    }
+    control(api, call, action).await
 }

@@ -71,7 +71,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
         parse(&held.bytes, value_bytes_max)?
     } else {
         let bytes = held.bytes.clone();
-        let parsing = tokio::task::spawn_blocking(move || parse(&bytes, value_bytes_max));
+        let parsing = crate::host::spawn_blocking(move || parse(&bytes, value_bytes_max));
         parsing.await.map_err(|error| EdgeError::Internal(error.to_string()))??
     };
     let expected = match expected_answer_bytes(&txn) {

@@ -1,9 +1,7 @@
 //! `/v1/auth`: users, their roles and tokens.
 //!
-//! Guarantees: a token is answered to whoever has asked for it, once. Leaves out: who may ask (`routes`, `service::access`), and what
-//! is allowed by a role (`state::rights`).
-
-use std::time::Duration;
+//! Guarantees: a token is answered to whoever has asked for it, once. Leaves out: authorization and validation (`service::users`), and
+//! what a role allows (`state::rights`).
 
 use axum::body::Body;
 use axum::response::Response;
@@ -13,12 +11,12 @@ use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
 use super::model::{
-    AuthReply, EnableAuthRequest, Invalid, NewTokenReply, NewTokenRequest, Problem, RightInfo, RightName, RoleInfo,
-    RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
+    SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 use super::problem::{Failure, NotTaken};
-use crate::service::{Caller, Credentials, NewToken, ServiceError};
-use crate::state::{ADMIN_ROLE, Denial, Grant, Keys, Principal, Right, Token, User, UserChange, Users};
+use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
+use crate::state::{Grant, Token, User};
 
 const USERS: &str = "/v1/auth/users/";
 const ROLES: &str = "/v1/auth/roles/";
@@ -27,41 +25,9 @@ pub(super) const TOKENS: &str = "/v1/auth/tokens/";
 /// The most bytes of a role: of the longest prefixes only a few fit.
 const ROLE_BYTES_MAX: usize = 256 * 1024;
 
-/// The shortest password, in characters.
-const PASSWORD_CHARS_MIN: usize = 8;
-/// The longest, in bytes.
-const PASSWORD_BYTES_MAX: usize = 1024;
-
-/// How long a token is good that was got by a password.
-const SIGNED_IN_FOR: Duration = Duration::from_secs(12 * 60 * 60);
-
-/// The longest that a token can be good if it has an end.
-const TOKEN_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
-
-fn denied(denial: Denial) -> Failure {
-    ServiceError::from(denial).into()
-}
-
-fn unknown(kind: &str, name: &str) -> Failure {
-    denied(Denial::Unknown { kind: kind.to_owned(), name: name.to_owned() })
-}
-
 /// The name in the path.
 fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
     call.head.uri.path().strip_prefix(folder).unwrap_or_default()
-}
-
-fn lasts(seconds: Option<u64>) -> Result<Option<Duration>, Invalid> {
-    match seconds {
-        Some(seconds) if !(1..=TOKEN_SECONDS_MAX).contains(&seconds) => {
-            Err(Invalid::request(format!("`ttl_seconds` is {seconds}; 1 to {TOKEN_SECONDS_MAX} are allowed")))
-        }
-        seconds => Ok(seconds.map(Duration::from_secs)),
-    }
-}
-
-async fn change(api: &Api, call: &Call, change: UserChange) -> Result<(), Failure> {
-    Ok(api.node().change_users(change, call.deadline(api)?).await?)
 }
 
 /// An answer that nobody on the way may keep.
@@ -79,12 +45,10 @@ fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) 
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let users = api.node().users();
-    let user = call.caller.user().map(str::to_owned);
-    let roles = user.as_deref().and_then(|user| users.user(user)).map(|user| user.roles.clone()).unwrap_or_default();
-    json(StatusCode::OK, &AuthReply { enabled: users.are_asked(), user, roles })
+    let account = api.service().account(call.request(api, ())?).await?;
+    json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
 /// Serve users alone from now on
@@ -101,20 +65,8 @@ pub(super) fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let EnableAuthRequest { user, token } = body::order(api, call, body, "{\"user\": \"root\"}").await?;
-    let note = "the first administrator".to_owned();
-    let new = match token {
-        Some(text) => {
-            let wrong = || Invalid::request("`token` is none: leave it out, and one is made");
-            NewToken::given(&user, text, note).ok_or_else(wrong)?
-        }
-        None => NewToken::new(&user, None, None, note)?,
-    };
-    change(api, call, UserChange::TurnOn { id: new.id.clone(), token: new.token.clone() }).await?;
-    let users = api.node().users();
-    let is_admin = |name: &str| users.check(&Principal::User(name.to_owned()), Right::Admin, Keys::ALL).is_ok();
-    let others = users.users().map(|(name, _)| name).filter(|name| *name != user && is_admin(name));
-    let others = others.map(str::to_owned).collect();
-    secret(StatusCode::CREATED, new, others)
+    let (new, other_administrators) = api.service().enable_auth(call.request(api, EnableAuth { user, token })?).await?;
+    secret(StatusCode::CREATED, new, other_administrators)
 }
 
 /// Serve everybody again
@@ -130,8 +82,8 @@ pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Re
 ))]
 pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    change(api, call, UserChange::TurnOff).await?;
-    get_auth(api, call)
+    let account = api.service().disable_auth(call.request(api, ())?).await?;
+    json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
 /// Get a token by a password
@@ -148,14 +100,7 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
 pub(super) async fn sign_in(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let example = "{\"user\": \"ada\", \"password\": \"...\"}";
     let SignInRequest { user, password, ttl_seconds } = body::order(api, call, body, example).await?;
-    let lasts = lasts(ttl_seconds)?.unwrap_or(SIGNED_IN_FOR);
-    if !api.node().asks_for_users() {
-        return Err(denied(Denial::Conflict("users are not asked for here: everybody is served".into())));
-    }
-    let shown = Credentials::Password { user, password };
-    let caller: Caller = api.service().recognise(&call.caller, shown, call.deadline(api)?).await?;
-    let new = NewToken::new(caller.user().unwrap_or_default(), Some(lasts), None, "signed in".to_owned())?;
-    change(api, call, UserChange::AddToken { id: new.id.clone(), token: new.token.clone() }).await?;
+    let new = api.service().sign_in(call.request(api, SignIn { user, password, ttl_seconds })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }
 
@@ -169,15 +114,10 @@ fn user_info(name: &str, user: &User) -> UserInfo {
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn list_users(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let users = api.node().users();
-    json(StatusCode::OK, &UsersReply { users: users.users().map(|(name, user)| user_info(name, user)).collect() })
-}
-
-fn told_user(users: &Users, name: &str) -> Result<Response, Failure> {
-    let user = users.user(name).ok_or_else(|| unknown("user", name))?;
-    json(StatusCode::OK, &user_info(name, user))
+    let users = api.service().users(call.request(api, ())?).await?;
+    json(StatusCode::OK, &UsersReply { users: users.iter().map(|(name, user)| user_info(name, user)).collect() })
 }
 
 /// A user
@@ -189,9 +129,10 @@ fn told_user(users: &Users, name: &str) -> Result<Response, Failure> {
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    told_user(&api.node().users(), name(call, USERS))
+    let name = name(call, USERS);
+    json(StatusCode::OK, &user_info(name, &api.service().user(call.request(api, name)?).await?))
 }
 
 /// Make or change a user
@@ -209,21 +150,9 @@ pub(super) fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let SetUserRequest { roles, password } = body::order(api, call, body, "{\"roles\": [\"reader\"]}").await?;
-    if password
-        .as_ref()
-        .is_some_and(|password| password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX)
-    {
-        let why =
-            format!("a password has {PASSWORD_CHARS_MIN} characters at least, and {PASSWORD_BYTES_MAX} bytes at most");
-        return Err(Invalid::request(why).into());
-    }
-    let password = match password {
-        Some(password) => Some(api.service().hash_password(password).await?),
-        None => None,
-    };
     let name = name(call, USERS);
-    change(api, call, UserChange::SetUser { name: name.to_owned(), roles, password }).await?;
-    told_user(&api.node().users(), name)
+    let user = api.service().set_user(call.request(api, SetUser { name, roles, password })?).await?;
+    json(StatusCode::OK, &user_info(name, &user))
 }
 
 /// Remove a user, with all tokens
@@ -240,20 +169,12 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
 ))]
 pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (name, users) = (name(call, USERS), api.node().users());
-    change(api, call, UserChange::RemoveUser { name: name.to_owned() }).await?;
-    told_user(&users, name)
+    let name = name(call, USERS);
+    json(StatusCode::OK, &user_info(name, &api.service().remove_user(call.request(api, name)?).await?))
 }
 
 fn role_info(name: &str, grants: &[Grant]) -> RoleInfo {
     RoleInfo { name: name.to_owned(), rights: grants.iter().map(RightInfo::from).collect() }
-}
-
-fn admin_role() -> RoleInfo {
-    RoleInfo {
-        name: ADMIN_ROLE.to_owned(),
-        rights: vec![RightInfo { right: RightName::Admin, prefix: bytes::Bytes::new() }],
-    }
 }
 
 /// List roles
@@ -262,19 +183,10 @@ fn admin_role() -> RoleInfo {
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let users = api.node().users();
-    let others = users.roles().map(|(name, grants)| role_info(name, grants));
-    let mut roles: Vec<RoleInfo> = std::iter::once(admin_role()).chain(others).collect();
-    roles.sort_by(|one, other| one.name.cmp(&other.name));
-    json(StatusCode::OK, &RolesReply { roles })
-}
-
-fn told_role(users: &Users, name: &str) -> Result<Response, Failure> {
-    let role =
-        if name == ADMIN_ROLE { Some(admin_role()) } else { users.role(name).map(|grants| role_info(name, grants)) };
-    json(StatusCode::OK, &role.ok_or_else(|| unknown("role", name))?)
+    let roles = api.service().roles(call.request(api, ())?).await?;
+    json(StatusCode::OK, &RolesReply { roles: roles.iter().map(|(name, grants)| role_info(name, grants)).collect() })
 }
 
 /// A role
@@ -286,9 +198,10 @@ fn told_role(users: &Users, name: &str) -> Result<Response, Failure> {
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    told_role(&api.node().users(), name(call, ROLES))
+    let name = name(call, ROLES);
+    json(StatusCode::OK, &role_info(name, &api.service().role(call.request(api, name)?).await?))
 }
 
 /// Make or change a role
@@ -311,8 +224,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
     let SetRoleRequest { rights } =
         body::object(&held.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
     let (name, grants) = (name(call, ROLES), rights.into_iter().map(Grant::from).collect());
-    change(api, call, UserChange::SetRole { name: name.to_owned(), grants }).await?;
-    told_role(&api.node().users(), name)
+    json(StatusCode::OK, &role_info(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
 }
 
 /// Remove a role, also from those who have it
@@ -327,14 +239,13 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 ))]
 pub(super) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (name, users) = (name(call, ROLES), api.node().users());
-    change(api, call, UserChange::RemoveRole { name: name.to_owned() }).await?;
-    told_role(&users, name)
+    let name = name(call, ROLES);
+    json(StatusCode::OK, &role_info(name, &api.service().remove_role(call.request(api, name)?).await?))
 }
 
-/// Whether whoever asks looks after users.
-fn is_admin(api: &Api, call: &Call) -> bool {
-    api.service().check(&call.caller, &[Right::Admin], Keys::ALL).is_ok()
+fn token_info(id: String, token: Token) -> TokenInfo {
+    let Token { user, note, expires, .. } = token;
+    TokenInfo { id, user, note, expires_unix_ms: expires.map(|expires| expires.get()) }
 }
 
 /// List tokens
@@ -345,17 +256,10 @@ fn is_admin(api: &Api, call: &Call) -> bool {
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
+pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (users, sees_all) = (api.node().users(), is_admin(api, call));
-    let seen = users.tokens().filter(|(_, token)| sees_all || call.caller.user() == Some(&token.user));
-    let info = |(id, token): (&str, &Token)| TokenInfo {
-        id: id.to_owned(),
-        user: token.user.clone(),
-        note: token.note.clone(),
-        expires_unix_ms: token.expires.map(|expires| expires.get()),
-    };
-    json(StatusCode::OK, &TokensReply { tokens: seen.map(info).collect() })
+    let tokens = api.service().tokens(call.request(api, ())?).await?;
+    json(StatusCode::OK, &TokensReply { tokens: tokens.into_iter().map(|(id, token)| token_info(id, token)).collect() })
 }
 
 /// Make a token
@@ -371,17 +275,7 @@ pub(super) fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let NewTokenRequest { user, ttl_seconds, note } = body::order(api, call, body, "{\"user\": \"ada\"}").await?;
-    let own = call.caller.user().map(str::to_owned);
-    let user = user.or_else(|| own.clone()).ok_or_else(|| Invalid::request("`user` is missing: whose it shall be"))?;
-    if own.as_ref() != Some(&user) {
-        api.service().check(&call.caller, &[Right::Admin], Keys::ALL).map_err(denied)?;
-    }
-    // What they showed may have been taken back while the body came.
-    api.service().check_known(&call.caller).map_err(denied)?;
-    // One that has an end can't be made into one that has none; that is for administrators.
-    let until = call.caller.expires(&api.node().users()).filter(|_| !is_admin(api, call));
-    let new = NewToken::new(&user, lasts(ttl_seconds)?, until, note)?;
-    change(api, call, UserChange::AddToken { id: new.id.clone(), token: new.token.clone() }).await?;
+    let new = api.service().create_token(call.request(api, CreateToken { user, ttl_seconds, note })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }
 
@@ -400,12 +294,6 @@ pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Res
 ))]
 pub(super) async fn delete_token(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (id, users) = (name(call, TOKENS), api.node().users());
-    // Others' are as good as none: whether there are any is nobody's business.
-    let token = users.token(id).filter(|token| is_admin(api, call) || call.caller.user() == Some(&token.user));
-    let token = token.ok_or_else(|| unknown("token", id))?;
-    change(api, call, UserChange::RemoveToken { id: id.to_owned() }).await?;
-    let Token { user, note, expires, .. } = token.clone();
-    let expires_unix_ms = expires.map(|expires| expires.get());
-    json(StatusCode::OK, &TokenInfo { id: id.to_owned(), user, note, expires_unix_ms })
+    let id = name(call, TOKENS);
+    json(StatusCode::OK, &token_info(id.to_owned(), api.service().revoke_token(call.request(api, id)?).await?))
 }

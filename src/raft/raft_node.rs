@@ -510,6 +510,7 @@ async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
     let opening = host::blocking(move || LogStore::open_existing(&dir, log_config));
     let log = opening.await.map_err(io::Error::other)??;
     log.mark_end();
+    log.find_enabling_entries().await?;
     Ok(log)
 }
 
@@ -685,6 +686,7 @@ impl RaftStatus {
     }
 }
 
+mod auth;
 mod committed;
 mod others;
 

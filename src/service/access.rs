@@ -28,9 +28,10 @@ use super::audit::Trail;
 use super::rates::{self, Rates};
 use super::{Freshness, Scarce, Service, ServiceError};
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::net::Gate;
-use crate::state::{Denial, Keys, Lease, Principal, Right, Token, Users};
-use crate::types::{LeaseId, Name, WallTime};
+use crate::state::{Credential, Denial, Keys, Principal, Right, Token, Users};
+use crate::types::{Name, WallTime};
 
 /// What a token begins with, so that scanners for secrets find it.
 const TOKEN_START: &str = "quorate_";
@@ -65,6 +66,8 @@ const KNOWN_MAX: usize = 1_000;
 pub(crate) enum Credentials {
     #[default]
     Nothing,
+    /// Credentials that the front end could not parse, and why. Ignored while authentication is disabled.
+    Malformed(String),
     Token(String),
     /// The user in a certificate that was verified.
     Certificate(String),
@@ -74,65 +77,52 @@ pub(crate) enum Credentials {
     },
 }
 
-/// Whoever asks.
+/// The sender of a request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Caller {
+    /// The user, with the credential that authenticated the user.
     pub(crate) principal: Principal,
-    /// The token by which they are known, if it is one: taken back, it counts no more.
-    token: Option<String>,
-    /// Until when they are known, where no token of this cluster tells.
-    until: Option<WallTime>,
-    /// Where they ask from.
+    /// The address that the request came from.
     client: Option<IpAddr>,
-    /// Where it is noted what they do, if that may have to be recorded.
+    /// Collects what the audit log may have to record.
     pub(super) trail: Option<Arc<Trail>>,
 }
 
 impl Caller {
-    /// The node itself, on behalf of somebody whose rights were looked at.
-    pub(super) const SYSTEM: Self =
-        Self { principal: Principal::System, token: None, until: None, client: None, trail: None };
+    /// The node itself, acting for a caller that was authorized.
+    pub(super) const SYSTEM: Self = Self { principal: Principal::System, client: None, trail: None };
 
-    /// Nobody in particular, who asks from there and of whom this is noted.
-    pub(crate) fn new(client: Option<IpAddr>, trail: Option<Arc<Trail>>) -> Self {
-        Self { client, trail, ..Self::default() }
+    /// A caller that is not authenticated yet.
+    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<Trail>>) -> Self {
+        Self { principal: Principal::Anonymous, client, trail }
     }
 
-    fn user_named(name: String) -> Self {
-        Self { principal: Principal::User(name), ..Self::default() }
-    }
-
-    /// Until when they are known, if that has an end.
+    /// When the caller's credential expires, if it does.
     pub(crate) fn expires(&self, users: &Users) -> Option<WallTime> {
-        self.until.or_else(|| users.token(self.token.as_ref()?)?.expires)
+        match self.principal.credential()? {
+            Credential::Jwt { expires } => Some(*expires),
+            _ => users.token(self.token()?)?.expires,
+        }
     }
 
-    /// Where they ask from, if that is known.
+    /// The address that the request came from, if it is known.
     pub(super) const fn client(&self) -> Option<IpAddr> {
         self.client
     }
 
-    /// The id of their token, if it is one of this cluster.
+    /// The id of the caller's token, if this cluster issued it.
     pub(super) fn token(&self) -> Option<&str> {
-        self.token.as_deref()
+        if let Credential::Token { id } = self.principal.credential()? { Some(id) } else { None }
     }
 
-    /// Whose requests these are; `None` for nobody in particular.
+    /// The name of the user; `None` for an anonymous caller.
     pub(crate) fn user(&self) -> Option<&str> {
-        if let Principal::User(name) = &self.principal { Some(name) } else { None }
+        self.principal.user()
     }
 
-    /// Whether they are still known.
+    /// Refuses an anonymous caller, a deleted user, a revoked or expired token, and a password that was changed since.
     pub(super) fn check(&self, users: &Users) -> Result<(), Denial> {
-        if self.until.is_some_and(|until| users.are_asked() && until <= clock::wall()) {
-            return Err(Denial::NotSignedIn);
-        }
-        match &self.token {
-            Some(id) if users.are_asked() && users.token(id).is_none_or(|token| !token.is_good(clock::wall())) => {
-                Err(Denial::NotSignedIn)
-            }
-            _ => Ok(()),
-        }
+        if users.are_asked() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
     }
 }
 
@@ -193,16 +183,12 @@ impl NewToken {
 }
 
 /// Whose a token is, if it is good.
-fn by_token(users: &Users, text: &str) -> Option<Caller> {
+fn by_token(users: &Users, text: &str) -> Option<Principal> {
     let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
     let token = users.token(id)?;
     let is_right = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
-    let principal = Principal::User(token.user.clone());
-    (is_right && token.is_good(clock::wall())).then(|| Caller {
-        principal,
-        token: Some(id.to_owned()),
-        ..Caller::default()
-    })
+    let principal = || Principal::authenticated(token.user.clone(), Credential::Token { id: id.to_owned() });
+    (is_right && token.is_good(clock::wall())).then(principal)
 }
 
 /// The hash of a password, as it is kept.
@@ -226,7 +212,7 @@ impl Passwords {
         let internal = |error: &dyn std::fmt::Display| ServiceError::Internal(error.to_string());
         let _place = self.places.enter(1)?;
         let turn = Arc::clone(&self.turns).acquire_owned().await.map_err(|error| internal(&error))?;
-        let working = tokio::task::spawn_blocking(move || {
+        let working = host::spawn_blocking(move || {
             let _turn = turn;
             work()
         });
@@ -294,18 +280,17 @@ fn remember<K: std::hash::Hash + Eq + Clone, V>(
 }
 
 impl Service {
-    /// Finds out who asks. Whoever shows nothing is nobody, and so is everybody where users are not asked for; what is shown must be
-    /// right.
-    pub(crate) async fn recognise(
+    /// Authenticates a caller. Without credentials the caller stays anonymous; credentials that are sent must be valid.
+    pub(super) async fn authenticate(
         &self,
-        asks: &Caller,
+        caller: &mut Caller,
         shown: Credentials,
         deadline: Instant,
-    ) -> Result<Caller, ServiceError> {
-        self.note_who(asks, &shown);
-        let known = self.look_up(shown, asks.client, deadline).await?;
-        self.note_user(asks, &known);
-        Ok(Caller { trail: asks.trail.clone(), client: asks.client, ..known })
+    ) -> Result<(), ServiceError> {
+        self.note_who(caller, &shown);
+        caller.principal = self.look_up(shown, caller.client, deadline).await?;
+        self.note_user(caller);
+        Ok(())
     }
 
     async fn look_up(
@@ -313,80 +298,60 @@ impl Service {
         shown: Credentials,
         client: Option<IpAddr>,
         deadline: Instant,
-    ) -> Result<Caller, ServiceError> {
-        let users = self.node.users();
-        if !users.are_asked() {
-            return Ok(Caller::default());
-        }
+    ) -> Result<Principal, ServiceError> {
+        let users = self.node.applied_users()?;
         match shown {
-            Credentials::Nothing => Ok(Caller::default()),
+            Credentials::Nothing => Ok(Principal::Anonymous),
+            Credentials::Malformed(why) => Err(Denial::Invalid(why).into()),
             Credentials::Token(text) if !text.starts_with(TOKEN_START) && self.jwts.get().is_some() => {
-                let (user, until) = self.jwts.get().and_then(|keys| keys.check(&text)).ok_or(Denial::NotSignedIn)?;
-                Ok(Caller { until: Some(until), ..Caller::user_named(user) })
+                let (user, expires) = self.jwts.get().and_then(|keys| keys.check(&text)).ok_or(Denial::NotSignedIn)?;
+                Ok(Principal::authenticated(user, Credential::Jwt { expires }))
             }
             Credentials::Token(text) => {
-                if let Some(caller) = by_token(&users, &text) {
-                    return Ok(caller);
+                if let Some(principal) = by_token(&users, &text) {
+                    return Ok(principal);
                 }
                 // It may have been made a moment ago, through another node.
-                Box::pin(self.node.read(Freshness::default().options(deadline))).await.map_err(ServiceError::Read)?;
-                Ok(by_token(&self.node.users(), &text).ok_or(Denial::NotSignedIn)?)
+                Box::pin(self.node.read(Freshness::default().options(deadline))).await?;
+                Ok(by_token(&self.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }
-            // One that is no user is nobody.
-            Credentials::Certificate(user) => Ok(Caller::user_named(user)),
+            // A name that is no user is refused when it is authorized.
+            Credentials::Certificate(user) => Ok(Principal::authenticated(user, Credential::Certificate)),
             Credentials::Password { user, password } => {
-                if !Box::pin(self.passwords.check(client, &users, &user, password)).await? {
-                    return Err(Denial::NotSignedIn.into());
-                }
-                Ok(Caller::user_named(user))
+                let is_right = Box::pin(self.passwords.check(client, &users, &user, password)).await?;
+                let stored = users.user(&user).and_then(|user| user.password.as_deref()).filter(|_| is_right);
+                let credential = Credential::password(stored.ok_or(Denial::NotSignedIn)?);
+                Ok(Principal::authenticated(user, credential))
             }
         }
     }
 
     /// The hash that is kept of a password.
-    pub(crate) async fn hash_password(&self, password: String) -> Result<String, ServiceError> {
+    pub(super) async fn hash_password(&self, password: String) -> Result<String, ServiceError> {
         self.passwords.run(move || hash(&password)).await?.map_err(ServiceError::Internal)
     }
 
-    /// Whether somebody may do one of these things with all of these keys, as far as is known here now.
-    pub(crate) fn check(&self, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+    /// Refuses unless the caller has one of these permissions on all of these keys, in the state applied here now.
+    pub(crate) fn check(&self, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {
         if let Some(trail) = &caller.trail {
             trail.note(rights, keys);
         }
-        if !self.node.asks_for_users() {
-            return Ok(());
-        }
-        let users = self.node.users();
+        let users = self.node.applied_users()?;
         caller.check(&users)?;
-        users.check_any(&caller.principal, rights, keys)
+        Ok(users.check_any(&caller.principal, rights, keys)?)
     }
 
-    /// Whether somebody is known, if that is asked for.
-    pub(crate) fn check_known(&self, caller: &Caller) -> Result<(), Denial> {
-        let users = self.node.users();
-        caller.check(&users)?;
-        users.check_lease(&caller.principal, LeaseId::ZERO, None)
+    /// Refuses unless the caller's credential is valid now, or authentication is disabled.
+    pub(crate) fn check_known(&self, caller: &Caller) -> Result<(), ServiceError> {
+        Ok(caller.check(&self.node.applied_users()?)?)
     }
 
-    /// Whether somebody may use a lease that was looked up.
-    pub(crate) fn may_use(&self, caller: &Caller, id: LeaseId, lease: &Lease) -> bool {
-        self.node.users().check_lease(&caller.principal, id, lease.owner.as_deref()).is_ok()
-    }
-
-    /// Whether somebody may use a lease.
-    pub(crate) async fn check_lease(
-        &self,
-        caller: &Caller,
-        lease: LeaseId,
-        deadline: Instant,
-    ) -> Result<(), ServiceError> {
-        if !self.node.asks_for_users() {
-            return Ok(());
+    /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it still is.
+    pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ServiceError> {
+        if let Some(trail) = &caller.trail {
+            trail.note(&[Right::Admin], Keys::ALL);
         }
-        let read = self.node.read(Freshness::default().options(deadline)).await.map_err(ServiceError::Read)?;
-        let found = read.view.lease(lease).map_err(|error| ServiceError::Read(error.into()))?;
-        let owner = found.and_then(|lease| lease.owner);
-        Ok(self.node.users().check_lease(&caller.principal, lease, owner.as_deref())?)
+        Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
     }
 }
 

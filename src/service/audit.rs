@@ -3,11 +3,12 @@
 //! Guarantees: an order is on disk as a record before it is answered; one whose client goes away is recorded as well, without an outcome.
 //! Secrets are in no record, nor are values; of many refusals in a second some are counted alone. Leaves out: the log (`audit`).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Caller, Credentials, Service, Sparing};
+use super::{Caller, Credentials, RequestKind, Service, Sparing};
 use crate::audit::{Access, AuditLog, Record};
 use crate::state::{Grant, Keys, Right, Users};
 
@@ -97,7 +98,7 @@ impl Who {
     /// Names that are none are left out: people type their password there.
     fn of(shown: &Credentials, users: &Users) -> Self {
         match shown {
-            Credentials::Nothing => Self::default(),
+            Credentials::Nothing | Credentials::Malformed(_) => Self::default(),
             Credentials::Certificate(user) => Self { user: Some(user.clone()), token: None },
             Credentials::Password { user, .. } => {
                 Self { user: users.user(user).is_some().then(|| user.clone()), token: None }
@@ -118,10 +119,6 @@ impl Who {
 }
 
 impl Deed {
-    pub(crate) fn trail(&self) -> Arc<Trail> {
-        Arc::clone(&self.trail)
-    }
-
     /// The record with what was found out; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
         let (mut record, seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
@@ -150,16 +147,24 @@ impl Service {
     }
 
     /// The log to which this node records.
-    pub(crate) fn audit_log(&self) -> Option<&AuditLog> {
+    pub(super) fn audit_log(&self) -> Option<&AuditLog> {
         self.auditor.get().map(|auditor| &auditor.log)
     }
 
-    /// Begins to take note of a request, if something of it may have to be recorded.
-    pub(crate) fn begin(&self, is_order: bool, request: impl FnOnce() -> Record) -> Option<Deed> {
-        let auditor = self.auditor.get()?;
-        let trail = || Arc::new(Trail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
-        let deed = || Deed { auditor: Arc::clone(auditor), trail: trail(), record: Some(request()), is_order };
-        (is_order || !auditor.rules.is_empty()).then(deed)
+    /// Starts a request: returns its caller, not authenticated yet, and its audit record if one may be needed.
+    pub(crate) fn begin(
+        &self,
+        kind: Option<RequestKind>,
+        client: Option<IpAddr>,
+        request: impl FnOnce() -> Record,
+    ) -> (Caller, Option<Deed>) {
+        let is_order = kind.is_some_and(RequestKind::is_audited);
+        let Some(auditor) = self.auditor.get().filter(|auditor| is_order || !auditor.rules.is_empty()) else {
+            return (Caller::new(client, None), None);
+        };
+        let trail = Arc::new(Trail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
+        let caller = Caller::new(client, Some(Arc::clone(&trail)));
+        (caller, Some(Deed { auditor: Arc::clone(auditor), trail, record: Some(request()), is_order }))
     }
 
     /// Takes note of who somebody says to be.
@@ -170,8 +175,8 @@ impl Service {
     }
 
     /// Takes note of who somebody turned out to be.
-    pub(super) fn note_user(&self, asks: &Caller, known: &Caller) {
-        if let (Some(trail), Some(user)) = (&asks.trail, known.user()) {
+    pub(super) fn note_user(&self, known: &Caller) {
+        if let (Some(trail), Some(user)) = (&known.trail, known.user()) {
             let token = known.token().map(str::to_owned);
             trail.seen.lock().who = Who { user: Some(user.to_owned()), token };
         }

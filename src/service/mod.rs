@@ -1,30 +1,38 @@
-//! Between the doors and the node: who may ask what, and how much at once, whatever protocol they speak.
+//! All policy between the API front ends and the node: authentication, permissions, limits and audit, for every protocol.
 //!
-//! A door turns what it reads into a [`Request`] and what comes back into an answer of its own; it knows bytes and codes, and
-//! nothing of what is allowed. So no two doors can differ in that.
+//! A front end has each request admitted ([`Service::admit`]), turns it into a typed [`Request`], and encodes the typed result. It
+//! never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes its caller itself, after the
+//! whole request was read.
 //!
-//! Guarantees: whatever is worked on at a time is bounded, in number, in bytes and in time; what is over a limit is refused
-//! soon, and nothing was changed then. Leaves out: protocols, connections, and what a read or write does (`node`).
+//! Guarantees: work in progress is bounded in number, in bytes and in time; a request over a limit is refused soon and changes
+//! nothing. Leaves out: protocols, connections, and what a read or write does (`node`).
 
 mod access;
+mod admin;
 mod admission;
+mod admit;
 mod audit;
 mod jwt;
+mod leases;
 mod limits;
 mod locks;
+mod monitoring;
 mod pace;
 mod rates;
 mod request;
 mod setup;
 mod sparing;
+mod syncs;
+mod users;
 mod watch;
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub(crate) use access::{Caller, Credentials, NewToken};
+pub(crate) use admin::SetQuota;
 pub(crate) use admission::{Admission, Pass, Scarce};
+pub(crate) use admit::RequestKind;
 pub(crate) use audit::{Deed, Ended, Telling};
 pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
@@ -32,11 +40,15 @@ pub(crate) use locks::{Claim, Held, LockError};
 pub(crate) use request::{Freshness, Request, Write};
 pub use setup::SetupSecret;
 pub(crate) use sparing::Sparing;
+pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
+pub(crate) use users::{CreateToken, EnableAuth, SetUser, SignIn};
 pub(crate) use watch::{News, Sign, Watch, Watcher};
 
+use self::admit::Client;
 use self::rates::Rates;
 use crate::clock::{self, Instant};
-use crate::node::{Node, ReadError, ReadView, WriteError};
+use crate::host;
+use crate::node::{BackupError, Consistency, MemberError, Node, ReadError, ReadView, TransferError, WriteError};
 use crate::state::{Denial, Keys, Level, RequestId, Right, TxnReply};
 
 /// Why the service did not give what was asked for.
@@ -48,6 +60,16 @@ pub(crate) enum ServiceError {
     DeadlinePassed,
     #[error("this node failed: {0}")]
     Internal(String),
+    #[error(
+        "this request requires the setup secret (--setup-secret-file) as its token until authentication is enabled"
+    )]
+    SetupSecretRequired,
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
     #[error(transparent)]
     Denied(#[from] Denial),
     #[error(transparent)]
@@ -62,7 +84,7 @@ impl From<Scarce> for ServiceError {
     }
 }
 
-/// What all doors of a node ask.
+/// The service of one node, shared by all its front ends.
 pub(crate) struct Service {
     node: Node,
     limits: Limits,
@@ -73,13 +95,6 @@ pub(crate) struct Service {
     setup: OnceLock<SetupSecret>,
     /// How often each client may ask, if that is bounded.
     rates: OnceLock<Rates<Client>>,
-}
-
-/// Who counts as one client: a user, and otherwise whoever asks from one address.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Client {
-    User(String),
-    Address(IpAddr),
 }
 
 impl Service {
@@ -102,25 +117,8 @@ impl Service {
         let _ = self.jwts.set(keys);
     }
 
-    /// From now on each client may ask so often in a second, and as often at once.
-    pub(crate) fn bound_rates(&self, per_second: u32) {
-        let _ = self.rates.set(Rates::new(Duration::from_secs(1) / per_second.max(1), per_second));
-    }
-
-    /// Counts a request, if a client may ask once more now.
-    pub(crate) fn count(&self, caller: &Caller) -> Result<(), Scarce> {
-        let Some(rates) = self.rates.get() else { return Ok(()) };
-        let address = || caller.client().map(|client| Client::Address(rates::network(client)));
-        let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);
-        match client.is_none_or(|client| rates.take(client)) {
-            true => Ok(()),
-            false => Err(Scarce::Rate),
-        }
-    }
-
-    /// The node, for what is neither read nor written: how it does, and the orders of those who look after the cluster. Whoever
-    /// reaches a door may ask that.
-    pub(crate) fn node(&self) -> &Node {
+    /// Private, so that no front end can bypass authorization.
+    const fn node(&self) -> &Node {
         &self.node
     }
 
@@ -178,6 +176,11 @@ impl Service {
         wanted: Option<(&[Right], Keys<'_>)>,
     ) -> Result<ReadView, ServiceError> {
         let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
+        match request.operation {
+            Freshness { consistency: Consistency::Linearizable, .. } => {}
+            Freshness { local_only: true, .. } => self.node.check_permissions_current()?,
+            Freshness { .. } => self.node.confirm_permissions(request.deadline).await?,
+        }
         match wanted {
             Some((rights, keys)) => self.check(&request.caller, rights, keys)?,
             None => self.check_known(&request.caller)?,
@@ -197,7 +200,7 @@ impl Service {
     {
         let turn = async {
             let permit = self.admission.scan().await.map_err(ServiceError::from)?;
-            let reading = tokio::task::spawn_blocking(move || {
+            let reading = host::spawn_blocking(move || {
                 let _permit = permit;
                 read()
             });

@@ -1,15 +1,16 @@
 //! The secret by which a cluster is looked after until it has users: so that no stranger makes the first administrator.
 //!
 //! Guarantees: only its digest is kept, and compared in constant time; once users are asked for it opens nothing. Leaves out: which
-//! requests are administration (each door knows).
+//! requests are administration (`admit`).
 
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::{Credentials, Service};
+use super::{Caller, Credentials, Service, ServiceError};
 use crate::codec::text;
+use crate::state::Credential;
 use crate::types::InvalidValue;
 
 /// How many characters it has: too many to be guessed, and few enough for a header.
@@ -45,10 +46,19 @@ impl Service {
         let _ = self.setup.set(secret);
     }
 
-    /// Whether somebody may look after a cluster that asks for no users.
-    pub(crate) fn may_set_up(&self, shown: &Credentials) -> bool {
-        self.setup.get().is_none_or(|SetupSecret(digest)| {
+    /// Whether the credentials are the setup secret.
+    pub(super) fn is_setup_secret(&self, shown: &Credentials) -> bool {
+        self.setup.get().is_some_and(|SetupSecret(digest)| {
             matches!(shown, Credentials::Token(text) if bool::from(Sha256::digest(text).as_slice().ct_eq(digest)))
         })
+    }
+
+    /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
+    pub(super) fn check_setup_secret(&self, caller: &Caller) -> Result<(), ServiceError> {
+        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.are_asked();
+        if is_required && !matches!(caller.principal.credential(), Some(Credential::SetupSecret)) {
+            return Err(ServiceError::SetupSecretRequired);
+        }
+        Ok(())
     }
 }

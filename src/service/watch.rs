@@ -88,6 +88,7 @@ impl Service {
                 self.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
             }
         };
+        self.node.confirm_permissions(request.deadline).await?;
         self.check(&request.caller, rights, (&selector).into())?;
         let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
         let follower = self.node.follow(Wanted { selector, behind, previous, deletes }).map_err(ServiceError::Read)?;

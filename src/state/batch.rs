@@ -169,6 +169,28 @@ impl Batch {
         (count > 0).then_some(at)
     }
 
+    /// Whether one of the commands enables authentication. Decodes only short commands of the kinds that can.
+    #[must_use]
+    pub(crate) fn enables_auth(&self) -> bool {
+        /// No valid command that enables authentication is longer.
+        const COMMAND_BYTES_MAX: usize = 1_024;
+        let users_kind = Operation::Users(super::UserChange::TurnOff).kind();
+        let Some((&BATCH_OF_KINDS, body)) = self.0.split_first() else { return false };
+        let Ok((_count, mut rest)) = postcard::take_from_bytes::<usize>(body) else { return false };
+        while let Ok(((kind, len), after_head)) = postcard::take_from_bytes::<(u32, usize)>(rest) {
+            let Some((bytes, after)) = after_head.split_at_checked(len) else { return false };
+            if (kind == users_kind || kind == KIND_OF_LEVEL_NINE)
+                && len <= COMMAND_BYTES_MAX
+                && let Ok(command) = postcard::from_bytes::<Command>(bytes)
+                && matches!(command.operation, Operation::Users(super::UserChange::TurnOn { .. }))
+            {
+                return true;
+            }
+            rest = after;
+        }
+        false
+    }
+
     /// Bytes taken.
     #[must_use]
     pub fn len(&self) -> usize {

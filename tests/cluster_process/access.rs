@@ -14,7 +14,7 @@ use crate::process::{Cluster, Settings, http};
 use crate::registers::Registers;
 
 /// Writes the public key of somebody who signs web tokens into a file; gives what signs.
-fn issuer(path: &Path) -> impl Fn(&Value) -> String + use<> {
+pub(crate) fn issuer(path: &Path) -> impl Fn(&Value) -> String + use<> {
     let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
     let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     let key = EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap();

@@ -8,6 +8,7 @@
 mod access;
 mod alarms;
 mod archive;
+mod authorization;
 mod catch_up;
 mod clocks;
 mod compaction;

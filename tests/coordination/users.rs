@@ -1,5 +1,7 @@
 //! Users: who is served, by every endpoint and on every way to a key.
 
+mod disclosure;
+
 use std::time::Duration;
 
 use quorate::api::openapi_json;

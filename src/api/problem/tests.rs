@@ -7,6 +7,19 @@ use crate::codec::pages;
 use crate::storage;
 use crate::types::{Key, LeaseId, NodeId};
 
+/// These errors reach the front end inside a [`ServiceError`].
+macro_rules! through_service {
+    ($($error:ty),+) => {$(
+        impl From<$error> for Failure {
+            fn from(error: $error) -> Self {
+                Self::Service(error.into())
+            }
+        }
+    )+};
+}
+
+through_service!(TransferError, MemberError, BackupError);
+
 /// One failure of every kind, and when it comes up.
 fn every_failure() -> Vec<(&'static str, Failure)> {
     let bound = Duration::from_secs(2);
@@ -134,7 +147,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a web page asks", EdgeError::FromBrowser { origin: "null".into() }.into()),
         ("a development cluster is called by a foreign name", EdgeError::ForeignHost { host: "x".into() }.into()),
         ("what comes is not HTTP/1.1", EdgeError::NotHttp.into()),
-        ("the setup secret is missing", EdgeError::NoSetupSecret.into()),
+        ("the setup secret is missing", ServiceError::SetupSecretRequired.into()),
         ("nobody is signed in", ServiceError::from(Denial::NotSignedIn).into()),
         ("http:// is asked where only https:// is served", EdgeError::NotEncrypted.into()),
         ("the path and query are too long", EdgeError::UriTooLong { bytes: 1 }.into()),

@@ -38,6 +38,7 @@
 //! the identity file knows whether there should be).
 
 mod codec;
+mod enabling;
 mod end_mark;
 mod flush;
 mod journal;
@@ -72,6 +73,7 @@ use crate::encryption;
 use crate::raft::types::Entry;
 use crate::types::{LogIndex, LogPosition, Term};
 use crate::watch;
+use enabling::EnablingEntries;
 use end_mark::EndMark;
 use flush::FlushContext;
 use journal::Journal;
@@ -229,6 +231,7 @@ impl LogError {
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
+    enabling: EnablingEntries,
 }
 
 impl fmt::Debug for LogStore {
@@ -314,7 +317,7 @@ impl LogStore {
             context: Arc::new(context),
             archived: Mutex::new(Some(0)),
         };
-        Ok((Self { inner: Arc::new(inner) }, lost))
+        Ok((Self { inner: Arc::new(inner), enabling: EnablingEntries::default() }, lost))
     }
 
     /// Whether there was no log in the directory. A node with an identity that knows better must not start.

@@ -111,6 +111,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let records: io::Result<Vec<_>> = entries
             .into_iter()
             .map(|entry| {
+                self.enabling.note(&entry);
                 let (position, payload) = (LogPosition::from(entry.log_id), WalPayload::encode_entry(entry.payload)?);
                 Ok((position, payload.encrypted(self.inner.keyring.as_deref(), position)?))
             })
@@ -140,6 +141,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let last = last_log_id.map(LogPosition::from);
+        self.enabling.truncate(next_index(last.as_ref()));
         self.inner
             .write_mark(RECORD_OVERHEAD_BYTES, move |wal| {
                 if wal.log.marks().last.is_none_or(|end| next_index(Some(&end)) <= next_index(last.as_ref())) {
@@ -151,6 +153,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.enabling.purge(log_id.index);
         let told = self.inner.told(Waiter::Nobody);
         self.inner
             .write(wal::PURGE_BYTES, move |wal| {

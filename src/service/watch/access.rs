@@ -27,6 +27,7 @@ pub(in crate::service) struct StreamAccess {
 }
 
 fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {
+    node.check_permissions_current()?;
     let users = node.users();
     caller.check(&users)?;
     Ok(users.check_any(&caller.principal, rights, keys)?)

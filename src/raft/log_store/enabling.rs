@@ -1,0 +1,75 @@
+//! Which entries of the log enable authentication.
+//!
+//! An entry can be committed and acknowledged long before this node learns so: the leader may fail first, and the committed mark
+//! is synced lazily. So a node that holds such an entry must not believe that authentication is disabled until it has applied or
+//! truncated it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+use parking_lot::Mutex;
+
+use super::{LogError, LogStore, READ_BYTES_MAX};
+use crate::raft::types::Entry;
+use crate::types::LogIndex;
+
+/// The indexes of entries that may enable authentication. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct EnablingEntries(Arc<Mutex<BTreeSet<u64>>>);
+
+impl EnablingEntries {
+    /// Records `entry` if it enables authentication.
+    pub(super) fn note(&self, entry: &Entry) {
+        if matches!(&entry.payload, EntryPayload::Normal(batch) if batch.enables_auth()) {
+            self.0.lock().insert(entry.log_id.index);
+        }
+    }
+
+    /// Forgets the entries from index `first` on.
+    pub(super) fn truncate(&self, first: u64) {
+        self.0.lock().retain(|index| *index < first);
+    }
+
+    /// Forgets the entries up to `purged`, except the newest: a snapshot that covers it may still be loading.
+    pub(super) fn purge(&self, purged: u64) {
+        let mut indexes = self.0.lock();
+        let newest = indexes.last().copied();
+        indexes.retain(|index| *index > purged || Some(*index) == newest);
+    }
+}
+
+impl LogStore {
+    /// Reads the entries after the committed mark, which a starting node does not apply. To be called before anything is appended.
+    pub(in crate::raft) async fn find_enabling_entries(&self) -> Result<(), LogError> {
+        let Some(last) = self.last() else { return Ok(()) };
+        let mut from = self.committed().max(self.purged()).map_or(LogIndex::ZERO, |known| known.index.next());
+        while from <= last.index {
+            let entries = self.read(from, last.index.next(), READ_BYTES_MAX).await?;
+            let Some(newest) = entries.last() else { break };
+            from = LogIndex::new(newest.log_id.index).next();
+            entries.iter().for_each(|entry| self.enabling.note(entry));
+        }
+        Ok(())
+    }
+
+    /// Whether an entry after `applied` enables authentication.
+    pub(in crate::raft) fn enables_auth_after(&self, applied: Option<LogIndex>) -> bool {
+        self.enabling.0.lock().last().copied() > applied.map(LogIndex::get)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncation_uncovers_an_earlier_entry_and_a_purge_keeps_the_newest() {
+        let entries = EnablingEntries(Arc::new(Mutex::new(BTreeSet::from([3, 5, 9]))));
+        let left = || entries.0.lock().iter().copied().collect::<Vec<_>>();
+        entries.truncate(9);
+        assert_eq!(left(), [3, 5]);
+        entries.purge(7);
+        assert_eq!(left(), [5]);
+    }
+}

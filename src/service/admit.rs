@@ -1,0 +1,127 @@
+//! Admission of a request by its head: in-flight limit, authentication, setup secret, admin check and rate limit, in this order.
+//!
+//! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes its caller
+//! again. While the node does not know whether authentication is enabled, only probes and monitoring requests are admitted.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::rates::{self, Rates};
+use super::{Caller, Credentials, Pass, Scarce, Service, ServiceError};
+use crate::clock::{self, Instant};
+use crate::state::Principal;
+
+/// How long an admin request waits for this node to catch up before its head is checked.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+/// What a request is, as far as admission depends on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    /// Health, readiness and the API description. Open to all.
+    Probe,
+    /// Exchanges a password for a token. Open to all; the credentials are in the operation.
+    SignIn,
+    /// Status, cluster, alarms and metrics. For every user, without what the user may not read.
+    Monitoring,
+    /// Keys, watches, leases and locks.
+    Data,
+    /// Reads the caller's own roles or tokens.
+    AccountRead,
+    /// Creates or revokes a token.
+    TokenChange,
+    /// Reads users, quotas, backup targets or syncs.
+    AdminRead,
+    /// Changes the cluster.
+    AdminChange,
+    /// Downloads all data.
+    Snapshot,
+    /// Downloads the audit log.
+    AuditLog,
+}
+
+impl RequestKind {
+    /// Whether it counts against the in-flight and rate limits. Load must not shut out operators and health checks.
+    pub(crate) const fn is_limited(self) -> bool {
+        matches!(self, Self::SignIn | Self::Data | Self::Snapshot)
+    }
+
+    /// Whether the audit log always records it.
+    pub(super) const fn is_audited(self) -> bool {
+        self.requires_setup_secret() || matches!(self, Self::SignIn)
+    }
+
+    const fn requires_setup_secret(self) -> bool {
+        matches!(self, Self::TokenChange | Self::AdminChange | Self::Snapshot | Self::AuditLog)
+    }
+
+    const fn requires_admin(self) -> bool {
+        matches!(self, Self::AdminRead | Self::AdminChange | Self::Snapshot | Self::AuditLog)
+    }
+}
+
+/// The subject of a rate limit: a user, or the address of an anonymous caller.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Client {
+    User(String),
+    Address(IpAddr),
+}
+
+impl Service {
+    /// Limits each client to this many requests per second, and to a burst of as many.
+    pub(crate) fn set_rate_limit(&self, per_second: u32) {
+        let _ = self.rates.set(Rates::new(Duration::from_secs(1) / per_second.max(1), per_second));
+    }
+
+    /// Admits a request and authenticates `caller`. Returns the permit to hold while the request is in flight, if its kind is limited.
+    pub(crate) async fn admit(
+        &self,
+        kind: RequestKind,
+        caller: &mut Caller,
+        shown: Credentials,
+        deadline: Instant,
+    ) -> Result<Option<Pass>, ServiceError> {
+        let pass = kind.is_limited().then(|| self.admission.requests.enter(1)).transpose()?;
+        match kind {
+            RequestKind::Probe | RequestKind::SignIn => {}
+            // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
+            RequestKind::Monitoring if self.node.is_starting_or_removed() => {}
+            _ => self.identify(kind, caller, shown, deadline).await?,
+        }
+        if kind.is_limited() {
+            self.count(caller)?;
+        }
+        Ok(pass)
+    }
+
+    async fn identify(
+        &self,
+        kind: RequestKind,
+        caller: &mut Caller,
+        shown: Credentials,
+        deadline: Instant,
+    ) -> Result<(), ServiceError> {
+        if kind.requires_admin() && kind.is_audited() {
+            // A lagging node may not know yet that authentication is enabled, or that the caller has become an administrator.
+            Box::pin(self.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
+        }
+        if self.node.auth_enabled(deadline).await? {
+            self.authenticate(caller, shown, deadline).await?;
+            return if kind.requires_admin() { self.check_admin(caller) } else { self.check_known(caller) };
+        }
+        if kind.requires_setup_secret() {
+            if self.is_setup_secret(&shown) {
+                caller.principal = Principal::setup();
+            }
+            self.check_setup_secret(caller)?;
+        }
+        Ok(())
+    }
+
+    /// Counts a request against the rate limit of its client.
+    fn count(&self, caller: &Caller) -> Result<(), Scarce> {
+        let Some(rates) = self.rates.get() else { return Ok(()) };
+        let address = || caller.client().map(|client| Client::Address(rates::network(client)));
+        let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);
+        if client.is_none_or(|client| rates.take(client)) { Ok(()) } else { Err(Scarce::Rate) }
+    }
+}

@@ -1,0 +1,120 @@
+//! Reading and renewing leases, and reading the stored response of an idempotency key.
+//!
+//! A caller sees only leases that it may use, and only keys that it may read. Leaves out: grants and revocations, which are writes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Caller, Freshness, Request, Service, ServiceError};
+use crate::clock::Instant;
+use crate::node::{ReadError, WriteError};
+use crate::state::{Keys, Lease, OpReply, Rejection, Right, StateView, TxnReply};
+use crate::types::{Key, LeaseId, Revision, WallTime};
+
+/// Leases in the order of their ids.
+pub(crate) struct LeasePage {
+    pub(crate) revision: Revision,
+    pub(crate) leases: Vec<(LeaseId, Lease)>,
+    pub(crate) more: bool,
+}
+
+/// A lease with its remaining time and its keys.
+pub(crate) struct LeaseStatus {
+    pub(crate) revision: Revision,
+    pub(crate) lease: Lease,
+    pub(crate) left: Duration,
+    pub(crate) keys: Vec<Bytes>,
+    /// Whether there are more keys.
+    pub(crate) more: bool,
+}
+
+/// The keys whose values are in a response.
+fn keys_returned(replies: &[OpReply]) -> Vec<&[u8]> {
+    fn of_one(reply: &OpReply) -> Vec<&[u8]> {
+        match reply {
+            OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
+                records.iter().map(|record| record.key.as_ref()).collect()
+            }
+            OpReply::Updated { previous, .. } => vec![previous.key.as_ref()],
+            OpReply::Txn { responses, .. } => keys_returned(responses),
+            OpReply::Put { .. } | OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => {
+                Vec::new()
+            }
+        }
+    }
+    replies.iter().flat_map(of_one).collect()
+}
+
+impl Service {
+    /// Up to `limit` of the caller's leases with an id above `after`.
+    pub(crate) async fn leases(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
+        let Request { caller, deadline, operation: (mut after, limit) } = request;
+        let view = self.newest_view(&caller, deadline).await?;
+        let (users, mut leases, mut more) = (self.node.users(), Vec::new(), true);
+        // One more than the limit, so that `more` does not count other users' leases.
+        while more && leases.len() <= limit {
+            let view = view.clone();
+            let read = move || view.leases(after, limit + 1).map_err(|error| ServiceError::Read(error.into()));
+            let page = self.scan(Some(deadline), read).await?;
+            more = page.len() > limit;
+            after = page.last().map_or(after, |(id, _)| *id);
+            let may_use = |(id, lease): &(LeaseId, Lease)| {
+                users.check_lease(&caller.principal, *id, lease.owner.as_deref()).is_ok()
+            };
+            leases.extend(page.into_iter().filter(may_use));
+        }
+        let more = leases.len() > limit;
+        leases.truncate(limit);
+        Ok(LeasePage { revision: view.revision(), leases, more })
+    }
+
+    /// A lease, with up to `limit` of its keys.
+    pub(crate) async fn lease(&self, request: Request<(LeaseId, usize)>) -> Result<LeaseStatus, ServiceError> {
+        let Request { caller, deadline, operation: (id, limit) } = request;
+        let left = self.node.lease_time(id, deadline).await?.left;
+        let view = self.newest_view(&caller, deadline).await?;
+        let lease = view.lease(id).map_err(ReadError::from)?;
+        let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
+        self.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
+        let (revision, listed) = (view.revision(), lease.clone());
+        let read = move || view.lease_keys(id, &listed, limit + 1).map_err(|error| ServiceError::Read(error.into()));
+        let mut keys: Vec<Bytes> = self.scan(Some(deadline), read).await?.into_iter().map(Key::into_bytes).collect();
+        keys.retain(|key| self.check(&caller, &[Right::Read], Keys::one(key)).is_ok());
+        let more = keys.len() > limit;
+        keys.truncate(limit);
+        Ok(LeaseStatus { revision, lease, left, keys, more })
+    }
+
+    /// Renews a lease, and returns its TTL.
+    pub(crate) async fn keep_lease(&self, request: Request<LeaseId>) -> Result<Duration, ServiceError> {
+        let Request { caller, deadline, operation: id } = request;
+        if self.node.auth_enabled(deadline).await? {
+            let lease = self.newest_view(&caller, deadline).await?.lease(id).map_err(ReadError::from)?;
+            let owner = lease.and_then(|lease| lease.owner);
+            self.node.users().check_lease(&caller.principal, id, owner.as_deref())?;
+        }
+        Ok(self.node.keep_lease(id, deadline).await?.ttl)
+    }
+
+    /// The revision that was read, and the time and response of the caller's request with this idempotency key.
+    pub(crate) async fn stored_response(
+        &self,
+        request: Request<&str>,
+    ) -> Result<(Revision, Option<(WallTime, TxnReply)>), ServiceError> {
+        let Request { caller, deadline, operation: key } = request;
+        let view = self.newest_view(&caller, deadline).await?;
+        let stored = view.answer(&self.own_name(&caller, key)).map_err(ReadError::from)?;
+        // The caller may have lost the permission to read these keys since.
+        for key in stored.iter().flat_map(|(_, reply)| keys_returned(&reply.responses)) {
+            self.check(&caller, &[Right::Read], Keys::one(key))?;
+        }
+        Ok((view.revision(), stored))
+    }
+
+    /// A linearizable view, for a caller whose credential is valid.
+    async fn newest_view(&self, caller: &Caller, deadline: Instant) -> Result<StateView, ServiceError> {
+        let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
+        Ok(self.read(request, None).await?.view)
+    }
+}

@@ -1,0 +1,222 @@
+//! Status, cluster, alarms and metrics, without what the caller is not authorized to read.
+//!
+//! Every user sees how the members are doing and the sizes of the whole node. The state hash is for administrators: the difference
+//! of two hashes confirms a guessed value. A quota is visible to callers that may read its prefix. Alarms that can quote keys,
+//! hashes or URLs have their details shown to administrators only.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::{Caller, Service, ServiceError};
+use crate::clock::Instant;
+use crate::node::{Alarm, ClusterStatus, NodeStatus, ReadError};
+use crate::state::{Keys, Right, Users};
+use crate::types::{KeyRange, Member, NodeId, Revision};
+
+/// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden by default.
+const PUBLIC_ALARMS: [&str; 8] =
+    ["audit_failing", "certificate_", "clock_", "disk_", "member_", "no_leader", "open_", "quorum_lost"];
+
+/// Replaces the prefix of a quota.
+const HIDDEN_SUBJECT: &str = "(hidden)";
+
+/// Replaces the details of an alarm.
+const HIDDEN_DETAIL: &str = "the details of this alarm require the admin permission";
+
+/// An alarm and the member that raised it.
+pub(crate) struct RaisedAlarm {
+    pub(crate) member: NodeId,
+    pub(crate) member_name: String,
+    pub(crate) alarm: Alarm,
+}
+
+/// What one caller may see.
+enum Visibility {
+    All,
+    /// The quotas with these labels, and what is public.
+    Limited {
+        quotas: BTreeSet<String>,
+    },
+}
+
+/// The name of a quota in alarms and metrics.
+fn quota_label(prefix: &[u8]) -> String {
+    if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
+}
+
+fn may_read_prefix(users: &Users, caller: &Caller, prefix: &Bytes) -> bool {
+    KeyRange::prefix(prefix.clone())
+        .is_ok_and(|range| users.check(&caller.principal, Right::Read, (&range).into()).is_ok())
+}
+
+impl Visibility {
+    fn shows_quota(&self, label: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Limited { quotas } => quotas.contains(label),
+        }
+    }
+
+    fn redact_alarm(&self, alarm: &mut Alarm) {
+        let is_visible = if alarm.name.starts_with("quota_") {
+            let is_visible = self.shows_quota(&alarm.subject);
+            if !is_visible {
+                alarm.subject = HIDDEN_SUBJECT.to_owned();
+            }
+            is_visible
+        } else {
+            matches!(self, Self::All) || PUBLIC_ALARMS.iter().any(|start| alarm.name.starts_with(start))
+        };
+        if !is_visible {
+            alarm.detail = HIDDEN_DETAIL.to_owned();
+        }
+    }
+
+    /// Drops the series of hidden quotas, and merges their alarms into one series per alarm name.
+    fn redact_metrics(&self, text: String) -> String {
+        if matches!(self, Self::All) {
+            return text;
+        }
+        let (mut visible, mut merged) = (String::with_capacity(text.len()), BTreeSet::new());
+        for line in text.split_inclusive('\n') {
+            let is_quota_alarm = line.starts_with("quorate_alarm{name=\"quota_");
+            let label = if is_quota_alarm { ",subject=\"" } else { "{prefix=\"" };
+            // The label is the last of its series.
+            let parts = line.split_once(label).and_then(|(start, rest)| Some((start, rest.rsplit_once("\"}")?)));
+            match parts {
+                Some((start, (quota, value))) if !self.shows_quota(quota) => {
+                    if is_quota_alarm && merged.insert(start) {
+                        visible.extend([start, label, HIDDEN_SUBJECT, "\"}", value]);
+                    }
+                }
+                _ => visible.push_str(line),
+            }
+        }
+        visible
+    }
+}
+
+impl Service {
+    /// The newest revision applied here. Every response carries it.
+    pub(crate) fn revision(&self) -> Revision {
+        self.node.revision()
+    }
+
+    /// The leader, for the hint in a refusal.
+    pub(crate) fn leader(&self) -> Option<(NodeId, Member)> {
+        self.node.leader()
+    }
+
+    /// The leader, if it is another node.
+    pub(crate) fn other_leader(&self) -> Option<Member> {
+        let (id, leader) = self.node.leader()?;
+        (id != self.node.status_without_sizes().id).then_some(leader)
+    }
+
+    /// Proves by a read barrier that linearizable reads are served.
+    pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), ServiceError> {
+        Ok(self.node.ready(deadline).await.map_err(ReadError::NotReady)?)
+    }
+
+    /// This node's status.
+    pub(crate) fn status(&self, caller: &Caller) -> Result<NodeStatus, ServiceError> {
+        self.redact_status(caller, self.node.status())
+    }
+
+    /// The status without sizes, for the details that a client can request with any response; `None` if the caller may not see it.
+    pub(crate) fn response_details(&self, caller: &Caller) -> Option<NodeStatus> {
+        self.redact_status(caller, self.node.status_without_sizes()).ok()
+    }
+
+    /// The members and their status.
+    pub(crate) async fn cluster(&self, caller: &Caller) -> Result<ClusterStatus, ServiceError> {
+        let cluster = self.node.cluster().await.map_err(ReadError::NotReady)?;
+        self.check_known(caller)?;
+        Ok(cluster)
+    }
+
+    /// The alarms of all members, and the names of the members that did not answer.
+    pub(crate) async fn alarms(&self, caller: &Caller) -> Result<(Vec<RaisedAlarm>, Vec<String>), ServiceError> {
+        let (alarms, silent) = self.node.alarms().await?;
+        let visibility = self.visibility(caller)?;
+        let raised = |(member, mut alarm): (NodeId, Alarm)| {
+            visibility.redact_alarm(&mut alarm);
+            RaisedAlarm { member, member_name: self.node.member(member).name, alarm }
+        };
+        Ok((alarms.into_iter().map(raised).collect(), silent.into_iter().map(|id| self.node.member(id).name).collect()))
+    }
+
+    /// The part of the metrics text that the caller may see.
+    pub(crate) fn visible_metrics(&self, caller: &Caller, text: String) -> Result<String, ServiceError> {
+        Ok(self.visibility(caller)?.redact_metrics(text))
+    }
+
+    fn redact_status(&self, caller: &Caller, mut status: NodeStatus) -> Result<NodeStatus, ServiceError> {
+        let visibility = self.visibility(caller)?;
+        if !matches!(visibility, Visibility::All) {
+            status.state_hash.clear();
+        }
+        status.quotas.retain(|quota| visibility.shows_quota(&quota_label(&quota.prefix)));
+        status.alarms.iter_mut().for_each(|alarm| visibility.redact_alarm(alarm));
+        Ok(status)
+    }
+
+    /// To be called after the data was collected, so that the permissions are at least as new.
+    fn visibility(&self, caller: &Caller) -> Result<Visibility, ServiceError> {
+        let users = self.node.users();
+        if !users.are_asked() {
+            // A joining node replays states from before authentication was enabled.
+            let is_open = self.node.has_member_state();
+            return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
+        }
+        caller.check(&users)?;
+        if users.check(&caller.principal, Right::Admin, Keys::ALL).is_ok() {
+            return Ok(Visibility::All);
+        }
+        let quotas = self.node.quotas_here();
+        let readable = quotas.iter().filter(|quota| may_read_prefix(&users, caller, &quota.prefix));
+        Ok(Visibility::Limited { quotas: readable.map(|quota| quota_label(&quota.prefix)).collect() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::WallTime;
+
+    fn limited() -> Visibility {
+        Visibility::Limited { quotas: BTreeSet::from(["own/".to_owned()]) }
+    }
+
+    #[test]
+    fn hidden_quotas_lose_their_series_and_share_one_alarm() {
+        let text = concat!(
+            "quorate_quota_used_bytes{prefix=\"own/\"} 1.0\n",
+            "quorate_quota_used_bytes{prefix=\"own/\\\"} secret\"} 2.0\n",
+            "quorate_alarm{name=\"quota_full\",subject=\"own/\"} 1.0\n",
+            "quorate_alarm{name=\"quota_full\",subject=\"secret/a\"} 1.0\n",
+            "quorate_alarm{name=\"quota_full\",subject=\"secret/b\"} 1.0\n",
+            "quorate_alarm{name=\"disk_low\",subject=\"data\"} 1.0\n",
+            "# EOF\n",
+        );
+        let expected = concat!(
+            "quorate_quota_used_bytes{prefix=\"own/\"} 1.0\n",
+            "quorate_alarm{name=\"quota_full\",subject=\"own/\"} 1.0\n",
+            "quorate_alarm{name=\"quota_full\",subject=\"(hidden)\"} 1.0\n",
+            "quorate_alarm{name=\"disk_low\",subject=\"data\"} 1.0\n",
+            "# EOF\n",
+        );
+        assert_eq!(limited().redact_metrics(text.to_owned()), expected);
+    }
+
+    #[test]
+    fn only_alarms_known_to_quote_no_data_keep_their_details() {
+        for (name, is_kept) in [("disk_low", true), ("sync_stuck", false), ("backup_mismatch", false), ("new", false)] {
+            let (subject, detail, action) = ("s".to_owned(), "secret".to_owned(), String::new());
+            let mut alarm = Alarm { name: name.to_owned(), subject, since: WallTime::ZERO, detail, action };
+            limited().redact_alarm(&mut alarm);
+            assert_eq!(alarm.detail == "secret", is_kept, "{name}");
+        }
+    }
+}

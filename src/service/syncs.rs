@@ -1,0 +1,106 @@
+//! Admin operations on syncs: mirrors of another cluster, and feeds to a sink.
+//!
+//! Declaring the same sync again changes nothing. Leaves out: the declaration's format (`api::model`) and replication (`sync`).
+
+use super::{Caller, Request, Service, ServiceError};
+use crate::node::{SourceSeen, WriteError};
+use crate::state::{Denial, Mirror, MirrorChange, MirrorRefusal, Rejection};
+use crate::types::Revision;
+
+/// A sync and its progress, as this node knows it.
+pub(crate) struct SyncStatus {
+    pub(crate) name: String,
+    pub(crate) mirror: Mirror,
+    /// Known to the leader only.
+    pub(crate) seen: Option<SourceSeen>,
+    /// The source revision up to which everything is replicated.
+    pub(crate) reached: Revision,
+}
+
+/// Declares a sync.
+pub(crate) struct DeclareSync {
+    pub(crate) name: String,
+    pub(crate) add: MirrorChange,
+    /// Proposed instead if the name is taken.
+    pub(crate) replace: Option<MirrorChange>,
+}
+
+/// What an administrator can do with a declared sync.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SyncAction {
+    Pause,
+    Resume,
+    /// Compare every key with the source, or send every key to the sink again.
+    Verify,
+    /// Start a switchover.
+    Switch,
+    /// End the sync and keep its data.
+    Promote,
+}
+
+/// Whether a feed was declared to send changes only.
+fn sends_changes_only(mirror: &Mirror) -> bool {
+    serde_json::from_slice::<serde_json::Value>(&mirror.declaration).is_ok_and(|json| json["changes_only"] == true)
+}
+
+impl Service {
+    /// All syncs, by name.
+    pub(crate) fn syncs(&self, caller: &Caller) -> Result<Vec<SyncStatus>, ServiceError> {
+        let mirrors = self.node.mirrors();
+        self.check_admin(caller)?;
+        Ok(mirrors.iter().map(|(name, mirror)| self.status_of(name, mirror)).collect())
+    }
+
+    /// The sync with this name.
+    pub(crate) fn sync(&self, caller: &Caller, name: &str) -> Result<SyncStatus, ServiceError> {
+        self.check_admin(caller)?;
+        self.sync_status(name)
+    }
+
+    /// Declares a sync, and returns its status.
+    pub(crate) async fn declare_sync(&self, request: Request<DeclareSync>) -> Result<SyncStatus, ServiceError> {
+        let Request { caller, deadline, operation: DeclareSync { name, add, replace } } = request;
+        let node = self.authorize_change(&caller, deadline).await?;
+        match (node.change_mirrors(add, deadline).await, replace) {
+            (Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))), Some(replace)) => {
+                node.change_mirrors(replace, deadline).await?;
+            }
+            (added, _) => added?,
+        }
+        self.sync_status(&name)
+    }
+
+    /// Acts on the named sync. Returns its status afterwards, or its last status if it has ended.
+    pub(crate) async fn control_sync(&self, request: Request<(&str, SyncAction)>) -> Result<SyncStatus, ServiceError> {
+        let Request { caller, deadline, operation: (name, action) } = request;
+        let node = self.authorize_change(&caller, deadline).await?;
+        let before = self.sync_status(name)?;
+        let invalid = |why: String| Err(Denial::Invalid(why).into());
+        let change = match action {
+            SyncAction::Verify if sends_changes_only(&before.mirror) => {
+                return invalid(format!("{name} tells only changes, and not what is there"));
+            }
+            SyncAction::Switch if before.mirror.is_feed() => {
+                return invalid(format!("{name} has no source that it could switch with"));
+            }
+            SyncAction::Pause => MirrorChange::Pause { name: name.to_owned(), is_paused: true },
+            SyncAction::Resume => MirrorChange::Pause { name: name.to_owned(), is_paused: false },
+            SyncAction::Verify => MirrorChange::Compare { name: name.to_owned() },
+            SyncAction::Switch => MirrorChange::Switch { name: name.to_owned() },
+            SyncAction::Promote => MirrorChange::Remove { name: name.to_owned() },
+        };
+        node.change_mirrors(change, deadline).await?;
+        Ok(self.sync_status(name).unwrap_or(before))
+    }
+
+    fn sync_status(&self, name: &str) -> Result<SyncStatus, ServiceError> {
+        let mirrors = self.node.mirrors();
+        let unknown = || WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { name: name.to_owned() }));
+        Ok(self.status_of(name, mirrors.get(name).ok_or_else(unknown)?))
+    }
+
+    fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
+        let (seen, reached) = (self.node.source_seen(name), self.node.mirror_reached(name, mirror));
+        SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached }
+    }
+}

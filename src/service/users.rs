@@ -1,0 +1,275 @@
+//! Operations on users, roles and tokens, and enabling or disabling authentication.
+//!
+//! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is returned once.
+//! Leaves out: what a role allows, and the rules that `apply` enforces (`state`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
+use crate::clock::Instant;
+use crate::node::Node;
+use crate::state::{ADMIN_ROLE, Denial, Grant, Keys, Principal, Right, Token, User, UserChange, Users};
+
+/// The shortest password, in characters.
+const PASSWORD_CHARS_MIN: usize = 8;
+/// The longest, in bytes.
+const PASSWORD_BYTES_MAX: usize = 1024;
+
+/// The default lifetime of a token from a sign-in.
+const SIGN_IN_TTL: Duration = Duration::from_secs(12 * 60 * 60);
+
+/// The longest lifetime of a token that expires.
+const TOKEN_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
+
+/// Whether authentication is enabled, and who the caller is.
+pub(crate) struct Account {
+    pub(crate) auth_enabled: bool,
+    pub(crate) user: Option<String>,
+    pub(crate) roles: Vec<String>,
+}
+
+/// Enables authentication and creates the first administrator.
+pub(crate) struct EnableAuth {
+    pub(crate) user: String,
+    /// A token that the client generated, so that it can repeat the request.
+    pub(crate) token: Option<String>,
+}
+
+/// Exchanges a password for a token.
+pub(crate) struct SignIn {
+    pub(crate) user: String,
+    pub(crate) password: String,
+    pub(crate) ttl_seconds: Option<u64>,
+}
+
+/// Creates or changes a user. `None` keeps the current value.
+pub(crate) struct SetUser<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) roles: Option<Vec<String>>,
+    pub(crate) password: Option<String>,
+}
+
+/// Creates a token.
+pub(crate) struct CreateToken {
+    /// The caller by default.
+    pub(crate) user: Option<String>,
+    pub(crate) ttl_seconds: Option<u64>,
+    pub(crate) note: String,
+}
+
+fn invalid(why: impl Into<String>) -> ServiceError {
+    Denial::Invalid(why.into()).into()
+}
+
+fn unknown(kind: &str, name: &str) -> ServiceError {
+    Denial::Unknown { kind: kind.to_owned(), name: name.to_owned() }.into()
+}
+
+fn token_ttl(seconds: Option<u64>) -> Result<Option<Duration>, ServiceError> {
+    match seconds {
+        Some(seconds) if !(1..=TOKEN_SECONDS_MAX).contains(&seconds) => {
+            Err(invalid(format!("`ttl_seconds` is {seconds}; 1 to {TOKEN_SECONDS_MAX} are allowed")))
+        }
+        seconds => Ok(seconds.map(Duration::from_secs)),
+    }
+}
+
+fn account_in(users: &Users, caller: &Caller) -> Account {
+    let roles = caller.user().and_then(|name| users.user(name)).map(|user| user.roles.clone()).unwrap_or_default();
+    Account { auth_enabled: users.are_asked(), user: caller.user().map(str::to_owned), roles }
+}
+
+fn user_in(users: &Users, name: &str) -> Result<User, ServiceError> {
+    users.user(name).cloned().ok_or_else(|| unknown("user", name))
+}
+
+fn admin_grants() -> Vec<Grant> {
+    vec![Grant { right: Right::Admin, prefix: Bytes::new() }]
+}
+
+fn role_in(users: &Users, name: &str) -> Result<Vec<Grant>, ServiceError> {
+    let grants = if name == ADMIN_ROLE { Some(admin_grants()) } else { users.role(name).map(<[Grant]>::to_vec) };
+    grants.ok_or_else(|| unknown("role", name))
+}
+
+impl Service {
+    /// Whether authentication is enabled, and the caller's name and roles.
+    pub(crate) async fn account(&self, request: Request<()>) -> Result<Account, ServiceError> {
+        self.node.confirm_permissions(request.deadline).await?;
+        self.check_known(&request.caller)?;
+        Ok(account_in(&self.node.users(), &request.caller))
+    }
+
+    /// Enables authentication. Returns the first administrator's token, and the names of other administrators.
+    pub(crate) async fn enable_auth(
+        &self,
+        request: Request<EnableAuth>,
+    ) -> Result<(NewToken, Vec<String>), ServiceError> {
+        let Request { caller, deadline, operation: EnableAuth { user, token } } = request;
+        let note = "the first administrator".to_owned();
+        let new = match token {
+            Some(text) => NewToken::given(&user, text, note)
+                .ok_or_else(|| invalid("`token` is not a valid token; leave it out to have one generated"))?,
+            None => NewToken::new(&user, None, None, note)?,
+        };
+        let change = UserChange::TurnOn { id: new.id.clone(), token: new.token.clone() };
+        // The command needs no permission: it changes nothing once authentication is enabled. So a repeated request succeeds, and
+        // the loser of two concurrent ones gets a conflict.
+        self.node.catch_up_before_change(deadline).await?;
+        self.check_setup_secret(&caller)?;
+        self.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
+        let users = self.node.users();
+        let is_admin = |name: &str| users.check(&Principal::User(name.to_owned()), Right::Admin, Keys::ALL).is_ok();
+        let others = users.users().map(|(name, _)| name).filter(|name| *name != user && is_admin(name));
+        Ok((new, others.map(str::to_owned).collect()))
+    }
+
+    /// Disables authentication. Users, roles and tokens are kept.
+    pub(crate) async fn disable_auth(&self, request: Request<()>) -> Result<Account, ServiceError> {
+        self.change_users(&request.caller, UserChange::TurnOff, request.deadline).await?;
+        Ok(account_in(&self.node.users(), &request.caller))
+    }
+
+    /// Exchanges a password for a token.
+    pub(crate) async fn sign_in(&self, request: Request<SignIn>) -> Result<NewToken, ServiceError> {
+        let Request { mut caller, deadline, operation: SignIn { user, password, ttl_seconds } } = request;
+        let ttl = token_ttl(ttl_seconds)?.unwrap_or(SIGN_IN_TTL);
+        if !self.node.auth_enabled(deadline).await? {
+            return Err(Denial::Conflict("authentication is disabled, so no sign-in is needed".into()).into());
+        }
+        let new = NewToken::new(&user, Some(ttl), None, "signed in".to_owned())?;
+        self.authenticate(&mut caller, Credentials::Password { user, password }, deadline).await?;
+        let change = UserChange::AddToken { id: new.id.clone(), token: new.token.clone() };
+        self.authorize_token_change(&caller, deadline).await?.change_users(change, deadline).await?;
+        Ok(new)
+    }
+
+    /// All users, by name.
+    pub(crate) async fn users(&self, request: Request<()>) -> Result<Vec<(String, User)>, ServiceError> {
+        self.authorize_admin_read(&request.caller, request.deadline).await?;
+        Ok(self.node.users().users().map(|(name, user)| (name.to_owned(), user.clone())).collect())
+    }
+
+    /// The user with this name.
+    pub(crate) async fn user(&self, request: Request<&str>) -> Result<User, ServiceError> {
+        self.authorize_admin_read(&request.caller, request.deadline).await?;
+        user_in(&self.node.users(), request.operation)
+    }
+
+    /// Creates or changes a user, and returns the result.
+    pub(crate) async fn set_user(&self, request: Request<SetUser<'_>>) -> Result<User, ServiceError> {
+        let Request { caller, deadline, operation: SetUser { name, roles, password } } = request;
+        let password = match password {
+            Some(text) if text.chars().count() < PASSWORD_CHARS_MIN || text.len() > PASSWORD_BYTES_MAX => {
+                return Err(invalid(format!(
+                    "a password has {PASSWORD_CHARS_MIN} characters at least, and {PASSWORD_BYTES_MAX} bytes at most"
+                )));
+            }
+            Some(text) => Some(self.hash_password(text).await?),
+            None => None,
+        };
+        let requested = User { roles: roles.clone().unwrap_or_default(), password: password.clone() };
+        self.change_users(&caller, UserChange::SetUser { name: name.to_owned(), roles, password }, deadline).await?;
+        // The change is committed even if this node has not applied it yet.
+        Ok(user_in(&self.node.users(), name).unwrap_or(requested))
+    }
+
+    /// Removes a user with all tokens, and returns the user.
+    pub(crate) async fn remove_user(&self, request: Request<&str>) -> Result<User, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
+        let before = self.change_users(&caller, UserChange::RemoveUser { name: name.to_owned() }, deadline).await?;
+        Ok(user_in(&before, name).unwrap_or_default())
+    }
+
+    /// All roles, by name.
+    pub(crate) async fn roles(&self, request: Request<()>) -> Result<BTreeMap<String, Vec<Grant>>, ServiceError> {
+        self.authorize_admin_read(&request.caller, request.deadline).await?;
+        let users = self.node.users();
+        let declared = users.roles().map(|(name, grants)| (name.to_owned(), grants.to_vec()));
+        Ok(declared.chain([(ADMIN_ROLE.to_owned(), admin_grants())]).collect())
+    }
+
+    /// The permissions of the role with this name.
+    pub(crate) async fn role(&self, request: Request<&str>) -> Result<Vec<Grant>, ServiceError> {
+        self.authorize_admin_read(&request.caller, request.deadline).await?;
+        role_in(&self.node.users(), request.operation)
+    }
+
+    /// Creates or changes a role, and returns its permissions.
+    pub(crate) async fn set_role(&self, request: Request<(&str, Vec<Grant>)>) -> Result<Vec<Grant>, ServiceError> {
+        let Request { caller, deadline, operation: (name, grants) } = request;
+        let change = UserChange::SetRole { name: name.to_owned(), grants: grants.clone() };
+        self.change_users(&caller, change, deadline).await?;
+        Ok(role_in(&self.node.users(), name).unwrap_or(grants))
+    }
+
+    /// Removes a role, also from its users, and returns its permissions.
+    pub(crate) async fn remove_role(&self, request: Request<&str>) -> Result<Vec<Grant>, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
+        let before = self.change_users(&caller, UserChange::RemoveRole { name: name.to_owned() }, deadline).await?;
+        Ok(role_in(&before, name).unwrap_or_default())
+    }
+
+    /// The caller's tokens by id; all tokens for an administrator.
+    pub(crate) async fn tokens(&self, request: Request<()>) -> Result<Vec<(String, Token)>, ServiceError> {
+        let Request { caller, deadline, .. } = request;
+        self.node.confirm_permissions(deadline).await?;
+        self.check_known(&caller)?;
+        let (users, sees_all) = (self.node.users(), self.check_admin(&caller).is_ok());
+        let visible = users.tokens().filter(|(_, token)| sees_all || caller.user() == Some(token.user.as_str()));
+        Ok(visible.map(|(id, token)| (id.to_owned(), token.clone())).collect())
+    }
+
+    /// Creates a token. Only an administrator creates one for another user, or one that outlives the caller's credential.
+    pub(crate) async fn create_token(&self, request: Request<CreateToken>) -> Result<NewToken, ServiceError> {
+        let Request { caller, deadline, operation: CreateToken { user, ttl_seconds, note } } = request;
+        let user = user.or_else(|| caller.user().map(str::to_owned));
+        let user = user.ok_or_else(|| invalid("`user` is missing; name the user that the token is for"))?;
+        let node = self.authorize_token_change(&caller, deadline).await?;
+        self.check_setup_secret(&caller)?;
+        let until = match self.check_admin(&caller) {
+            Ok(()) => None,
+            Err(_) if caller.user() == Some(user.as_str()) => caller.expires(&node.users()),
+            Err(denied) => return Err(denied),
+        };
+        let new = NewToken::new(&user, token_ttl(ttl_seconds)?, until, note)?;
+        node.change_users(UserChange::AddToken { id: new.id.clone(), token: new.token.clone() }, deadline).await?;
+        Ok(new)
+    }
+
+    /// Revokes the token with this id, and returns it. Only an administrator revokes another user's token.
+    pub(crate) async fn revoke_token(&self, request: Request<&str>) -> Result<Token, ServiceError> {
+        let Request { caller, deadline, operation: id } = request;
+        let node = self.authorize_token_change(&caller, deadline).await?;
+        self.check_setup_secret(&caller)?;
+        // Another user's token is reported as missing, so that its existence is not disclosed.
+        let may_revoke =
+            |token: &Token| caller.user() == Some(token.user.as_str()) || self.check_admin(&caller).is_ok();
+        let token = node.users().token(id).cloned().filter(may_revoke).ok_or_else(|| unknown("token", id))?;
+        node.change_users(UserChange::RemoveToken { id: id.to_owned() }, deadline).await?;
+        Ok(token)
+    }
+
+    /// Authorizes and proposes an admin change. Returns the users from just before it.
+    async fn change_users(
+        &self,
+        caller: &Caller,
+        change: UserChange,
+        deadline: Instant,
+    ) -> Result<Users, ServiceError> {
+        let node = self.authorize_change(caller, deadline).await?;
+        let before = node.users();
+        node.change_users(change, deadline).await?;
+        Ok(before)
+    }
+
+    /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry the caller.
+    async fn authorize_token_change(&self, caller: &Caller, deadline: Instant) -> Result<Node, ServiceError> {
+        self.node.catch_up_before_change(deadline).await?;
+        self.check_known(caller)?;
+        Ok(self.node.on_behalf_of(caller.principal.clone()))
+    }
+}

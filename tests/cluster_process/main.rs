@@ -29,6 +29,7 @@ mod membership;
 mod moving;
 mod old_data;
 mod open_files;
+mod operator;
 mod partitions;
 mod process;
 mod rebuilding;

@@ -207,6 +207,7 @@ impl Server {
         let (stop_peers, stop_clients) = (server.stop_peers.clone(), server.stop_clients.clone());
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
+            server.node.watch_certificates(tls.clone());
             host::spawn(&server.clients, tls.clone().follow_files(stop_clients.clone()));
         }
         if let Some(rotation) = rotation {

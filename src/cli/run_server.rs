@@ -68,9 +68,8 @@ pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure>
         let extras = Extras { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
-        let (peers, tls) = (config.peer_addr.clone(), extras.tls.clone());
+        let peers = config.peer_addr.clone();
         let server = Server::open_with(extras, config).await.map_err(|error| failure(&error))?;
-        tls.into_iter().for_each(|tls| server.node().watch_certificates(tls));
         let clients = server.client_addr();
         tracing::info!(version = VERSION, name, data_dir = %data_dir.display(), clients, peers, "starting");
         run_server(&server, (here, history, data_dir), signals, || {}, &stop).await

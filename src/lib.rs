@@ -12,6 +12,7 @@ pub mod codec;
 pub mod config;
 pub mod encryption;
 pub mod host;
+mod migrate;
 mod net;
 pub mod node;
 pub mod raft;

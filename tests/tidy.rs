@@ -114,7 +114,13 @@ const ROOMS: &[Room] = &[
         ],
         crates: &["axum", "http", "utoipa"],
     },
-    Room { name: "client", may_use: &["types", "clock", "tls", "api::model"], crates: &["reqwest", "http"] },
+    // `migrate::etcd_gateway` only to re-export its types under their old paths.
+    Room {
+        name: "client",
+        may_use: &["types", "clock", "tls", "api::model", "migrate::etcd_gateway"],
+        crates: &["reqwest", "http"],
+    },
+    Room { name: "migrate", may_use: &["types", "codec", "tls", "client", "api::model"], crates: &["reqwest", "http"] },
     Room {
         name: "workload",
         may_use: &["types", "clock", "tls", "client", "api::model"],

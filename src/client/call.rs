@@ -431,7 +431,7 @@ fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> Miss {
 }
 
 /// The innermost cause: what the system said, without the layers in between.
-pub(super) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;
     while let Some(deeper) = cause.source() {
         cause = deeper;

@@ -11,7 +11,6 @@ mod call;
 mod cluster;
 mod endpoints;
 mod error;
-mod etcd;
 mod kv;
 mod leases;
 mod options;
@@ -28,12 +27,15 @@ use std::time::Duration;
 pub use backups::BackupChangeOptions;
 pub use cluster::MemberOptions;
 pub use error::Error;
-pub use etcd::{Etcd, EtcdChange, EtcdChanges, EtcdKey, EtcdPage};
 pub use leases::Lasting;
 pub use options::{Consistency, ListOptions, Precondition, ReadOptions, WriteOptions};
 pub use snapshot::{SavedSnapshot, SnapshotDownload};
 pub use syncs::SyncOrder;
 pub use watch::WatchOptions;
+
+#[doc(hidden)]
+pub use crate::migrate::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey, EtcdPage};
+pub(crate) use call::root_cause;
 
 use endpoints::Endpoints;
 use http::header::AUTHORIZATION;

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Error, http_client};
+use crate::client::{Error, http_client, root_cause};
 use crate::tls::ClientTls;
 use crate::types::redact_url;
 
@@ -214,7 +214,7 @@ impl Etcd {
         }
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await;
         let answer = answer.map_err(|_| Miss::Lost(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())))?;
-        let answer = answer.map_err(|error| Miss::Lost(super::call::root_cause(&error)))?;
+        let answer = answer.map_err(|error| Miss::Lost(root_cause(&error)))?;
         let status = answer.status();
         if status.is_success() {
             return Ok(answer);

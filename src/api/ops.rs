@@ -110,9 +110,10 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     call.revision = Some(snapshot.revision);
     let (size, revision) = (snapshot.size, snapshot.revision);
     // The file and the place among the streams are held until the last piece is sent.
-    let held = (snapshot, pass);
+    let (held, api, caller) = ((snapshot, pass), api.clone(), call.caller.clone());
     let pieces = pieces_of(file).map(move |piece| {
         let _held = &held;
+        api.service().check_download(&caller).map_err(io::Error::other)?;
         piece
     });
     let mut response = text(HeaderValue::from_static("application/octet-stream"), Body::from_stream(pieces));

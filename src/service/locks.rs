@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
+use super::watch::StreamAccess;
 use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{Lost, Wanted, WriteError};
@@ -173,7 +174,13 @@ impl Service {
                 return Err(Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key }));
             }
             let gone = self.wait_until_gone(other.key, seen, ttl.map(|ttl| (lease, ttl)), until, *wait);
-            closing.run_until_cancelled(gone).await.ok_or(WriteError::NotReady("it is stopping".into()))??;
+            let mut access = StreamAccess::new(&self.node, caller.clone(), &[Right::Lock], Selector::Key(key.clone()));
+            tokio::select! {
+                biased;
+                () = closing.cancelled() => return Err(WriteError::NotReady("it is stopping".into()).into()),
+                gone = gone => gone?,
+                error = access.lost() => return Err(error.into()),
+            }
         }
     }
 

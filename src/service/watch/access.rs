@@ -1,4 +1,4 @@
-//! Authorization of requests that last: watches, streamed listings and lock waiters.
+//! Authorization of requests that last: watches, streamed listings, snapshot downloads and lock waiters.
 //!
 //! Guarantees: a check uses the permissions of the newest applied state, so data that was read before the check and committed after
 //! a revocation is never released. Leaves out: the first check of a request, which is also audited (`access`).
@@ -73,6 +73,12 @@ impl StreamAccess {
 }
 
 impl Service {
+    /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is older than the
+    /// last check, and a cluster that loses its quorum is when the download is needed most.
+    pub(crate) fn check_download(&self, caller: &Caller) -> Result<(), ServiceError> {
+        Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
+    }
+
     /// Whether a streamed listing at this revision may send its next chunk.
     pub(crate) fn check_listing(
         &self,

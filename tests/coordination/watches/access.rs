@@ -5,11 +5,13 @@ use std::time::Duration;
 use quorate::api::model::WatchMessage;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
+use tokio::task::JoinHandle;
 
 use super::Lines;
 use super::stalled::{MIB, begin};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
+use crate::syncs::until;
 use crate::users::{ask, guarded, user};
 
 /// Reads a watch to its end: the revisions that were delivered, and the revision and reason of the end.
@@ -92,4 +94,70 @@ async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
     let _ = tokio::time::timeout(PATIENCE, listing.read_to_end(&mut rest)).await.expect("the listing ends");
     let rest = String::from_utf8(rest).unwrap();
     assert!(!rest.contains("a/last") && !rest.ends_with("\r\n0\r\n\r\n"));
+}
+
+#[tokio::test]
+async fn a_snapshot_download_is_broken_off_when_its_user_is_removed() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "admin", "prefix": "" }])).await;
+    // Random, so that the file is as large.
+    let mut value = vec![0_u8; 4 * MIB];
+    rand::fill(&mut value[..]);
+    assert_eq!(http.send("PUT", "/v1/kv/a", &[("authorization", &root)], value).await.status(), 201);
+    let mut download = begin(&http, "/v1/snapshot", &format!("authorization: {ada}\r\nconnection: close\r\n")).await;
+    assert!(ask(&http, &root, "DELETE", "/v1/auth/users/ada", Value::Null).await.0 < 300);
+    let mut rest = Vec::new();
+    let _ = tokio::time::timeout(PATIENCE, download.read_to_end(&mut rest)).await.expect("the download ends");
+    assert!(rest.len() < 4 * MIB);
+}
+
+/// Takes the lock `l` as `holder`, and returns once `waiter` is queued for it. The task gives the status of the waiter's request.
+async fn queue_for_lock(http: &Http, holder: &str, waiter: &str) -> JoinHandle<u16> {
+    let claim = json!({ "ttl_seconds": 600, "wait_seconds": 60 });
+    assert_eq!(ask(http, holder, "POST", "/v1/locks/l", claim.clone()).await.0, 200);
+    let (own, waiter) = (Http::new(&http.url), waiter.to_owned());
+    let waiting = tokio::spawn(async move { ask(&own, &waiter, "POST", "/v1/locks/l", claim).await.0 });
+    until("the waiter is queued", async || {
+        (ask(http, holder, "GET", "/v1/kv?prefix=l/", Value::Null).await.1["count"] == 2).then_some(())
+    })
+    .await;
+    waiting
+}
+
+#[tokio::test]
+async fn a_lock_waiter_and_an_election_observer_end_when_their_permission_is_revoked() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "l" }])).await;
+    let waiting = queue_for_lock(&http, &root, &ada).await;
+    let observer = Lines::open(&http, "/v1/elections/l?watch=true", Some(&ada)).await;
+    assert_eq!(ask(&http, &root, "PUT", "/v1/auth/roles/ada", json!({ "rights": [] })).await.0, 200);
+    assert!(to_end(observer).await.2.contains("ada"));
+    assert_eq!(waiting.await.unwrap(), 403);
+}
+
+#[tokio::test]
+async fn a_node_that_is_cut_off_ends_its_streams_and_starts_no_watch() {
+    let mut cluster = support::cluster(2).await;
+    let leader = cluster.leader().await;
+    let http = Http::new(&cluster.nodes[1 - leader].url);
+    let root = enable_auth(&http).await;
+    for key in ["a/1", "a/2", "a/3"] {
+        put(&http, &root, key, MIB).await;
+    }
+    put(&http, &root, "a/last", 1).await;
+    let waiting = queue_for_lock(&http, &root, &root).await;
+    let watch = Lines::open(&http, "/v1/watch?key=b", Some(&root)).await;
+    let observer = Lines::open(&http, "/v1/elections/l?watch=true", Some(&root)).await;
+    let headers = format!("authorization: {root}\r\naccept: application/x-ndjson\r\nconnection: close\r\n");
+    let mut listing = begin(&http, "/v1/kv?prefix=a/", &headers).await;
+    cluster.stop(leader).await;
+    for stream in [watch, observer] {
+        let (_, _, reason) = to_end(stream).await;
+        assert!(reason.contains("no quorum has confirmed"), "{reason}");
+    }
+    assert_eq!(waiting.await.unwrap(), 503);
+    let mut rest = Vec::new();
+    let _ = tokio::time::timeout(PATIENCE, listing.read_to_end(&mut rest)).await.expect("the listing ends");
+    assert!(!String::from_utf8(rest).unwrap().contains("a/last"));
+    assert_eq!(ask(&http, &root, "GET", "/v1/watch?from_revision=1", Value::Null).await.0, 503);
 }

@@ -20,7 +20,7 @@ use super::problem::{EdgeError, Failure, NotTaken};
 use crate::host;
 use crate::node::WriteError;
 use crate::service::ServiceError;
-use crate::state::{Lease, OpReply, Rejection, RequestId, Txn, TxnOp};
+use crate::state::{Lease, OpReply, Txn, TxnOp};
 use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
 
@@ -159,35 +159,14 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     call.query(&[])?;
     let lease = id(call, "")?;
     call.note_name(b"")?;
-    let name = call.name.clone();
-    let mut all = 0;
-    for part in 1_u64.. {
-        let revoke = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
-        let more = match call.write(api, revoke, 0).await {
-            Ok(reply) => match only(reply)? {
-                OpReply::Revoked { deleted, more } => {
-                    all += deleted;
-                    more
-                }
-                _ => return Err(other_answer()),
-            },
-            // The leader ends what was begun by itself.
-            Err(Failure::Service(ServiceError::Write(WriteError::Rejected(Rejection::NoSuchLease { .. }))))
-                if part > 1 =>
-            {
-                false
-            }
-            Err(_) if part > 1 => return Err(WriteError::OutcomeUnknown("a part of the keys is deleted".into()).into()),
-            Err(refused) => return Err(refused),
-        };
-        if !more {
-            break;
-        }
-        // Each part has a name of its own, which no header can hold.
-        call.name = name.as_ref().map(|name| RequestId { key: format!("{}\n{part}", name.key), ..*name });
+    let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
+    let revoked = api.service().revoke_lease(request, call.name.clone(), keeps_level).await;
+    if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {
+        call.revision = Some(*revision);
     }
-    let revision = call.revision.unwrap_or_default().get();
-    json(StatusCode::OK, &DeleteReply { deleted: all, revision })
+    let revoked = revoked?;
+    call.revision = Some(revoked.revision);
+    json(StatusCode::OK, &DeleteReply { deleted: revoked.deleted, revision: revoked.revision.get() })
 }
 
 /// Keep a lease alive

@@ -1,6 +1,8 @@
 //! Reading and renewing leases, and reading the stored response of an idempotency key.
 //!
-//! A caller sees only leases that it may use, and only keys that it may read. Leaves out: grants and revocations, which are writes.
+//! A caller sees only leases that it may use, and only keys that it may read. Leaves out: grants, which are writes.
+
+mod revoke;
 
 use std::time::Duration;
 
@@ -90,9 +92,9 @@ impl Service {
     pub(crate) async fn keep_lease(&self, request: Request<LeaseId>) -> Result<Duration, ServiceError> {
         let Request { caller, deadline, operation: id } = request;
         if self.node.auth_enabled(deadline).await? {
-            let lease = self.newest_view(&caller, deadline).await?.lease(id).map_err(ReadError::from)?;
-            let owner = lease.and_then(|lease| lease.owner);
-            self.node.users().check_lease(&caller.principal, id, owner.as_deref())?;
+            let view = self.newest_view(&caller, deadline).await?;
+            let authorized = view.authorize_keep_alive(&self.node.applied_users()?, &caller.principal, id);
+            authorized.map_err(ReadError::from)?.map_err(WriteError::Rejected)?;
         }
         Ok(self.node.keep_lease(id, deadline).await?.ttl)
     }
@@ -104,8 +106,9 @@ impl Service {
     ) -> Result<(Revision, Option<(WallTime, TxnReply)>), ServiceError> {
         let Request { caller, deadline, operation: key } = request;
         let view = self.newest_view(&caller, deadline).await?;
-        let stored = view.answer(&self.own_name(&caller, key)).map_err(ReadError::from)?;
-        // The caller may have lost the permission to read these keys since.
+        let stored = view.answer_for(&self.node.applied_users()?, &caller.principal, &self.own_name(&caller, key));
+        let stored = stored.map_err(ReadError::from)??;
+        // Also records these reads in the audit log.
         for key in stored.iter().flat_map(|(_, reply)| keys_returned(&reply.responses)) {
             self.check(&caller, &[Right::Read], Keys::one(key))?;
         }

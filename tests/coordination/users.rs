@@ -1,5 +1,6 @@
 //! Users: who is served, by every endpoint and on every way to a key.
 
+mod callers;
 mod disclosure;
 
 use std::time::Duration;

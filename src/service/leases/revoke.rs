@@ -1,0 +1,96 @@
+//! Revokes a lease, in several commands if it has more keys than one revision may delete.
+//!
+//! The first command is the caller's, and ends the lease. Further commands only help the leader delete the remaining keys.
+//! Each depends on one of those keys being unchanged, so none can reach a newer lease with the same id.
+
+use crate::clock::Instant;
+use crate::node::{ReadError, WriteError};
+use crate::service::{Caller, Freshness, Request, Service, ServiceError, Write};
+use crate::state::{Compare, CompareOperator, CompareTarget, OpReply, RequestId, StateView, Txn, TxnOp, TxnReply};
+use crate::types::{LeaseId, Revision};
+
+/// What a revocation did.
+#[derive(Debug, Default)]
+pub(crate) struct Revocation {
+    /// The keys that this request deleted. Beyond the first command, the leader may delete some by itself.
+    pub(crate) deleted: u64,
+    pub(crate) revision: Revision,
+}
+
+impl Revocation {
+    /// Adds the reply to one command, and returns whether keys may remain.
+    fn add(&mut self, reply: &TxnReply) -> bool {
+        self.revision = reply.revision;
+        let [OpReply::Revoked { deleted, more }] = reply.responses[..] else { return true };
+        self.deleted += deleted;
+        more
+    }
+}
+
+/// The transaction that deletes more keys of a lease that has ended; `None` if none remain. Blocks on the disk.
+fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
+    let Some(lease) = view.lease(id)?.filter(|lease| lease.is_ending()) else { return Ok(None) };
+    let Some(key) = view.lease_keys(id, &lease, 1)?.pop() else { return Ok(None) };
+    Ok(view.get(&key)?.map(|record| {
+        let target = CompareTarget::ModRevision(record.meta.mod_revision);
+        let unchanged = Compare { key, target, operator: CompareOperator::Equal };
+        Txn { compares: vec![unchanged], success: vec![TxnOp::Revoke { lease: id }], failure: Vec::new() }
+    }))
+}
+
+impl Service {
+    /// Ends a lease, and returns once all its keys are deleted. `name` and `keeps_level` are those of a [`Write`].
+    pub(crate) async fn revoke_lease(
+        &self,
+        request: Request<LeaseId>,
+        name: Option<RequestId>,
+        keeps_level: bool,
+    ) -> Result<Revocation, ServiceError> {
+        let Request { caller, deadline, operation: lease } = request;
+        let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
+        let operation = Write { txn, bytes: 0, offsite: false, name: name.clone(), keeps_level };
+        let mut reply = self.write(Request { caller: caller.clone(), deadline, operation }).await?;
+        let (mut revocation, mut part) = (Revocation::default(), 0_u64);
+        while revocation.add(&reply) {
+            part += 1;
+            // Each part has a name of its own, which no header can hold, so that a retry reports the same count.
+            let name = name.as_ref().map(|name| RequestId {
+                key: self.own_name(&caller, &format!("{}\n{part}", name.key)),
+                fingerprint: name.fingerprint,
+            });
+            match Box::pin(self.revoke_part(&caller, lease, name, deadline)).await {
+                Ok(Some(next)) => reply = next,
+                Ok(None) => break,
+                Err(_) => return Err(WriteError::OutcomeUnknown("a part of the keys is deleted".into()).into()),
+            }
+        }
+        Ok(revocation)
+    }
+
+    /// Deletes more keys of a lease that has ended, or replays that step; `None` if no keys remain.
+    async fn revoke_part(
+        &self,
+        caller: &Caller,
+        lease: LeaseId,
+        mut name: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Option<TxnReply>, ServiceError> {
+        let view = self.node.read(Freshness::default().options(deadline)).await?.view;
+        let mut is_replay = false;
+        if let Some(name) = &mut name
+            && let Some(stored) =
+                view.stored_name(&self.node.applied_users()?, &caller.principal, name).map_err(ReadError::from)?
+        {
+            (name.key, is_replay) = (stored, true);
+        }
+        let txn = if is_replay {
+            Some(Txn::default())
+        } else {
+            self.scan(Some(deadline), move || next_part(&view, lease).map_err(ServiceError::Read)).await?
+        };
+        let Some(txn) = txn else { return Ok(None) };
+        // The caller need not be authorized to read the key that the transaction compares.
+        let operation = Write { txn, bytes: 0, offsite: false, name, keeps_level: false };
+        self.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
+    }
+}

@@ -1,0 +1,87 @@
+//! What leases, locks and idempotency keys allow a user to do, over HTTP.
+
+use serde_json::{Value, json};
+
+use super::{ask, guarded, user};
+use crate::http::Http;
+use crate::support;
+
+async fn send_once(http: &Http, bearer: &str, name: &str, method: &str, path: &str) -> (u16, Value) {
+    let answer = http.send(method, path, &[("authorization", bearer), ("idempotency-key", name)], "").await;
+    (answer.status().as_u16(), answer.json().await.unwrap())
+}
+
+#[tokio::test]
+async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "orders" }])).await;
+    assert_eq!(ask(&http, &ada, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 31 })).await.0, 201);
+    for value in [vec![0; 3_000_000], vec![0]] {
+        let put = http.send("PUT", "/v1/kv/orders/1f?lease=31", &[("authorization", ada.as_str())], value).await;
+        assert_eq!(put.status(), 403);
+    }
+    let campaign = json!({ "lease": 31, "value": "v".repeat(4_000) });
+    assert_eq!(ask(&http, &ada, "POST", "/v1/elections/orders", campaign).await.0, 200);
+    assert_eq!(ask(&http, &ada, "POST", "/v1/leases/31/keepalive", Value::Null).await.0, 200);
+    assert_eq!(ask(&http, &ada, "DELETE", "/v1/elections/orders?lease=31", Value::Null).await.0, 200);
+
+    assert_eq!(ask(&http, &root, "PUT", "/v1/kv/orders/secret", json!(1)).await.0, 201);
+    let (status, problem) = ask(&http, &ada, "POST", "/v1/locks/orders", json!({ "ttl_seconds": 600 })).await;
+    assert!(status == 409 && !problem.to_string().contains("secret"), "{problem}");
+    let (_, problem) = ask(&http, &root, "POST", "/v1/locks/orders", json!({ "ttl_seconds": 600 })).await;
+    assert!(problem.to_string().contains("orders/secret"), "{problem}");
+}
+
+#[tokio::test]
+async fn a_user_without_a_role_can_neither_revoke_nor_keep_a_lease_with_keys() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "" }])).await;
+    let (_, own) = ask(&http, &ada, "PUT", "/v1/kv/own?ttl=600s", json!(1)).await;
+    ask(&http, &ada, "PUT", "/v1/kv/shared?ttl=600s", json!(1)).await;
+    let (_, shared) = ask(&http, &root, "PUT", "/v1/kv/shared?ttl=600s", json!(2)).await;
+    assert_eq!(ask(&http, &root, "PUT", "/v1/auth/users/ada", json!({ "roles": [] })).await.0, 200);
+    for put in [own, shared] {
+        let lease = format!("/v1/leases/{}", put["lease"]);
+        assert_eq!(ask(&http, &ada, "DELETE", &lease, Value::Null).await.0, 403);
+        assert_eq!(ask(&http, &ada, "POST", &format!("{lease}/keepalive"), Value::Null).await.0, 403);
+    }
+    assert_eq!(ask(&http, &root, "GET", "/v1/kv/shared", Value::Null).await, (200, json!(2)));
+}
+
+#[tokio::test]
+async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied_once() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "ada/" }])).await;
+    let bob = user(&http, &root, "bob", json!([])).await;
+    let first = send_once(&http, &ada, "one", "PUT", "/v1/kv/ada/a").await;
+    assert_eq!(ask(&http, &root, "POST", "/v1/auth/disable", Value::Null).await.0, 200);
+    assert_eq!(send_once(&http, &ada, "one", "PUT", "/v1/kv/ada/a").await, first);
+    let second = send_once(&http, &ada, "two", "PUT", "/v1/kv/ada/b").await;
+    assert_eq!(ask(&http, &root, "POST", "/v1/auth/enable", json!({ "user": "root" })).await.0, 201);
+    assert_eq!(send_once(&http, &ada, "two", "PUT", "/v1/kv/ada/b").await, second);
+    assert_eq!((first.0, second.0), (201, 201));
+    for outcome in ["/v1/outcomes/one", "/v1/outcomes/two"] {
+        assert_eq!(ask(&http, &ada, "GET", outcome, Value::Null).await.0, 200);
+        assert_eq!(ask(&http, &bob, "GET", outcome, Value::Null).await.0, 404);
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_revocation_of_a_large_lease_spares_a_newer_lease_with_its_id() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    let grant = async || ask(&http, "", "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 77 })).await.0;
+    assert_eq!(grant().await, 201);
+    // One revision deletes 10,000 keys at most.
+    for part in 0..10 {
+        let put = |number| json!({ "put": { "key": format!("old/{part}/{number}"), "value": "", "lease": 77 } });
+        let puts: Vec<Value> = (0..1_001).map(put).collect();
+        assert_eq!(ask(&http, "", "POST", "/v1/txn", json!({ "success": puts })).await.0, 200);
+    }
+    let first = send_once(&http, "", "revoke", "DELETE", "/v1/leases/77").await;
+    assert_eq!((first.0, http.list("count_only").await.count), (200, 0));
+    assert_eq!(grant().await, 201);
+    assert_eq!(ask(&http, "", "PUT", "/v1/kv/new?lease=77", json!(1)).await.0, 201);
+    assert_eq!(send_once(&http, "", "revoke", "DELETE", "/v1/leases/77").await, first);
+    assert_eq!(ask(&http, "", "GET", "/v1/kv/new", Value::Null).await, (200, json!(1)));
+}

@@ -7,7 +7,7 @@
 //! Guarantees: a password stands here as its argon2id hash alone, and a token as its SHA-256; once it is on, there is always an
 //! administrator who can sign in; bounded in number and size. Leaves out: finding out who asks (`service::access`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -203,16 +203,16 @@ pub(super) trait Holdings {
     fn lease_of(&self, key: &[u8]) -> Result<Option<LeaseId>, Error>;
 }
 
-/// A role, with the keys that it reaches.
+/// A role, with the keys that it reaches. Cheap to clone: every change of users copies all roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Role {
-    grants: Vec<Grant>,
-    reach: Reach,
+    grants: Arc<Vec<Grant>>,
+    reach: Arc<Reach>,
 }
 
 impl From<Vec<Grant>> for Role {
     fn from(grants: Vec<Grant>) -> Self {
-        Self { reach: Reach::of(&grants), grants }
+        Self { reach: Arc::new(Reach::of(&grants)), grants: Arc::new(grants) }
     }
 }
 
@@ -224,7 +224,8 @@ pub struct Users(Arc<Book>);
 struct Book {
     is_on: bool,
     roles: BTreeMap<String, Role>,
-    users: BTreeMap<String, User>,
+    /// Shared between copies, so that signing in does not copy every user.
+    users: Arc<BTreeMap<String, User>>,
     tokens: BTreeMap<String, Token>,
 }
 
@@ -296,7 +297,7 @@ impl Users {
         if user.roles.iter().any(|role| role == ADMIN_ROLE) {
             return Ok(());
         }
-        let reaches: Vec<&Reach> = user.roles.iter().filter_map(|role| Some(&self.0.roles.get(role)?.reach)).collect();
+        let reaches: Vec<&Reach> = user.roles.iter().filter_map(|role| Some(&*self.0.roles.get(role)?.reach)).collect();
         if rights.iter().any(|right| covers(&reaches, *right, keys)) {
             return Ok(());
         }
@@ -367,10 +368,9 @@ impl Users {
     /// Who has the role that may do everything, and can sign in at any time.
     fn administrators(&self) -> impl Iterator<Item = &str> {
         // A token with an end is none to count on.
-        let is_lasting = |name: &str, token: &Token| token.user == name && token.expires.is_none();
-        let can_sign_in = move |name: &str, user: &User| {
-            user.password.is_some() || self.0.tokens.values().any(|token| is_lasting(name, token))
-        };
+        let lasting = self.0.tokens.values().filter(|token| token.expires.is_none());
+        let have_token: BTreeSet<&str> = lasting.map(|token| token.user.as_str()).collect();
+        let can_sign_in = move |name: &str, user: &User| user.password.is_some() || have_token.contains(name);
         let is_admin = |user: &User| user.roles.iter().any(|role| role == ADMIN_ROLE);
         self.users().filter(move |(name, user)| is_admin(user) && can_sign_in(name, user)).map(|(name, _)| name)
     }
@@ -390,7 +390,7 @@ impl Users {
                 changes.put(InternalKey::UsersAsked, &true);
                 // Whatever stood under this name while everybody could write it counts no more.
                 book.drop_tokens(changes, |_, old| old.user == token.user);
-                let user = book.users.entry(checked("user", &token.user)?).or_default();
+                let user = Arc::make_mut(&mut book.users).entry(checked("user", &token.user)?).or_default();
                 user.password = None;
                 if !user.roles.iter().any(|role| role == ADMIN_ROLE) {
                     user.roles.push(ADMIN_ROLE.to_owned());
@@ -406,7 +406,7 @@ impl Users {
             UserChange::RemoveRole { name } => {
                 book.roles.remove(name).ok_or_else(|| unknown("role", name))?;
                 changes.set(InternalKey::Role(name), None);
-                for (user, has) in &mut book.users {
+                for (user, has) in Arc::make_mut(&mut book.users) {
                     if has.roles.iter().any(|role| role == name) {
                         has.roles.retain(|role| role != name);
                         changes.put(InternalKey::User(user), has);
@@ -417,7 +417,7 @@ impl Users {
                 book.set_user(name, roles.as_ref(), password.as_ref(), changes)?;
             }
             UserChange::RemoveUser { name } => {
-                book.users.remove(name).ok_or_else(|| unknown("user", name))?;
+                Arc::make_mut(&mut book.users).remove(name).ok_or_else(|| unknown("user", name))?;
                 changes.set(InternalKey::User(name), None);
                 book.drop_tokens(changes, |_, token| token.user == *name);
             }
@@ -498,7 +498,7 @@ impl Book {
         if roles.is_some_and(|roles| roles.len() > GRANTS_MAX) {
             return Err(Denial::Invalid(format!("a user has {GRANTS_MAX} roles at most")));
         }
-        let user = self.users.entry(name.clone()).or_default();
+        let user = Arc::make_mut(&mut self.users).entry(name.clone()).or_default();
         if let Some(roles) = roles {
             user.roles.clone_from(roles);
             user.roles.sort_unstable();
@@ -593,7 +593,7 @@ pub(super) fn load(space: &Space, at: Turn) -> Result<Users, Error> {
     Ok(Users(Arc::new(Book {
         is_on: internal::get_as(space, InternalKey::UsersAsked, at)?.unwrap_or(false),
         roles: roles.into_iter().map(|(name, grants)| (name, grants.into())).collect(),
-        users: all(space, internal::USER, at)?,
+        users: Arc::new(all(space, internal::USER, at)?),
         tokens: all(space, internal::TOKEN, at)?,
     })))
 }

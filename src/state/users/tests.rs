@@ -287,7 +287,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
             name
         });
         let roles = roles.collect();
-        book.users.insert(format!("u{user}"), User { roles, password: None });
+        Arc::make_mut(&mut book.users).insert(format!("u{user}"), User { roles, password: None });
         granted.push(grants);
     }
     let users = Users(Arc::new(book));

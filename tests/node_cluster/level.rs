@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use quorate::host::SimulatedHost;
 use quorate::node::History;
-use quorate::state::{Level, TxnReply};
+use quorate::state::{Credential, Denial, Level, Rejection, RequestId, Token, TxnReply, UserChange};
 use quorate::transport::{BoxFuture, Channel};
 use quorate::types::{Selector, WallTime};
 
@@ -176,4 +176,59 @@ async fn the_leader_gives_up_old_history_by_itself_and_ends_no_stream_by_that() 
     node.compact(kept, Node::deadline_in(PATIENCE)).await.unwrap();
     assert!(node.may_hold(oldest).is_err() && node.may_hold(kept).is_ok());
     n1.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn callers_are_authorized_at_level_eight_and_valid_writes_succeed_through_the_raise() {
+    let dir = tempfile::tempdir().unwrap();
+    let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
+    for node in [&n1, &n2] {
+        refusal(node).await;
+    }
+    n3.stop().await;
+    let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();
+    let deadline = Node::deadline_in(2 * PATIENCE);
+    n1.node.raise_level(Level::LINKED_VALUES, deadline).await.unwrap();
+    let write_as = async |node: &TestNode, principal: Principal, name: Option<&str>| {
+        let put = TxnOp::Put { key: key("k"), value: Bytes::new(), lease: LeaseId::ZERO };
+        let request = name.map(|name| RequestId { key: name.to_owned(), fingerprint: 1 });
+        node.node.write(Txn { success: vec![put], ..Txn::default() }, principal, request, deadline).await
+    };
+    let change = async |change| n1.node.change_users(change, deadline).await.unwrap();
+    let token = || Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };
+    let root = |id: &str| Principal::authenticated("root", Credential::Token { id: id.into() });
+
+    let anonymous = write_as(&n1, Principal::Anonymous, Some("once")).await.unwrap();
+    change(UserChange::TurnOn { id: "valid".into(), token: token() }).await;
+    assert_eq!(write_as(&n2, root("valid"), Some("once\nroot")).await.unwrap(), anonymous);
+    change(UserChange::AddToken { id: "revoked".into(), token: token() }).await;
+    write_as(&n2, root("revoked"), None).await.unwrap();
+    change(UserChange::RemoveToken { id: "revoked".into() }).await;
+    let assert_revoked = async || {
+        for node in [&n3, &n2, &n1] {
+            let refused = write_as(node, root("revoked"), None).await.unwrap_err();
+            assert!(matches!(refused, WriteError::Rejected(Rejection::Denied(Denial::NotSignedIn))), "{refused}");
+        }
+    };
+    assert_revoked().await;
+    assert_eq!(n1.node.levels().level, Level::LINKED_VALUES);
+
+    let keep_writing = async |node: &TestNode| {
+        let mut written = 0;
+        while node.node.levels().level < Level::CHECKED_APPLY {
+            write_as(node, root("valid"), None).await.unwrap();
+            written += 1;
+        }
+        written
+    };
+    let before = write_as(&n1, root("valid"), None).await.unwrap().revision;
+    let writers = futures::future::join_all([&n1, &n2, &n3].repeat(4).into_iter().map(|node| keep_writing(node)));
+    let (written, raised) = tokio::join!(writers, n1.node.raise_level(Level::CHECKED_APPLY, deadline));
+    raised.unwrap();
+    assert_revoked().await;
+    let after = write_as(&n2, Principal::User("root".into()), None).await.unwrap().revision;
+    assert_eq!(after.get() - before.get(), written.iter().sum::<u64>() + 1, "each write is applied once");
+    for node in [n1, n2, n3] {
+        node.stop().await;
+    }
 }

@@ -11,6 +11,8 @@
 //! so; a new leader gives each all of its time again, and time in which the leader stood still doesn't count. Leaves out: what ends
 //! with a lease (`state`).
 
+mod backlog;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,15 +131,19 @@ impl Book {
         let reader = raft.reader();
         let turn = reader.turn();
         if turn > self.turn {
-            for (id, lease) in reader.lease_changes(self.turn, turn)? {
-                match lease {
-                    Some(lease) => self.set(id, &lease, now),
-                    None => self.forget(id),
-                }
-            }
+            self.note(&reader.lease_changes(self.turn, turn)?, now);
             self.turn = turn;
         }
         Ok(())
+    }
+
+    fn note(&mut self, changes: &[(LeaseId, Option<Lease>)], now: Instant) {
+        for (id, lease) in changes {
+            match lease {
+                Some(lease) => self.set(*id, lease, now),
+                None => self.forget(*id),
+            }
+        }
     }
 
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
@@ -203,11 +209,12 @@ pub(super) struct LeaseDesk {
     cluster: ClusterId,
     raft: RaftNode,
     book: Arc<Mutex<Book>>,
+    reducing_backlog: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LeaseDesk {
     pub(super) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
-        Self { cluster, raft, book: Arc::default() }
+        Self { cluster, raft, book: Arc::default(), reducing_backlog: Arc::default() }
     }
 
     /// Answers another member; `None` for what is no question to this one.
@@ -229,6 +236,7 @@ impl LeaseDesk {
         if self.raft.read_barrier(deadline).await.is_err() {
             return if self.raft.leader() == Leader::Me { Answer::NoQuorum } else { Answer::NotLeader };
         }
+        self.reduce_backlog().await;
         let mut book = self.book.lock();
         if !self.raft.leads() || book.term != Some(self.raft.term()) {
             return Answer::NotLeader;
@@ -282,6 +290,10 @@ impl LeaseDesk {
             }
             *looked = clock::now();
             self.book.lock().begin(term, turn, leases, *looked);
+        }
+        self.reduce_backlog().await;
+        if !raft.leads() || raft.term() != term {
+            return Ok(None);
         }
         let (mut book, now) = (self.book.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));

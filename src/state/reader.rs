@@ -5,6 +5,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::cost::INLINE_COST_MAX;
+use super::internal::InternalMark;
 use super::leases::{self, Lease};
 use super::pinned::PinnedState;
 use super::record::VersionedRecord;
@@ -154,6 +156,12 @@ impl StateReader {
     #[must_use]
     pub fn turn(&self) -> Turn {
         self.store.published.load().internal.turn
+    }
+
+    /// Whether [`Self::lease_changes`] after an internal revision may take long. Does not read the disk.
+    pub(crate) fn has_many_internal_changes(&self, after: Turn) -> bool {
+        let mark = InternalMark { turn: after, ..InternalMark::default() };
+        self.store.internal.layers().count_after(mark.revision()).is_none_or(|count| count > INLINE_COST_MAX)
     }
 
     /// The leases that were granted, renewed or ended behind a turn, up to another one that is published: in order, the newest state

@@ -114,6 +114,12 @@ impl Layers {
         self.oldest_first().find_map(Layer::first)
     }
 
+    /// How many records came after a revision; `None` if some of them have moved to the engine.
+    pub(super) fn count_after(&self, revision: Revision) -> Option<usize> {
+        let count = |layer: &Layer| layer.changes_from(Place::first_of(revision.next())).len();
+        (self.complete_after? <= revision).then(|| self.oldest_first().map(count).sum())
+    }
+
     fn bytes(&self) -> usize {
         self.newest_first().map(Layer::bytes).sum()
     }

@@ -1,0 +1,48 @@
+//! Catches up with many lease changes without blocking the serving thread.
+//!
+//! One range delete can end 100,000 leases. Guarantees: the book's internal revision advances only once all changes are in it, so
+//! a caller that gives up in between does no harm.
+
+use super::LeaseDesk;
+use crate::clock;
+use crate::host;
+use crate::types::{Term, Turn};
+
+/// So many changes are put into the book between two breaks.
+const STEP_CHANGES: usize = 4_096;
+
+impl LeaseDesk {
+    /// Leaves only a few changes for `Book::catch_up`, which reads them under the lock. That also reports a failing disk.
+    pub(super) async fn reduce_backlog(&self) {
+        if self.backlog_start().is_none() {
+            return;
+        }
+        let _only_one = self.reducing_backlog.lock().await;
+        let Some((term, after)) = self.backlog_start() else { return };
+        let reader = self.raft.reader();
+        let to = reader.turn();
+        let Ok(Ok(changes)) = host::blocking(move || reader.lease_changes(after, to)).await else { return };
+        let mut steps = changes.chunks(STEP_CHANGES);
+        loop {
+            {
+                let mut book = self.book.lock();
+                if (book.term, book.turn) != (Some(term), after) {
+                    return;
+                }
+                let Some(step) = steps.next() else {
+                    book.turn = to;
+                    return;
+                };
+                book.note(step, clock::now());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The term and the internal revision of the book, if many internal records have changed since.
+    fn backlog_start(&self) -> Option<(Term, Turn)> {
+        let book = self.book.lock();
+        let term = book.term?;
+        self.raft.reader().has_many_internal_changes(book.turn).then_some((term, book.turn))
+    }
+}

@@ -12,7 +12,7 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::accept::{VARY, welcome};
 use super::body;
-use super::call::{Call, DURABILITY, counted_json, json, only};
+use super::call::{Call, DURABILITY, counted_json, json, json_bytes, only};
 use super::edge::Api;
 use super::etag::{Form, etag};
 use super::freshness;
@@ -34,6 +34,9 @@ const OCTETS: HeaderValue = HeaderValue::from_static(OCTET_STREAM);
 
 /// How many headers the answer with a value has, as a rule.
 const VALUE_HEADERS: usize = 8;
+
+/// Keys and values of up to so many bytes are encoded as JSON on the serving thread. Escapes can make them six times as long.
+pub(super) const ENCODE_INLINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The parameters that choose a range.
 const RANGE: &[&str] = &["prefix", "start", "end", DURABILITY];
@@ -78,6 +81,14 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let record = view.get(&key).map_err(crate::node::ReadError::from)?.ok_or(EdgeError::KeyNotFound)?;
     let (meta, form) = (record.meta, form_of(call.headers()));
     let mut response = match precondition.judge_read(meta.mod_revision, form) {
+        ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
+            let encode = move || {
+                let body = serde_json::to_vec(&Record::from_state(record, false));
+                body.map_err(|error| Failure::from(EdgeError::Internal(error.to_string())))
+            };
+            let body = Box::pin(api.service().scan(Some(call.deadline(api)?), encode)).await?;
+            json_bytes(StatusCode::OK, api.admission().answer(body)?)
+        }
         ReadVerdict::Answer => record_response(api, record, form, call.head.method == Method::HEAD)?,
         ReadVerdict::NotModified => {
             let mut response = Response::new(Body::empty());

@@ -11,10 +11,10 @@ use super::body;
 use super::call::{Call, DURABILITY, json, json_bytes};
 use super::config::TXN_BODY_BYTES_MAX;
 use super::edge::Api;
-use super::kv::note_durability;
+use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
 use super::model::{Invalid, Problem, TxnReply, TxnRequest};
 use super::problem::{EdgeError, Failure, NotTaken};
-use crate::state::{TXN_REPLY_BYTES_MAX, Txn, TxnOp};
+use crate::state::{OpReply, REPLY_OVERHEAD_BYTES, Record, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
 use crate::types::Selector;
 
 /// A body up to this size is parsed where it was read; a larger one would hold up other requests for too long.
@@ -82,9 +82,29 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
     call.note_name(&held.bytes)?;
     let reply = call.write(api, txn, held.bytes.len()).await?;
     let Some(expected) = expected else { return json(StatusCode::OK, &TxnReply::from(reply)) };
-    let body =
-        serde_json::to_vec(&TxnReply::from(reply)).map_err(|error| EdgeError::InternalInWrite(error.to_string()))?;
-    Ok(json_bytes(StatusCode::OK, expected.answer(body)))
+    let is_large = records_bytes(&reply.responses) > ENCODE_INLINE_BYTES_MAX;
+    let encode = move || serde_json::to_vec(&TxnReply::from(reply)).map_err(|error| error.to_string());
+    // Not as a scan, which can be refused: the transaction is done.
+    let body = if is_large {
+        crate::host::blocking(encode).await.unwrap_or_else(|error| Err(error.to_string()))
+    } else {
+        encode()
+    };
+    Ok(json_bytes(StatusCode::OK, expected.answer(body.map_err(EdgeError::InternalInWrite)?)))
+}
+
+/// The size of the records in a response.
+fn records_bytes(responses: &[OpReply]) -> usize {
+    let of_record = |record: &Record| record.key.as_bytes().len() + record.value.len() + REPLY_OVERHEAD_BYTES;
+    let of_response = |response: &OpReply| match response {
+        OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
+            records.iter().map(of_record).sum()
+        }
+        OpReply::Updated { previous, .. } => of_record(previous),
+        OpReply::Txn { responses, .. } => records_bytes(responses),
+        OpReply::Put { .. } | OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => 0,
+    };
+    responses.iter().map(of_response).sum()
 }
 
 /// What the answer of a transaction is expected to take, in bytes, of which branch ever; 0 if it is small for sure.

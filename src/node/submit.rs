@@ -12,7 +12,9 @@ use super::request::{ReadError, WriteError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::RaftNode;
-use crate::state::{Applied, Command, Denial, Level, Operation, Principal, Rejection, Reply, StateView};
+use crate::state::{
+    Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, StateView,
+};
 use crate::storage;
 
 impl Node {
@@ -37,7 +39,7 @@ impl Node {
             return self.propose(command, deadline).await;
         }
         let view = raft.reader().view();
-        view.authorize(&applied.users, &command, clock::wall()).map_err(unreadable)??;
+        authorize(&view, &applied, &command).await?;
         if let Some(request) = &mut command.request {
             // Under the name of its earlier attempt, `apply` recognizes the request at every level.
             match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
@@ -87,6 +89,19 @@ impl Node {
             Err(_) => Err(WriteError::NotReady("it is still counting the stored responses".to_owned())),
         }
     }
+}
+
+/// The check of a revocation reads thousands of keys, so a costly transaction is checked on a blocking thread.
+async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Result<(), WriteError> {
+    let now = clock::wall();
+    let checked = if matches!(&command.operation, Operation::Txn(txn) if txn.cost() > INLINE_COST_MAX) {
+        let (view, users, command) = (view.clone(), applied.users.clone(), command.clone());
+        let checking = host::blocking(move || view.authorize(&users, &command, now));
+        checking.await.map_err(|error| WriteError::NotReady(format!("authorizing the request failed: {error}")))?
+    } else {
+        view.authorize(&applied.users, command, now)
+    };
+    Ok(checked.map_err(unreadable)??)
 }
 
 /// Whether `apply` at the level known here would miss a check that the command needs.

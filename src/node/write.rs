@@ -3,13 +3,17 @@
 //! Guarantees: every answer is "done", "refused, nothing changed" or "unknown". Leaves out: merging, forwarding and
 //! stamping (`raft`'s proposer), and limits on sizes (`api`, which checks before anything reaches this room).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Node;
+use super::read::barrier_error;
 use super::request::WriteError;
 use crate::clock::Instant;
-use crate::raft::ProposeError;
-use crate::state::{Command, Level, Operation, Principal, Rejection, Reply, RequestId, TargetChange, Txn, TxnReply};
+use crate::raft::{ProposeError, RaftNode};
+use crate::state::{
+    Command, Level, Operation, Principal, Rejection, Reply, RequestId, StateReader, TargetChange, Txn, TxnReply,
+};
 use crate::types::WallTime;
 
 /// When a writer that was turned away may try again.
@@ -38,11 +42,7 @@ impl Node {
         let raft = self.raft().map_err(WriteError::NotReady)?;
         self.check_room(raft, &txn, request.is_some())?;
         if txn.is_wide() || txn.names_lease() || request.is_some() {
-            // No batch may hold what nobody could decode, nor what some members don't know.
-            txn.check().map_err(Rejection::Malformed)?;
-            if raft.reader().applied().level < Level::WIDE_TXNS {
-                Box::pin(self.raise_level(Level::WIDE_TXNS, deadline)).await?;
-            }
+            self.prepare_wide(raft, &txn, deadline).await?;
         }
         // The leader stamps the time when it proposes.
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) };
@@ -50,6 +50,26 @@ impl Node {
             Reply::Txn(reply) => Ok(reply),
             Reply::Target => Err(WriteError::OutcomeUnknown("the answer is that to another command".into())),
         }
+    }
+
+    /// The state on which a transaction can run without the log: it includes every write that was acknowledged before this call.
+    /// Raises the format level as [`Self::write`] does.
+    pub(crate) async fn reader_for(&self, txn: &Txn, deadline: Instant) -> Result<Arc<StateReader>, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        if txn.is_wide() {
+            self.prepare_wide(raft, txn, deadline).await?;
+        }
+        raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+        Ok(raft.reader())
+    }
+
+    /// No batch may hold what nobody could decode, nor what some members don't know.
+    async fn prepare_wide(&self, raft: &RaftNode, txn: &Txn, deadline: Instant) -> Result<(), WriteError> {
+        txn.check().map_err(Rejection::Malformed)?;
+        if raft.reader().applied().level < Level::WIDE_TXNS {
+            Box::pin(self.raise_level(Level::WIDE_TXNS, deadline)).await?;
+        }
+        Ok(())
     }
 
     /// Changes which places for backups are declared.

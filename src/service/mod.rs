@@ -19,6 +19,7 @@ mod locks;
 mod monitoring;
 mod pace;
 mod rates;
+mod read_only;
 mod request;
 mod setup;
 mod sparing;
@@ -131,7 +132,8 @@ impl Service {
         clock::now() + asked.unwrap_or(self.limits.default_timeout).min(TIMEOUT_MAX)
     }
 
-    /// Proposes a transaction, and waits until it is off-site where that was asked for or is the rule.
+    /// Proposes a transaction, and waits until it is off-site where that was asked for or is the rule. One that only reads is
+    /// served as a linearizable read.
     pub(crate) async fn write(&self, request: Request<Write>) -> Result<TxnReply, ServiceError> {
         let Request { caller, deadline, operation } = request;
         let Write { txn, bytes, offsite, name, keeps_level } = operation;
@@ -145,6 +147,13 @@ impl Service {
         let offsite = offsite || self.node.must_be_offsite(&txn);
         if offsite {
             self.node.can_be_offsite()?;
+        }
+        if txn.repeats_history_reads() {
+            Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;
+        }
+        // The response to a request with an idempotency key is stored, which is a write.
+        if name.is_none() && txn.is_read_only() {
+            return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
         let backlog = || self.node.apply_backlog_percent();
         let work = self.admission.writes.begin_in_turn(bytes, backlog, deadline).await?;

@@ -24,11 +24,18 @@ impl Command {
     /// See the module.
     pub(crate) fn cost(&self) -> usize {
         match &self.operation {
-            Operation::Txn(txn) => txn_cost(txn) + txn.size().bytes / BYTES_PER_UNIT,
+            Operation::Txn(txn) => txn.cost(),
             // Leases, mirrors and users can touch many records. All of these are rare or batched.
             Operation::Expire { .. } | Operation::Mirror(_) | Operation::Users(_) => UNBOUNDED,
             Operation::Target(_) | Operation::Raise(_) | Operation::Compact(_) | Operation::Quota(_) => SETTING,
         }
+    }
+}
+
+impl Txn {
+    /// See the module.
+    pub(crate) fn cost(&self) -> usize {
+        txn_cost(self) + self.size().bytes / BYTES_PER_UNIT
     }
 }
 

@@ -3,14 +3,17 @@
 //! Guarantees: a read-only transaction has the outcome that it would have as the next entry of the log, limits and authorization
 //! included. Leaves out: waiting until the published state is current (`node`), and the thread (`service`).
 
-use super::command::{Principal, Txn, TxnOp, TxnReply};
-use super::leases::Held;
+use std::sync::Arc;
+
+use super::command::{Command, Operation, Principal, Txn, TxnOp, TxnReply};
 use super::reader::StateReader;
 use super::rejection::Rejection;
 use super::scan::LiveScan;
-use super::txn::{self, KEYS_MAX, Stop};
+use super::schema::Applied;
+use super::txn::{self, KEYS_MAX};
+use super::view::StateView;
 use crate::storage::{Error, Order};
-use crate::types::{KeyRange, Revision, Selector};
+use crate::types::{KeyRange, Revision, Selector, WallTime};
 
 /// The most rows that the ranges at past revisions of one transaction may read, beside those of the longest.
 const HISTORY_ROWS_MAX: usize = 10 * KEYS_MAX;
@@ -49,17 +52,37 @@ impl StateReader {
     ///
     /// # Errors
     /// The [`Rejection`] that applying it would give; or the local disk failed.
-    pub(crate) fn read_txn(&self, txn: &Txn, principal: &Principal) -> Result<Result<TxnReply, Rejection>, Error> {
+    pub(crate) fn read_txn(
+        &self,
+        txn: &Txn,
+        principal: &Principal,
+        now: WallTime,
+    ) -> Result<Result<TxnReply, Rejection>, Error> {
         if !txn.is_read_only() {
             return Ok(Err(Rejection::Malformed("a transaction that writes must go through the log".to_owned())));
         }
         let _era = self.store.era();
-        let (store, applied) = (&*self.store, self.applied());
-        let held = Held { store, revision: applied.revision, turn: applied.internal.turn };
-        if let Err(rejection) = Stop::settle(applied.users.check_txn(principal, txn, &held))? {
-            return Ok(Err(rejection));
-        }
-        Ok(txn::execute(store, txn, &applied, principal)?.map(|executed| executed.reply))
+        let applied = match self.authorize(txn, principal, now)? {
+            Ok(applied) => applied,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+        Ok(txn::execute(&self.store, txn, &applied, principal)?.map(|executed| executed.reply))
+    }
+
+    /// The newest published state, if the caller is authorized to run the transaction on it.
+    fn authorize(
+        &self,
+        txn: &Txn,
+        principal: &Principal,
+        now: WallTime,
+    ) -> Result<Result<Arc<Applied>, Rejection>, Error> {
+        let era = self.store.era();
+        let applied = self.applied();
+        let view = StateView::new(Arc::clone(&self.store), era, applied.revision, applied.internal.turn);
+        let operation = Operation::Txn(txn.clone());
+        let command = Command { proposed_at: now, principal: principal.clone(), request: None, operation };
+        let authorized = view.authorize(&applied.users, &command, now)?;
+        Ok(authorized.map(|()| applied))
     }
 
     /// Refuses a transaction that would read the rows of very many deleted keys again and again. Blocks on the disk.
@@ -68,8 +91,17 @@ impl StateReader {
     /// times. So this is checked before a transaction is proposed. One range alone is never refused.
     ///
     /// # Errors
-    /// [`Rejection::TooManyKeys`]; or the local disk failed.
-    pub(crate) fn check_history_reads(&self, txn: &Txn) -> Result<Result<(), Rejection>, Error> {
+    /// [`Rejection::Malformed`] with the reason, or that the caller is not authorized; or the local disk failed.
+    pub(crate) fn check_history_reads(
+        &self,
+        txn: &Txn,
+        principal: &Principal,
+        now: WallTime,
+    ) -> Result<Result<(), Rejection>, Error> {
+        // First: the refusal says something about the keys in the ranges.
+        if let Err(rejection) = self.authorize(txn, principal, now)? {
+            return Ok(Err(rejection));
+        }
         let (mut total, mut longest) = (0, 0);
         for (range, revision) in txn.history_reads() {
             // Running the transaction reports a revision that can't be read.
@@ -81,7 +113,10 @@ impl StateReader {
             }
             (total, longest) = (total + scan.rows(), longest.max(scan.rows()));
             if total - longest > HISTORY_ROWS_MAX {
-                return Ok(Err(Rejection::TooManyKeys { limit: KEYS_MAX as u64 }));
+                return Ok(Err(Rejection::Malformed(format!(
+                    "its ranges at past revisions pass more than {HISTORY_ROWS_MAX} keys, including deleted ones; \
+                     send them separately, or compact the history"
+                ))));
             }
         }
         Ok(Ok(()))

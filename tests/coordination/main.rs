@@ -17,6 +17,7 @@ mod leases;
 mod locks;
 mod mirrors;
 mod proxy;
+mod read_only;
 mod retries;
 #[path = "../support/mod.rs"]
 mod support;

@@ -6,7 +6,7 @@ use super::super::scan::LiveScan;
 use super::super::*;
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
 use crate::storage::{FaultPoint, Order};
-use crate::types::{KeyRange, LeaseId, Revision, Selector};
+use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 
 const DELETED: u64 = 400;
 
@@ -221,6 +221,24 @@ fn revoking_a_lease_reads_a_bounded_number_of_rows_for_each_key() {
 }
 
 #[test]
+fn a_backlog_of_lease_changes_is_detected_without_reading_them() {
+    let mut harness = at_level(Level::NEWEST);
+    let reader = harness.machine.reader();
+    let grant = |id: usize| {
+        let success = vec![TxnOp::Grant { lease: LeaseId::new(id as u64), ttl_ms: 1_000 }];
+        command(Txn { success, ..Txn::default() })
+    };
+    let start = reader.turn();
+    harness.enter(Entry::Commands((1..=INLINE_COST_MAX).map(grant).collect()));
+    let middle = reader.turn();
+    assert!(!reader.has_many_internal_changes(start));
+    harness.done(grant(INLINE_COST_MAX + 1));
+    assert!(reader.has_many_internal_changes(start) && !reader.has_many_internal_changes(middle));
+    harness.checkpoint().unwrap();
+    assert!(reader.has_many_internal_changes(middle) && !reader.has_many_internal_changes(reader.turn()));
+}
+
+#[test]
 fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
     let harness = emptied(Level::WIDE_TXNS);
     let txn = |revision: Revision, times: usize| {
@@ -240,8 +258,9 @@ fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
     let (reader, first) = (harness.machine.reader(), Revision::new(1));
     assert!(!txn(first, 1).repeats_history_reads() && !txn(Revision::ZERO, 9).repeats_history_reads());
     assert!(txn(first, 2).repeats_history_reads());
-    assert_eq!(reader.check_history_reads(&txn(first, 1)).unwrap(), Ok(()));
-    let refused = reader.check_history_reads(&txn(first, 2)).unwrap();
-    assert!(matches!(refused, Err(Rejection::TooManyKeys { .. })), "{refused:?}");
-    assert_eq!(reader.check_history_reads(&txn(reader.applied().revision, 20)).unwrap(), Ok(()));
+    let check = |txn: Txn| reader.check_history_reads(&txn, &Principal::Anonymous, WallTime::ZERO).unwrap();
+    assert_eq!(check(txn(first, 1)), Ok(()));
+    let refused = check(txn(first, 2)).unwrap_err().to_string();
+    assert!(refused.contains("past revisions") && refused.contains("compact"), "{refused}");
+    assert_eq!(check(txn(reader.applied().revision, 20)), Ok(()));
 }

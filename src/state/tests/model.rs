@@ -12,7 +12,7 @@ use super::super::*;
 use super::harness::{Entry, Harness, command, declared, hash_of, key, operation, records};
 use super::naive::{Leases, Map, Naive, select};
 use crate::storage::{FaultPoint, Order};
-use crate::types::{KeyRange, LeaseId, Revision, Selector};
+use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 
 /// The state at every revision, and what changed there.
 pub(super) struct Model {
@@ -569,7 +569,7 @@ proptest! {
         let mut harness = Harness::new();
         harness.done(operation(Operation::Raise(Level::NEWEST)));
         for txn in txns {
-            let read = harness.machine.reader().read_txn(&txn, &Principal::Anonymous).unwrap();
+            let read = harness.machine.reader().read_txn(&txn, &Principal::Anonymous, WallTime::ZERO).unwrap();
             if txn.is_read_only() {
                 prop_assert_eq!(read.map(Reply::Txn), harness.run(command(txn)));
             } else {

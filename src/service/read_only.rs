@@ -1,0 +1,42 @@
+//! Transactions that are run, or checked, on local state instead of through the log.
+//!
+//! Guarantees: a read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
+//! on a blocking thread, and shares the limit on scans with listings. Leaves out: what a transaction does (`state`).
+
+use super::{Caller, Service, ServiceError};
+use crate::clock::{self, Instant};
+use crate::node::{ReadError, WriteError};
+use crate::state::{INLINE_COST_MAX, Rejection, Txn, TxnReply};
+use crate::storage;
+
+impl Service {
+    /// Runs a transaction that [is read-only](Txn::is_read_only).
+    pub(super) async fn read_txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        deadline: Instant,
+    ) -> Result<TxnReply, ServiceError> {
+        let reader = self.node.reader_for(&txn, deadline).await?;
+        let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
+        let read = move || settle(reader.read_txn(&txn, &principal, now));
+        if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
+    }
+
+    /// Refuses a transaction whose ranges at past revisions would keep every replica busy for long.
+    pub(super) async fn check_history_reads(
+        &self,
+        caller: &Caller,
+        txn: &Txn,
+        deadline: Instant,
+    ) -> Result<(), ServiceError> {
+        let reader = self.node.reader_for(txn, deadline).await?;
+        let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
+        self.scan(Some(deadline), move || settle(reader.check_history_reads(&txn, &principal, now))).await
+    }
+}
+
+/// A rejection is reported as if the transaction had gone through the log.
+fn settle<T>(outcome: Result<Result<T, Rejection>, storage::Error>) -> Result<T, ServiceError> {
+    Ok(outcome.map_err(ReadError::from)?.map_err(WriteError::Rejected)?)
+}

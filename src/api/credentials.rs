@@ -53,6 +53,7 @@ mod tests {
         }
         match of(&request).map_err(|invalid| invalid.detail)? {
             Credentials::Nothing => Ok("nothing".into()),
+            Credentials::Malformed(why) => Err(why),
             Credentials::Certificate(user) => Ok(format!("{user} by certificate")),
             Credentials::Token(token) => Ok(format!("token {token}")),
             Credentials::Password { user, password } => Ok(format!("{user} with {password}")),

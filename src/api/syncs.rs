@@ -13,7 +13,7 @@ use super::model::{ComparedInfo, Invalid, Problem, SyncDeclaration, SyncInfo, Sy
 use super::problem::{Failure, NotTaken};
 use crate::node::SourceSeen;
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
-use crate::state::Mirror;
+use crate::state::{Mirror, MirrorChange};
 use crate::types::Name;
 
 const SYNCS: &str = "/v1/syncs/";
@@ -26,8 +26,9 @@ const EXAMPLE: &str =
 const DECLARATION_BYTES_MAX: usize = 16 * 1024;
 
 fn info(status: SyncStatus) -> SyncInfo {
-    let SyncStatus { name, mirror, seen, reached: revision } = status;
-    let SyncDeclaration { source, sink, data, .. } = serde_json::from_slice(&mirror.declaration).unwrap_or_default();
+    let SyncStatus { name, mirror, seen, reached: revision, failed_switch } = status;
+    let declaration: SyncDeclaration = serde_json::from_slice(&mirror.declaration).unwrap_or_default();
+    let SyncDeclaration { source, sink, data, .. } = declaration.redacted();
     let state = match &mirror {
         Mirror { is_paused: true, .. } => SyncState::Paused,
         Mirror { is_switching: true, .. } => SyncState::Switching,
@@ -51,7 +52,7 @@ fn info(status: SyncStatus) -> SyncInfo {
         behind_ms: looked_at.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
         behind_bytes: looked_at.map(|seen| seen.bytes_behind(revision)),
         upstream: looked_at.map(|seen| seen.upstream.clone()).unwrap_or_default(),
-        trouble: seen.and_then(|SourceSeen { trouble, .. }| trouble),
+        trouble: seen.and_then(|SourceSeen { trouble, .. }| trouble).or(failed_switch),
         compared: compared.map(|compared| ComparedInfo {
             at_unix_ms: compared.at.get(),
             revision: compared.revision.get(),
@@ -105,10 +106,12 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
 #[utoipa::path(put, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "what to call it: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
     ("overwrite" = Option<bool>, Query, description = "also if there are keys already: what the source has not goes"),
+    ("dry_run" = Option<bool>, Query, description = "only check that this node has the files, and can read and watch the source"),
     ("paused" = Option<bool>, Query, description = "only keep others from writing, until it is resumed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SyncDeclaration), responses(
     NotTaken,
+    (status = 200, description = "the dry run passed; nothing was changed", body = SyncDeclaration),
     (status = 201, description = "it is declared, and begins", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the name or a prefix is taken, there are keys, or a member does not know syncs or does not \
@@ -116,7 +119,7 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let query = call.query(&["overwrite", "paused"])?;
+    let query = call.query(&["overwrite", "paused", "dry_run"])?;
     let (overwrites, is_paused) = (query.flag("overwrite")?.unwrap_or(false), query.flag("paused")?.unwrap_or(false));
     call.refuse_name()?;
     let deadline = call.deadline(api)?;
@@ -124,6 +127,12 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     let held = body::ordered(api, call, body, DECLARATION_BYTES_MAX).await?;
     let declaration: SyncDeclaration = body::object(&held.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
+    if query.flag("dry_run")?.unwrap_or(false)
+        && let MirrorChange::Add { declaration: operation, .. } = add.clone()
+    {
+        api.service().check_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
+        return json(StatusCode::OK, &declaration.redacted());
+    }
     let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
     let operation = DeclareSync { name: name.to_string(), add, replace };
     let declared = api.service().declare_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
@@ -135,54 +144,61 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
 /// As `promote`: what is here stays, and clients write here. A sink is told nothing more.
 #[utoipa::path(delete, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
+    ("if_paused" = Option<bool>, Query, description = "only if the sync is paused; this is how a switchover is rolled back"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "how it stood", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: it is not paused", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+    let if_paused = call.query(&["if_paused"])?.flag("if_paused")?.unwrap_or(false);
     call.refuse_name()?;
-    control(api, call, SyncAction::Promote).await
+    control(api, call, if if_paused { SyncAction::RemoveIfPaused } else { SyncAction::Promote }).await
 }
 
 async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response, Failure> {
     let status = api.service().control_sync(call.request(api, (name(call), action))?).await?;
-    json(if action == SyncAction::Switch { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
+    json(if matches!(action, SyncAction::Switch { .. }) { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
 }
 
 /// Pause, resume, verify, switch or promote a sync
 ///
 /// `pause` has it wait; nobody else writes to its prefixes meanwhile. `verify` compares every key with the source and mends what differs,
 /// or tells a sink of everything once more.
-/// `switch` is a switchover without a loss: first nobody writes at the source any more, then the last changes are brought over, then
-/// the source keeps itself in step with this cluster, and clients write here. `promote` ends the sync as it stands, whatever the source
-/// has that is not here: for when it is lost.
+/// `switch` checks both directions, then starts a switchover that loses no write: the source becomes read-only, the last changes are
+/// replicated, the source starts to mirror this cluster, and clients write here. If it cannot finish it is rolled back: the sync is
+/// `following` again, and the leader's `trouble` has the reason. `promote` ends the sync without the changes that have not arrived: use
+/// it when the source is lost.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
     ("order" = String, Path, description = "pause, resume, verify, switch or promote"),
+    ("force" = Option<bool>, Query, description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "it is so; how the sync stands, or stood when it was promoted", body = SyncInfo),
     (status = 202, description = "the switch is under way; it is done once there is no such sync here", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the checks before a switchover failed",
+        body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+    let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
+    let force = call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?.unwrap_or(false);
     call.refuse_name()?;
-    let action = match call.head.uri.path().rsplit('/').next().unwrap_or_default() {
+    let action = match order {
         "pause" => SyncAction::Pause,
         "resume" => SyncAction::Resume,
         "verify" => SyncAction::Verify,
-        "switch" => SyncAction::Switch,
+        "switch" => SyncAction::Switch { force },
         "promote" => SyncAction::Promote,
         other => {
             let detail = format!("'{other}' is no order for a sync; pause, resume, verify, switch and promote are");

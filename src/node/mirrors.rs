@@ -44,9 +44,6 @@ pub struct SourceSeen {
 }
 
 impl SourceSeen {
-    /// Precedes a key's name at the end of [`Self::trouble`]. Alarms end before it, because every user can read them.
-    pub(crate) const KEY_MARK: &'static str = "; the key is ";
-
     /// About how many bytes are missing where everything up to a revision has arrived.
     #[must_use]
     pub fn bytes_behind(&self, reached: Revision) -> u64 {

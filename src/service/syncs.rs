@@ -2,8 +2,10 @@
 //!
 //! Declaring the same sync again changes nothing. Leaves out: the declaration's format (`api::model`) and replication (`sync`).
 
+use bytes::Bytes;
+
 use super::{Caller, Request, Service, ServiceError};
-use crate::node::{SourceSeen, WriteError};
+use crate::node::{SourceSeen, SyncCheck, WriteError};
 use crate::state::{Denial, Mirror, MirrorChange, MirrorRefusal, Rejection};
 use crate::types::Revision;
 
@@ -15,6 +17,8 @@ pub(crate) struct SyncStatus {
     pub(crate) seen: Option<SourceSeen>,
     /// The source revision up to which everything is replicated.
     pub(crate) reached: Revision,
+    /// Why this node recently rolled back a switchover.
+    pub(crate) failed_switch: Option<String>,
 }
 
 /// Declares a sync.
@@ -32,8 +36,12 @@ pub(crate) enum SyncAction {
     Resume,
     /// Compare every key with the source, or send every key to the sink again.
     Verify,
-    /// Start a switchover.
-    Switch,
+    /// Start a switchover. With `force`, also if the format level is too low to keep leases and fencing tokens.
+    Switch {
+        force: bool,
+    },
+    /// As `Promote`, but only if the sync is paused.
+    RemoveIfPaused,
     /// End the sync and keep its data.
     Promote,
 }
@@ -57,10 +65,19 @@ impl Service {
         self.sync_status(name)
     }
 
+    /// Checks that this node could run a sync with this declaration. Changes nothing.
+    pub(crate) async fn check_sync(&self, request: Request<Bytes>) -> Result<(), ServiceError> {
+        let node = self.authorize_change(&request.caller, request.deadline).await?;
+        Ok(node.check_sync(SyncCheck::Source(request.operation), request.deadline).await?)
+    }
+
     /// Declares a sync, and returns its status.
     pub(crate) async fn declare_sync(&self, request: Request<DeclareSync>) -> Result<SyncStatus, ServiceError> {
         let Request { caller, deadline, operation: DeclareSync { name, add, replace } } = request;
         let node = self.authorize_change(&caller, deadline).await?;
+        if let MirrorChange::Add { declaration, .. } = &add {
+            node.check_sync(SyncCheck::Files(declaration.clone()), deadline).await?;
+        }
         match (node.change_mirrors(add, deadline).await, replace) {
             (Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))), Some(replace)) => {
                 node.change_mirrors(replace, deadline).await?;
@@ -73,20 +90,29 @@ impl Service {
     /// Acts on the named sync. Returns its status afterwards, or its last status if it has ended.
     pub(crate) async fn control_sync(&self, request: Request<(&str, SyncAction)>) -> Result<SyncStatus, ServiceError> {
         let Request { caller, deadline, operation: (name, action) } = request;
-        let node = self.authorize_change(&caller, deadline).await?;
+        let mut node = self.authorize_change(&caller, deadline).await?;
         let before = self.sync_status(name)?;
         let invalid = |why: String| Err(Denial::Invalid(why).into());
         let change = match action {
             SyncAction::Verify if sends_changes_only(&before.mirror) => {
                 return invalid(format!("{name} tells only changes, and not what is there"));
             }
-            SyncAction::Switch if before.mirror.is_feed() => {
+            SyncAction::Switch { .. } if before.mirror.is_feed() => {
                 return invalid(format!("{name} has no source that it could switch with"));
             }
             SyncAction::Pause => MirrorChange::Pause { name: name.to_owned(), is_paused: true },
             SyncAction::Resume => MirrorChange::Pause { name: name.to_owned(), is_paused: false },
             SyncAction::Verify => MirrorChange::Compare { name: name.to_owned() },
-            SyncAction::Switch => MirrorChange::Switch { name: name.to_owned() },
+            SyncAction::Switch { force } => {
+                node.check_sync(SyncCheck::Switch { name: name.to_owned(), force }, deadline).await?;
+                // The checks take time, in which the caller may lose its role.
+                node = self.authorize_change(&caller, deadline).await?;
+                MirrorChange::Switch { name: name.to_owned() }
+            }
+            SyncAction::RemoveIfPaused => {
+                node.remove_paused_mirror(name, deadline).await?;
+                return Ok(before);
+            }
             SyncAction::Promote => MirrorChange::Remove { name: name.to_owned() },
         };
         node.change_mirrors(change, deadline).await?;
@@ -101,6 +127,7 @@ impl Service {
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
         let (seen, reached) = (self.node.source_seen(name), self.node.mirror_reached(name, mirror));
-        SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached }
+        let failed_switch = self.node.failed_switch(name);
+        SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch }
     }
 }

@@ -13,7 +13,6 @@ use super::source::{Source, local_keys, source_key};
 use crate::api::model::{SyncPart, WatchEvent, WatchMessage};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
-use crate::node::SourceSeen;
 use crate::state::{LeasedStep, MirrorStep, Progress, TXN_REPLY_BYTES_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
 use crate::types::{Key, Revision, Selector};
@@ -200,10 +199,9 @@ fn invalid_key(key: &Key, local_len: usize) -> String {
     let shown = bytes[..bytes.len().min(SHOWN_KEY_BYTES)].escape_ascii();
     let more = if bytes.len() > SHOWN_KEY_BYTES { "..." } else { "" };
     format!(
-        "a key of the source cannot be copied: with the prefix replaced it would have {local_len} bytes, and a key has 1 to \
-         {KEY_BYTES_MAX}. Delete or rename it at the source, and the mirror continues; or add the mirror again with another \
-         prefix{}'{shown}{more}' ({} bytes)",
-        SourceSeen::KEY_MARK,
+        "the key '{shown}{more}' ({} bytes) of the source cannot be copied: with the prefix replaced it would have {local_len} \
+         bytes, and a key has 1 to {KEY_BYTES_MAX}. Delete or rename it at the source, and the mirror continues; or add the mirror \
+         again with another prefix",
         bytes.len()
     )
 }

@@ -96,7 +96,8 @@ async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
     let newest = http.revision().await;
     let found =
         until("it is in step", async || syncs(&http).await.into_iter().find(|sync| sync.revision == newest)).await;
-    assert_eq!((found.state, found.sink, found.trouble), (SyncState::Following, Some(url), None));
+    let shown_url = format!("{}/***?***", receiver.url);
+    assert_eq!((found.state, found.sink, found.trouble), (SyncState::Following, Some(shown_url), None));
     let ended = http.send("DELETE", "/v1/syncs/hook", &[], "").await;
     assert_eq!(ended.status(), 200);
     assert!(syncs(&http).await.is_empty());
@@ -209,11 +210,8 @@ async fn a_feed_can_be_sent_elsewhere_and_has_no_files_read_but_its_own() {
 
     let mut stealing = to(&receiver.url);
     stealing["token_file"] = json!("/etc/hostname");
-    add(&http, "/v1/syncs/other", stealing).await;
-    let trouble = until("the trouble is told", async || {
-        syncs(&http).await.into_iter().find(|sync| sync.name == "other")?.trouble
-    });
-    assert!(trouble.await.contains("--sync-files"));
+    let refusal = Refused { body: stealing.to_string(), ..refused("PUT", "/v1/syncs/other", 400, "bad_request") };
+    assert!(http.refused(&refusal).await.detail.contains("--sync-files"));
     assert_eq!(shown(&told(&receiver)), ["put k/1 a"]);
 }
 

@@ -21,6 +21,8 @@ mod read_only;
 mod retries;
 #[path = "../support/mod.rs"]
 mod support;
+mod switchover;
+mod sync_alarms;
 mod syncs;
 mod users;
 mod watches;

@@ -14,20 +14,20 @@ use crate::syncs::{add, equal, in_step, pairs, syncs, until};
 use crate::users::{ask, guarded, user};
 
 /// The exit code of a command, and all that it says. Members have threads of their own, so this may block.
-fn ran(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
+pub(crate) fn ran(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let output = command.args(["--endpoint", &http.url]).args(line.split(' ')).current_dir(folder).output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
 /// What a command says that succeeds.
-fn said(http: &Http, line: &str) -> String {
+pub(crate) fn said(http: &Http, line: &str) -> String {
     let (code, said) = ran(http, Path::new("."), line);
     assert_eq!(code, Some(0), "{line}: {said}");
     said
 }
 
-async fn hindered(http: &Http, by: &str) {
+pub(crate) async fn hindered(http: &Http, by: &str) {
     until(by, async || syncs(http).await.remove(0).trouble.filter(|why| why.contains(by))).await;
 }
 

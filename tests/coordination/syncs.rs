@@ -26,6 +26,16 @@ pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T
     }
 }
 
+/// A new cluster raises its level by itself, but not before it serves.
+pub(crate) async fn newest_level(node: &support::TestNode) {
+    node.node.raise_level(quorate::state::Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
+}
+
+/// Waits for an alarm of a node, and returns its detail.
+pub(crate) async fn alarm(node: &support::TestNode, name: &str) -> String {
+    until(name, async || node.node.own_alarms().into_iter().find(|alarm| alarm.name == name)).await.detail
+}
+
 pub(crate) async fn syncs(http: &Http) -> Vec<SyncInfo> {
     http.get("/v1/syncs").await.json::<SyncsReply>().await.unwrap().syncs
 }
@@ -102,6 +112,9 @@ async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
 async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost() {
     let (a, b) = (support::single_node().await, support::single_node().await);
     let sides = [Http::new(&a.url), Http::new(&b.url)];
+    for side in [&a, &b] {
+        newest_level(side).await;
+    }
     assert_eq!(sides[0].send("PUT", "/v1/kv/k/0?ttl=10m", &[], "0").await.status(), 201);
     add(&sides[1], "/v1/syncs/k", &[&a.url], "k/", "k/").await;
     in_step(&sides[1], &sides[0]).await;
@@ -142,10 +155,11 @@ async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost()
     written.sort();
     equal((&sides[1 - to], "k/"), (&sides[to], "k/")).await;
     let found: Vec<String> = pairs(&sides[to], "k/").await.into_iter().map(|(key, _)| key).collect();
-    for side in &sides {
-        let leased = side.list("prefix=k/&limit=1000").await.items.into_iter().filter(|item| item.lease != 0);
-        assert_eq!(leased.count(), 0, "nobody keeps the lease alive that one had at the side that was the source");
-    }
+    let leased = async |side: &Http| {
+        side.list("prefix=k/&limit=1000").await.items.into_iter().filter(|item| item.lease != 0).count()
+    };
+    assert_eq!(leased(&sides[1 - to]).await, 1, "the key still expires on the writable side");
+    until("the mirror has no lease of its own", async || (leased(&sides[to]).await == 0).then_some(())).await;
     assert!(written.len() > 4);
     assert_eq!(found, written);
 }

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::SourceSeen;
 use crate::clock::{self, Instant};
 use crate::node::alarms::{Cause, Found};
 use crate::node::{Node, WriteError};
@@ -96,7 +95,7 @@ pub(in crate::node) fn causes(node: &Node) -> Found {
     let mut found = Found::new();
     for (name, mirror) in node.mirrors().iter() {
         let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
-            let detail = detail.split(SourceSeen::KEY_MARK).next().unwrap_or_default().to_owned();
+            let detail = detail.to_owned();
             found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
         };
         if let Some(trouble) = node.source_seen(name).and_then(|seen| seen.trouble) {

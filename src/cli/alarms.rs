@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use super::Failure;
-use super::cluster::heading;
 use super::connect::Global;
-use super::output::Format;
+use super::output::{Format, heading};
 use crate::api::model::AlarmInfo;
 use crate::clock;
 

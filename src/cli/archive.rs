@@ -4,7 +4,7 @@
 //! is not there is not made. Leaves out: what is done with it.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -16,10 +16,11 @@ use crate::backup::marker::{self, MarkerError};
 use crate::backup::plan::{Plan, PlanError, rfc3339};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::seal::{Identities, OpenError};
-use crate::backup::stage::StageError;
+use crate::backup::stage::{Progress, Stage, StageError, Staged};
 use crate::backup::target;
 use crate::backup::transfer::FetchError;
 use crate::config::{StoreOptions, credentials};
+use crate::node::RestoreError;
 use crate::types::{ClusterId, WallTime};
 
 /// How a store is reached, beside its URL.
@@ -271,4 +272,28 @@ pub(super) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
     }
     bar.set_message(what);
     bar
+}
+
+/// Brings all that a plan reads into a folder, with a bar.
+pub(super) async fn fetch(
+    repository: &Repository,
+    plan: &Plan,
+    identities: &Identities,
+    folder: &Path,
+) -> Result<Staged, Failure> {
+    let failed = |error| stage_failure(repository, &error);
+    let bar = bytes_bar("fetching", plan.bytes());
+    let stage = Stage::open(folder).map_err(failed)?;
+    let seen = |progress| match progress {
+        Progress::Fetched(bytes) => bar.inc(bytes as u64),
+        Progress::Kept(bytes) => bar.inc(bytes),
+    };
+    let staged = stage.fill(repository, plan, identities, seen).await.map_err(failed)?;
+    bar.finish_and_clear();
+    Ok(staged)
+}
+
+/// How a restore that failed ends the command.
+pub(super) fn restore_failure(error: RestoreError) -> Failure {
+    if error.is_damage() { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
 }

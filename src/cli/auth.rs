@@ -3,16 +3,15 @@
 //! Guarantees: a new token is all that goes to standard output, so that a variable can take it; passwords are asked for or read from
 //! standard input, and never stand on a command line. Leaves out: who may do what (`state::rights`).
 
-use std::io::{self, BufRead as _, IsTerminal as _};
 use std::str::FromStr;
 use std::time::Duration;
 
 use super::Failure;
 use super::admin_recovery::RecoverAdmin;
-use super::cluster::heading;
 use super::connect::Global;
 use super::failure::note;
-use super::output::{Format, readable};
+use super::output::{Format, heading, readable};
+use super::prompt::password;
 use crate::api::model::{NewTokenReply, NewTokenRequest, RightInfo, SetRoleRequest, SetUserRequest, SignInRequest};
 use crate::client::Error;
 use crate::config::{InvalidValue, Name, Span, wait};
@@ -206,17 +205,6 @@ impl FromStr for RightArgument {
         };
         Grant::parse(text).map(|grant| Self(RightInfo::from(&grant))).ok_or_else(invalid)
     }
-}
-
-/// Asks for a password at a terminal, and otherwise reads the first line of standard input.
-pub(super) fn password(question: &str) -> Result<String, Failure> {
-    let unreadable = |error: io::Error| Failure::usage(format!("can't read the password: {error}"));
-    if io::stdin().is_terminal() {
-        return rpassword::prompt_password(question).map_err(unreadable);
-    }
-    let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
-    Ok(line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Prints a new token.

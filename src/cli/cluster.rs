@@ -4,7 +4,7 @@
 
 use super::connect::Global;
 use super::failure::note;
-use super::output::Format;
+use super::output::{Format, heading, known};
 use super::{Failure, level, quota, sync};
 use crate::api::model::StatusReply;
 use crate::client::Error;
@@ -84,13 +84,4 @@ fn row(status: &StatusReply) -> Vec<String> {
             Some(reason) => format!("no: {reason}"),
         },
     ]
-}
-
-pub(super) fn heading(columns: &[&str]) -> Vec<String> {
-    columns.iter().map(ToString::to_string).collect()
-}
-
-/// What is not known is a dash.
-pub(super) fn known(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

@@ -9,9 +9,10 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use crate::client;
 use crate::config::ConfigError;
+use crate::node::RecoverError;
 use crate::types::redact_urls;
+use crate::{client, migrate, raft};
 
 /// The exit codes of the contract, besides 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +51,22 @@ impl Failure {
 
     pub(super) fn integrity(message: impl Into<String>) -> Self {
         Self::Line(Exit::Integrity, message.into())
+    }
+
+    pub(super) fn of_recovery(error: RecoverError) -> Self {
+        match &error {
+            RecoverError::HasQuorum(_) | RecoverError::OtherExchange { .. } => Self::refused(error.to_string()),
+            // A file that is bad says already that another copy is to be used.
+            RecoverError::Data(raft::RecoverError::Snapshot { .. }) if error.is_damage() => {
+                Self::integrity(error.to_string())
+            }
+            // It names better ways itself.
+            RecoverError::LostEnd { .. } => Self::integrity(error.to_string()),
+            error if error.is_damage() => Self::integrity(format!(
+                "{error}; a snapshot file of this or another node may still be whole: see 'quorate recover --from'"
+            )),
+            _ => Self::usage(error.to_string()),
+        }
     }
 
     /// The same, with what is to be known about it.
@@ -100,6 +117,19 @@ impl From<client::Error> for Failure {
             client::Error::Integrity(_) => Exit::Integrity,
         };
         Self::Line(exit, error.to_string())
+    }
+}
+
+impl From<migrate::Error> for Failure {
+    fn from(error: migrate::Error) -> Self {
+        match error {
+            migrate::Error::Client(error) => error.into(),
+            migrate::Error::Output(error) => error.into(),
+            migrate::Error::Invalid(message) => Self::usage(message),
+            migrate::Error::Conflict(message) => Self::refused(message),
+            migrate::Error::Contended(message) => Self::unavailable(message),
+            migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use super::Failure;
 use super::connect::{Global, ReadArgs, key, range, standard_input};
 use super::output::{Format, json_text, readable};
-use super::restore::ask;
+use super::prompt::ask;
 use crate::api::model::Record;
 use crate::client::{Client, Lasting, ListOptions, Precondition, WriteOptions};
 use crate::config::{Span, wait};

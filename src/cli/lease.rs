@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use super::Failure;
-use super::cluster::heading;
 use super::connect::Global;
 use super::failure::note;
-use super::output::{Format, readable};
+use super::output::{Format, heading, readable};
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::config::{Span, wait};

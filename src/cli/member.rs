@@ -4,9 +4,8 @@
 //! out: what a change takes (`node`).
 
 use super::Failure;
-use super::cluster::{heading, known};
 use super::connect::Global;
-use super::output::{Format, Output};
+use super::output::{Format, Output, heading, known};
 use crate::api::model::{
     AddMemberRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange, QuorumReport,
     UpdateMemberRequest, ViewSource,

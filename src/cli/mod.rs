@@ -18,9 +18,11 @@ mod connect;
 mod dev;
 mod doctor;
 mod environment;
+mod export;
 mod facts;
 mod failure;
 mod hangup;
+mod import;
 mod interrupt;
 mod kv;
 mod leader;
@@ -29,13 +31,14 @@ mod level;
 mod lock;
 mod member;
 mod output;
-mod pairs;
 mod permissions;
+mod prompt;
 mod quota;
 mod recover;
 mod restore;
 mod restore_prefix;
 mod run_server;
+mod scratch;
 mod serve;
 mod snapshot;
 mod sync;
@@ -102,8 +105,8 @@ enum Command {
     Restore(Box<restore::Restore>),
     #[command(subcommand)]
     Sync(sync::SyncCommand),
-    Export(pairs::export::Export),
-    Import(pairs::import::Import),
+    Export(export::Export),
+    Import(import::Import),
     #[command(subcommand)]
     Tls(tls::TlsCommand),
     #[command(subcommand)]

@@ -82,6 +82,16 @@ fn padded(cell: &str, width: usize) -> String {
     format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
 }
 
+/// The first row of a table.
+pub(super) fn heading(columns: &[&str]) -> Vec<String> {
+    columns.iter().map(ToString::to_string).collect()
+}
+
+/// What is not known is a dash.
+pub(super) fn known(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// A value as JSON text.
 pub(super) fn json_text(value: &impl Serialize) -> Result<String, Failure> {
     serde_json::to_string(value).map_err(|error| Failure::integrity(format!("the result is no JSON: {error}")))

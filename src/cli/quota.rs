@@ -6,10 +6,9 @@
 use std::ffi::OsString;
 
 use super::Failure;
-use super::cluster::{heading, known};
 use super::connect::{Global, key};
 use super::facts::size;
-use super::output::{Format, readable};
+use super::output::{Format, heading, known, readable};
 use crate::api::model::QuotaInfo;
 use crate::config::Size;
 use crate::types::Key;

@@ -15,8 +15,8 @@ use super::output::Format;
 use super::unlocking::EncryptionArg;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption;
-use crate::node::{Founding, NewCluster, Opened, RecoverError, Survivor};
-use crate::raft::{self, LogConfig};
+use crate::node::{Founding, NewCluster, Opened, Survivor};
+use crate::raft::LogConfig;
 use crate::types::{ClusterId, LogPosition, Member, NodeId};
 
 /// Revisions that are left out where no number is given, as etcd's documents advise: more than a week of 1,500 writes a
@@ -88,17 +88,17 @@ impl Recover {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
             Some(file) => Survivor::open_file(file, &self.data_dir, LogConfig::default()).await,
         };
-        let survivor = match opened.map_err(failure)? {
+        let survivor = match opened.map_err(Failure::of_recovery)? {
             Opened::Survivor(survivor) => survivor,
             Opened::Unfinished(unfinished) if !self.as_new_cluster => {
-                unfinished.is_recovery().map_err(failure)?;
+                unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 return Err(Failure::refused(
                     "a recovery of this directory was confirmed and interrupted; give --as-new-cluster to finish it",
                 ));
             }
             Opened::Unfinished(unfinished) => {
-                unfinished.is_recovery().map_err(failure)?;
-                let founded = unfinished.finish().map_err(failure)?;
+                unfinished.is_recovery().map_err(Failure::of_recovery)?;
+                let founded = unfinished.finish().map_err(Failure::of_recovery)?;
                 return self.tell(global, Vec::new(), &founded);
             }
         };
@@ -112,7 +112,7 @@ impl Recover {
             skipped_revisions: self.bump_revision,
             accept_lost_end: self.accept_lost_end,
         };
-        survivor.permits(&founding).map_err(failure)?;
+        survivor.permits(&founding).map_err(Failure::of_recovery)?;
         let told = facts(&survivor);
         let notice = if self.from.is_some() { encryption.notice() } else { "" };
         if asks {
@@ -125,7 +125,7 @@ impl Recover {
             out.finish()?;
         }
         encryption.begin()?;
-        let founded = survivor.recover(&founding).await.map_err(failure)?;
+        let founded = survivor.recover(&founding).await.map_err(Failure::of_recovery)?;
         self.tell(global, told, &founded)
     }
 
@@ -341,22 +341,6 @@ pub(super) fn next_steps(founded: &NewCluster, dir: &str) -> String {
         text += &format!("Keep {} until you have looked at the data; then it may be removed.\n", aside.display());
     }
     text
-}
-
-pub(super) fn failure(error: RecoverError) -> Failure {
-    match &error {
-        RecoverError::HasQuorum(_) | RecoverError::OtherExchange { .. } => Failure::refused(error.to_string()),
-        // A file that is bad says already that another copy is to be used.
-        RecoverError::Data(raft::RecoverError::Snapshot { .. }) if error.is_damage() => {
-            Failure::integrity(error.to_string())
-        }
-        // It names better ways itself.
-        RecoverError::LostEnd { .. } => Failure::integrity(error.to_string()),
-        error if error.is_damage() => Failure::integrity(format!(
-            "{error}; a snapshot file of this or another node may still be whole: see 'quorate recover --from'"
-        )),
-        _ => Failure::usage(error.to_string()),
-    }
 }
 
 #[cfg(test)]

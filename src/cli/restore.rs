@@ -4,31 +4,31 @@
 //! is refused; what was interrupted goes on when the same command is given again. Leaves out: how it is done (`backup`,
 //! `node`), a part of the data (`restore_prefix`), and running the node.
 
-use std::io::{BufRead, IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::archive::{self, ClusterArg, KeyArgs, StoreArgs};
+use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch, restore_failure};
 use super::connect::Global;
 use super::facts::{self, Fact, size, time};
 use super::interrupt::interruptible;
 use super::output::Format;
+use super::prompt::ask;
 use super::recover::{self, Recover, SKIPPED_REVISIONS_DEFAULT};
-use super::restore_prefix::{PrefixArgs, Scratch, scratch};
+use super::restore_prefix::PrefixArgs;
+use super::scratch::{Scratch, scratch};
 use super::unlocking::EncryptionArg;
 use super::{Failure, failure};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Mark, Plan, Target, rfc3339};
 use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::stage::{Progress, Stage, Staged};
 use crate::backup::times::Astray;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{Emptied, NewCluster, Restorable, RestoreError, Restored};
+use crate::node::{Emptied, NewCluster, Restorable, Restored};
 use crate::raft::Raise;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
@@ -166,13 +166,13 @@ impl Restore {
         }
         let place = place.expect("it was asked for above");
         let encryption = self.encryption.unlock(&[], Some(&place.data_dir))?;
-        let emptied = match Emptied::open(&place.data_dir).map_err(recover::failure)? {
+        let emptied = match Emptied::open(&place.data_dir).map_err(Failure::of_recovery)? {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(unfinished) => {
                 let same = unfinished.is_restore_of(plan.cluster, plan.target, &place.member.name);
-                same.map_err(recover::failure)?;
+                same.map_err(Failure::of_recovery)?;
                 failure::note("an earlier restore was complete but for its last step; finishing that one");
-                let mut founded = unfinished.finish().map_err(recover::failure)?;
+                let mut founded = unfinished.finish().map_err(Failure::of_recovery)?;
                 founded.founder.member.peer_addr.clone_from(&place.member.peer_addr);
                 return tell(global, Vec::new(), recover::result(&founded), &founded, &place);
             }
@@ -377,49 +377,6 @@ fn warning(Astray { from, to, ahead_ms, until }: Astray) -> String {
     )
 }
 
-/// Tells on standard error, as the output may be for a program, and asks whether to go on.
-pub(super) async fn ask(told: &str) -> Result<(), Failure> {
-    let mut terminal = std::io::stderr();
-    write!(terminal, "{told}\nTo go on, type yes: ")?;
-    terminal.flush()?;
-    // On a thread of its own, so that a signal ends the command meanwhile.
-    let asked = tokio::task::spawn_blocking(|| confirmed(&mut std::io::stdin().lock()));
-    asked.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
-}
-
-fn confirmed(input: &mut impl BufRead) -> Result<(), Failure> {
-    let mut line = String::new();
-    input.read_line(&mut line).map_err(|error| Failure::usage(format!("can't read the answer: {error}")))?;
-    if line.trim() == "yes" {
-        return Ok(());
-    }
-    Err(Failure::refused("that is not \"yes\"; nothing was changed"))
-}
-
-/// Brings all that a plan reads into a folder, with a bar.
-pub(super) async fn fetch(
-    repository: &Repository,
-    plan: &Plan,
-    identities: &Identities,
-    folder: &Path,
-) -> Result<Staged, Failure> {
-    let failed = |error| archive::stage_failure(repository, &error);
-    let bar = archive::bytes_bar("fetching", plan.bytes());
-    let stage = Stage::open(folder).map_err(failed)?;
-    let seen = |progress| match progress {
-        Progress::Fetched(bytes) => bar.inc(bytes as u64),
-        Progress::Kept(bytes) => bar.inc(bytes),
-    };
-    let staged = stage.fill(repository, plan, identities, seen).await.map_err(failed)?;
-    bar.finish_and_clear();
-    Ok(staged)
-}
-
-/// How a restore that failed ends the command.
-pub(super) fn restore_failure(error: RestoreError) -> Failure {
-    if error.is_damage() { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
-}
-
 /// The point that was reached.
 fn reached(restored: &Restored) -> [Fact; 7] {
     let reached = &restored.reached;
@@ -470,16 +427,6 @@ mod tests {
             "the point is revision 80, index 90",
         ] {
             assert!(told.contains(what), "{what}: {told}");
-        }
-    }
-
-    #[test]
-    fn only_yes_confirms() {
-        let answer = |text: &str| confirmed(&mut text.as_bytes());
-        assert!(answer("yes\n").is_ok() && answer(" yes \r\n").is_ok());
-        for other in ["", "\n", "y\n", "no\n", "YES!\n", "n\nyes\n"] {
-            let refused = format!("{:?}", answer(other).unwrap_err());
-            assert!(refused.contains("Refused") && refused.contains("nothing was changed"), "{other:?}: {refused}");
         }
     }
 

@@ -7,18 +7,17 @@
 mod leases;
 
 use std::ffi::OsString;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use serde_json::json;
 
 use self::leases::Subtree;
 use super::Failure;
+use super::archive::{fetch, restore_failure};
 use super::connect::Global;
 use super::facts::{self, size};
-use super::restore::{ask, fetch, restore_failure};
+use super::prompt::ask;
+use super::scratch::scratch;
 use crate::api::model::{
     Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnReply, TxnRequest,
 };
@@ -52,59 +51,6 @@ pub(super) struct PrefixArgs {
     /// With --prefix: where what is read lies meanwhile; the system's temporary directory if not given
     #[arg(long, value_name = "DIR", requires = "prefix")]
     scratch: Option<PathBuf>,
-}
-
-/// How often the removal of a folder is tried in which somebody may still be writing.
-const REMOVALS_MAX: usize = 200;
-
-/// The pause between two tries, and so often in a row the folder has to be gone.
-const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
-const ABSENT_ENOUGH: u32 = 3;
-
-/// A folder that is gone when this is dropped.
-#[derive(Debug)]
-pub(super) struct Scratch(tempfile::TempDir);
-
-impl Scratch {
-    pub(super) fn path(&self) -> &Path {
-        self.0.path()
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // A thread of a command that was interrupted may add files while they are removed, and make folders anew behind that.
-        let mut absent = 0;
-        for _ in 0..REMOVALS_MAX {
-            match std::fs::remove_dir_all(self.path()) {
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => absent += 1,
-                Ok(()) | Err(_) => absent = 0,
-            }
-            if absent == ABSENT_ENOUGH {
-                break;
-            }
-            std::thread::sleep(REMOVAL_PAUSE);
-        }
-    }
-}
-
-/// Makes a folder to work in, for this user alone. In an encrypted directory, where nodes have their drills, it gets a key that
-/// ends with this process.
-pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
-    let mut builder = tempfile::Builder::new();
-    let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
-    let made = match place {
-        Some(place) => builder.tempdir_in(place),
-        None => builder.tempdir(),
-    };
-    if let Ok(folder) = &made
-        && encryption::directory_of(folder.path()).is_some()
-    {
-        encryption::unlock(folder.path(), Keyring::ephemeral());
-    }
-    made.map(Scratch).map_err(|error| {
-        Failure::usage(format!("can't make a folder to work in: {error}; name another with --scratch"))
-    })
 }
 
 impl PrefixArgs {
@@ -221,14 +167,4 @@ fn transaction(prefix: &[u8], records: Vec<Record>, replace: bool) -> TxnRequest
     };
     let success = replace.then_some(delete).into_iter().chain(records.into_iter().map(put)).collect();
     TxnRequest { compare, success, failure: Vec::new() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_unpacked_of_an_archive_is_for_its_user_alone() {
-        assert_eq!(scratch(None).unwrap().path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
-    }
 }

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use self::switch::Switch;
 use super::Failure;
-use super::cluster::heading;
 use super::connect::Global;
+use super::export::Export;
 use super::facts::{size, time};
 use super::failure::note;
-use super::output::Format;
-use super::pairs::differing::keep_differing;
-use super::pairs::export::Export;
+use super::output::{Format, heading};
 use crate::api::model::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 use crate::client::SyncOrder;
 use crate::config::{BaseUrl, Name, Size, Span};
+use crate::migrate::compare::keep_differing;
 use crate::types::{Sink, WallTime};
 
 /// How often is asked whether a sync has compared everything.
@@ -318,7 +317,7 @@ impl Rejoin {
         // The nodes compare: they alone have the files by which the other cluster is reached.
         note("comparing them with the other cluster; Ctrl-C leaves all of them in the file, and the sync goes on");
         let sync = following(global, &self.name).await.map_err(whole)?;
-        let kept = keep_differing(&client, &self.save).await.map_err(whole)?;
+        let kept = keep_differing(&client, &self.save).await.map_err(|error| whole(error.into()))?;
         tell(
             global,
             &sync,

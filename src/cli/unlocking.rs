@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Failure, recover};
+use super::Failure;
 use crate::config::{KeyFrom, Settings};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
@@ -61,7 +61,7 @@ impl EncryptionArg {
         };
         let masters = written.map_or_else(|| source.read(), |dir| source.read_for(dir));
         let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
-        unlock(&masters, &read, written).map_err(|error| recover::failure(error.into()))?;
+        unlock(&masters, &read, written).map_err(|error| Failure::of_recovery(error.into()))?;
         Ok(Encryption(written.map(|dir| (dir, masters))))
     }
 
@@ -94,7 +94,7 @@ impl Encryption<'_> {
     /// Gives a new directory its keyring: once the command is confirmed, and holds the lock.
     pub(super) fn begin(self) -> Result<(), Failure> {
         let Some((dir, masters)) = self.0 else { return Ok(()) };
-        node::unlock_held(dir, &masters).map(drop).map_err(|error| recover::failure(error.into()))
+        node::unlock_held(dir, &masters).map(drop).map_err(|error| Failure::of_recovery(error.into()))
     }
 }
 

@@ -11,10 +11,9 @@ use serde::Serialize;
 
 use self::source::{From, Line};
 use super::Failure;
-use super::cluster::heading;
 use super::connect::Global;
 use super::failure::note;
-use super::output::{Format, json_text, readable};
+use super::output::{Format, heading, json_text, readable};
 use crate::audit::{Chain, Fault, Record};
 use crate::clock;
 use crate::config::Span;

@@ -9,7 +9,7 @@ use crate::backup::proof::{self, Proof};
 use crate::backup::repository::Repository;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::interrupt::interruptible;
-use crate::cli::restore_prefix::{Scratch, scratch};
+use crate::cli::scratch::{Scratch, scratch};
 use crate::cli::{Failure, failure};
 use crate::config::{Span, StoreOptions};
 use crate::node::DrillOrder;

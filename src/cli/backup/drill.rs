@@ -24,12 +24,12 @@ use crate::backup::rebuild::Reached;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::segment::StateMark;
-use crate::cli::archive;
+use crate::cli::Failure;
+use crate::cli::archive::{self, fetch, restore_failure};
 use crate::cli::connect::Global;
 use crate::cli::facts::{self, Fact};
 use crate::cli::failure::Exit;
-use crate::cli::restore::{PointArgs, fetch, restore_failure};
-use crate::cli::{Failure, recover};
+use crate::cli::restore::PointArgs;
 use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
@@ -141,7 +141,7 @@ impl Drill {
         room::check(folder.path(), plan, by_node)?;
         let memory = if by_node { BuildMemory::SPARING } else { BuildMemory::AMPLE };
         let data_dir = folder.path().join("data");
-        let Restorable::Empty(emptied) = Emptied::open(&data_dir).map_err(recover::failure)? else {
+        let Restorable::Empty(emptied) = Emptied::open(&data_dir).map_err(Failure::of_recovery)? else {
             return Err(Failure::usage("the folder to work in is in use"));
         };
         let begun = clock::now();

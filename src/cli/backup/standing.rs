@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use crate::api::model::{BackupInfo, TroubleInfo};
 use crate::cli::Failure;
-use crate::cli::cluster::{heading, known};
 use crate::cli::connect::Global;
-use crate::cli::output::Format;
+use crate::cli::output::{Format, heading, known};
 use crate::clock;
 use crate::config::{Span, wait};
 

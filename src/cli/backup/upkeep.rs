@@ -23,7 +23,7 @@ use crate::cli::connect::Global;
 use crate::cli::facts::{self, size};
 use crate::cli::interrupt::interruptible;
 use crate::cli::output::Format;
-use crate::cli::restore_prefix::scratch;
+use crate::cli::scratch::scratch;
 use crate::clock;
 use crate::config::Span;
 

@@ -11,8 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::read::Read;
-use super::{Fault, Pair, offset};
+use super::{Fault, Pair, Read, offset};
 
 /// Values stay slices of the file, which tells where they stand.
 type Object<'a> = BTreeMap<String, &'a RawValue>;

@@ -5,19 +5,46 @@
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use tempfile::NamedTempFile;
 
-use super::write::{Unwritten, Writer};
-use super::{Form, shown};
-use crate::cli::Failure;
-use crate::cli::connect::Global;
-use crate::cli::failure::note;
-use crate::client::ListOptions;
-use crate::types::KeyRange;
+use super::Failure;
+use super::connect::Global;
+use super::failure::note;
+use crate::migrate;
+use crate::migrate::export::{Exported, export};
+use crate::migrate::formats::{Form, shown};
+
+/// A file format of `export` and `import`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum FormatName {
+    /// One object a line, as GET /v1/kv streams them: any bytes
+    Jsonl,
+    /// A table with the columns key, value, and encoding where a value is no text
+    Csv,
+    /// NAME=value, as shells and docker compose read it
+    Env,
+    /// name=value, as Java reads it
+    Properties,
+    /// A ConfigMap of Kubernetes; import takes Secrets and lists of both as well
+    Configmap,
+    /// What 'consul kv export' writes
+    Consul,
+}
+
+impl From<FormatName> for Form {
+    fn from(name: FormatName) -> Self {
+        match name {
+            FormatName::Jsonl => Self::Jsonl,
+            FormatName::Csv => Self::Csv,
+            FormatName::Env => Self::Env,
+            FormatName::Properties => Self::Properties,
+            FormatName::Configmap => Self::Configmap,
+            FormatName::Consul => Self::Consul,
+        }
+    }
+}
 
 /// Write keys and values to a file, or to standard output
 ///
@@ -27,7 +54,7 @@ use crate::types::KeyRange;
 #[command(
     after_help = "Examples:\n  quorate export --prefix app/ app.jsonl\n  quorate export --prefix app/ --format env > .env"
 )]
-pub(in crate::cli) struct Export {
+pub(super) struct Export {
     /// Where to; - is standard output
     #[arg(value_name = "FILE", default_value = "-", hide_default_value = true)]
     file: PathBuf,
@@ -35,8 +62,8 @@ pub(in crate::cli) struct Export {
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: OsString,
     /// How it is written
-    #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Form::Jsonl)]
-    format: Form,
+    #[arg(long, value_name = "FORMAT", value_enum, default_value_t = FormatName::Jsonl)]
+    format: FormatName,
     /// Other prefixes, behind the first. Their keys may be from a later revision.
     #[arg(skip)]
     more: Vec<OsString>,
@@ -44,12 +71,12 @@ pub(in crate::cli) struct Export {
 
 impl Export {
     /// Everything with one of several prefixes, as JSON lines.
-    pub(in crate::cli) fn all_of(file: PathBuf, mut prefixes: Vec<OsString>) -> Self {
+    pub(super) fn all_of(file: PathBuf, mut prefixes: Vec<OsString>) -> Self {
         let more = if prefixes.is_empty() { Vec::new() } else { prefixes.split_off(1) };
-        Self { file, prefix: prefixes.pop().unwrap_or_default(), format: Form::Jsonl, more }
+        Self { file, prefix: prefixes.pop().unwrap_or_default(), format: FormatName::Jsonl, more }
     }
 
-    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         if self.file == Path::new("-") {
             return self.write(global, BufWriter::new(io::stdout())).await?.1;
         }
@@ -80,26 +107,13 @@ impl Export {
 
     /// Writes everything that can be; an error beside it tells what can't.
     async fn write<W: Write>(&self, global: &Global, out: W) -> Result<(W, Result<(), Failure>), Failure> {
-        let takes_off = matches!(self.format, Form::Env | Form::Properties | Form::Configmap);
-        let mut writer = Writer::new(self.format, out).map_err(|error| self.unwritable(error))?;
-        let mut left_out = Vec::new();
-        let client = global.client()?;
-        for prefix in [&self.prefix].into_iter().chain(&self.more) {
-            let prefix = Bytes::from(prefix.clone().into_encoded_bytes());
-            let range = KeyRange::prefix(prefix.clone()).map_err(|error| Failure::usage(error.to_string()))?;
-            let mut records = pin!(client.list(range, ListOptions::default()));
-            while let Some(record) = records.next().await {
-                let record = record?;
-                let key = if takes_off { record.key.slice(prefix.len()..) } else { record.key };
-                match writer.put(&key, &record.value.unwrap_or_default()) {
-                    Ok(()) => {}
-                    Err(Unwritten::LeftOut(fault)) => left_out.push(fault),
-                    Err(Unwritten::Failed(error)) => return Err(self.unwritable(error)),
-                }
-            }
-        }
-        let written = writer.written();
-        let out = writer.finish().map_err(|error| self.unwritable(error))?;
+        let prefixes = [&self.prefix].into_iter().chain(&self.more);
+        let prefixes: Vec<Bytes> = prefixes.map(|prefix| prefix.clone().into_encoded_bytes().into()).collect();
+        let exported = export(&global.client()?, &prefixes, self.format.into(), out).await;
+        let Exported { out, written, left_out } = exported.map_err(|error| match error {
+            migrate::Error::Output(error) => self.unwritable(error),
+            error => error.into(),
+        })?;
         if left_out.is_empty() {
             if self.file != Path::new("-") {
                 note(&format!("{written} keys are in {}", self.file.display()));

@@ -10,13 +10,10 @@ use serde_json::{Map, Value};
 
 use super::assignments::{read_env, read_properties};
 use super::documents::{read_consul, read_manifest};
-use super::{Fault, Form, Pair};
-
-/// What a file comes to.
-pub(super) type Read = (Vec<Pair>, Vec<Fault>);
+use super::{Fault, Form, Pair, Read};
 
 /// The form of a file by its name, or else by how it begins.
-pub(super) fn form_of(name: &str, text: &str) -> Option<Form> {
+pub(crate) fn form_of(name: &str, text: &str) -> Option<Form> {
     let name = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
     match ending {
@@ -37,7 +34,7 @@ pub(super) fn form_of(name: &str, text: &str) -> Option<Form> {
     }
 }
 
-pub(super) fn read(form: Form, text: &str) -> Read {
+pub(crate) fn read(form: Form, text: &str) -> Read {
     match form {
         Form::Jsonl => read_lines(text),
         Form::Csv => read_table(text),

@@ -1,53 +1,40 @@
-//! Keys and values in files: `export` and `import`.
+//! The file formats of import and export.
 //!
-//! Guarantees: what a form can't hold is told and left out, never changed; what it holds comes back to the same bytes. Leaves out:
-//! revisions and leases, which mean nothing in another cluster.
+//! Whatever a format can hold is read back as the same bytes. Whatever it can't hold is reported and skipped, never altered.
 
 mod assignments;
-pub(super) mod differing;
 mod documents;
-mod etcd;
-pub(super) mod export;
-pub(super) mod import;
-mod read;
-mod running;
-mod write;
+pub(super) mod read;
+pub(super) mod write;
 
 use bytes::Bytes;
 
-/// The most keys that are written at once, and about so many bytes of them.
-const KEYS_AT_ONCE: usize = 500;
-const BYTES_AT_ONCE: usize = 1024 * 1024;
-
-/// The form of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Form {
-    /// One object a line, as GET /v1/kv streams them: any bytes
+/// A file format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
     Jsonl,
-    /// A table with the columns key, value, and encoding where a value is no text
     Csv,
-    /// NAME=value, as shells and docker compose read it
     Env,
-    /// name=value, as Java reads it
     Properties,
-    /// A ConfigMap of Kubernetes; import takes Secrets and lists of both as well
     Configmap,
-    /// What 'consul kv export' writes
     Consul,
 }
 
+/// The pairs of a file, and the errors in it.
+pub(crate) type Read = (Vec<Pair>, Vec<Fault>);
+
 /// A key with its value, as it stands in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Pair {
-    key: Bytes,
-    value: Bytes,
+pub(crate) struct Pair {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
     /// Where it stands, from 1; 0 in what is no list of lines.
-    line: usize,
+    pub(super) line: usize,
 }
 
 /// Something that can't be read or written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Fault {
+pub(crate) struct Fault {
     /// Where, or which key.
     place: String,
     why: String,
@@ -60,7 +47,7 @@ impl std::fmt::Display for Fault {
 }
 
 impl Fault {
-    fn at_line(line: usize, why: impl ToString) -> Self {
+    pub(super) fn at_line(line: usize, why: impl ToString) -> Self {
         Self { place: format!("line {line}"), why: why.to_string() }
     }
 
@@ -76,7 +63,7 @@ impl Fault {
         Self::at(line + error.line().saturating_sub(1), error.column().max(1), why)
     }
 
-    fn of_key(key: &[u8], why: impl ToString) -> Self {
+    pub(super) fn of_key(key: &[u8], why: impl ToString) -> Self {
         Self { place: format!("the key '{}'", key.escape_ascii()), why: why.to_string() }
     }
 }
@@ -90,7 +77,7 @@ fn offset(text: &str, slice: &str) -> usize {
 const FAULTS_SHOWN_MAX: usize = 10;
 
 /// Tells faults, the first ones in full.
-fn shown(faults: &[Fault]) -> String {
+pub(crate) fn shown(faults: &[Fault]) -> String {
     let mut lines: Vec<String> = faults.iter().take(FAULTS_SHOWN_MAX).map(ToString::to_string).collect();
     if faults.len() > FAULTS_SHOWN_MAX {
         lines.push(format!("and {} more", faults.len() - FAULTS_SHOWN_MAX));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use super::Pair;
+use super::formats::Pair;
 
 /// What the meta pages of bbolt begin with, behind the head of the page.
 const MAGIC: u32 = 0xED0C_DAED;

@@ -14,7 +14,7 @@ use super::assignments::{escaped_for_properties, is_variable, quoted_for_env};
 use super::{Fault, Form};
 
 /// A file in the making.
-pub(super) struct Writer<W: Write> {
+pub(crate) struct Writer<W: Write> {
     form: Form,
     out: W,
     written: usize,
@@ -24,7 +24,7 @@ pub(super) struct Writer<W: Write> {
 }
 
 /// Why a pair was not written.
-pub(super) enum Unwritten {
+pub(crate) enum Unwritten {
     /// It can't stand in this form.
     LeftOut(Fault),
     Failed(io::Error),
@@ -42,7 +42,7 @@ fn text<'a>(key: &[u8], what: &str, bytes: &'a [u8]) -> Result<&'a str, Unwritte
 }
 
 impl<W: Write> Writer<W> {
-    pub(super) fn new(form: Form, mut out: W) -> io::Result<Self> {
+    pub(crate) fn new(form: Form, mut out: W) -> io::Result<Self> {
         match form {
             Form::Csv => writeln!(out, "key,value,encoding")?,
             Form::Consul => write!(out, "[")?,
@@ -51,11 +51,11 @@ impl<W: Write> Writer<W> {
         Ok(Self { form, out, written: 0, data: Map::new(), binary: Map::new() })
     }
 
-    pub(super) fn written(&self) -> usize {
+    pub(crate) fn written(&self) -> usize {
         self.written
     }
 
-    pub(super) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Unwritten> {
+    pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Unwritten> {
         let left_out = |why: &str| Err(Unwritten::LeftOut(Fault::of_key(key, why)));
         match self.form {
             Form::Jsonl => {
@@ -114,7 +114,7 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> io::Result<W> {
+    pub(crate) fn finish(mut self) -> io::Result<W> {
         match self.form {
             Form::Consul => writeln!(self.out, "\n]")?,
             Form::Configmap => {

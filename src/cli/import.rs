@@ -1,0 +1,228 @@
+//! `import`: arguments, progress and output. [`crate::migrate`] does the work.
+
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
+
+use super::connect::Global;
+use super::export::FormatName;
+use super::failure::note;
+use super::prompt::password;
+use super::run_server::signal;
+use super::{Failure, facts};
+use crate::client::Client;
+use crate::config::Name;
+use crate::migrate::etcd_gateway::Etcd;
+use crate::migrate::etcd_source::{Followed, Lag, Source, extra_keys};
+use crate::migrate::formats::shown;
+use crate::migrate::import::{self, Existing, Importer, Phase};
+use crate::tls::ClientTls;
+
+/// Bring keys and values out of a file into the cluster
+///
+/// The whole file is read first: with a fault in it nothing is written. Keys that have the same value already are left as they are, so an
+/// import that was broken off goes on with the same command. Beside the formats below it reads what 'etcdctl snapshot save' writes.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quorate import app.jsonl --dry-run\n  quorate import .env --prefix app/ --existing replace\n  consul kv export | quorate import -\n  quorate import etcd.db --prefix old/\n  quorate import http://etcd.example:2379 --follow"
+)]
+pub(super) struct Import {
+    /// Where from: a file, - for standard input, or the URL of an etcd that runs (3.4 and later)
+    #[arg(value_name = "FILE|URL")]
+    file: PathBuf,
+    /// What is put before every key
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    prefix: OsString,
+    /// How it is written [default: by its name, or how it begins]
+    #[arg(long, value_name = "FORMAT", value_enum)]
+    format: Option<FormatName>,
+    /// What becomes of keys that have another value
+    #[arg(long, value_name = "WHAT", value_enum, default_value_t = ExistingName::Fail)]
+    existing: ExistingName,
+    /// Only tell what would be written
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    running: Running,
+}
+
+/// What becomes of keys that are there with another value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ExistingName {
+    /// Write nothing, and name them
+    Fail,
+    /// Keep their values
+    Skip,
+    /// Give them the value of the file
+    Replace,
+}
+
+impl From<ExistingName> for Existing {
+    fn from(name: ExistingName) -> Self {
+        match name {
+            ExistingName::Fail => Self::Fail,
+            ExistingName::Skip => Self::Skip,
+            ExistingName::Replace => Self::Replace,
+        }
+    }
+}
+
+/// How an etcd is reached, and what is done behind the copy.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Options for an etcd that runs")]
+struct Running {
+    /// Go on with every change until Ctrl-C or SIGTERM: the time to switch is when both are in step. Keys that etcd changes get its value
+    #[arg(long, conflicts_with = "dry_run")]
+    follow: bool,
+    /// Copy nothing, and follow what came behind this revision of etcd: that which an earlier import has told at its end
+    #[arg(long, value_name = "REVISION", requires = "follow")]
+    after: Option<u64>,
+    /// A user of etcd, whose password is asked for or read from standard input
+    #[arg(long, value_name = "NAME")]
+    source_user: Option<Name>,
+    /// Certificates of the authorities to trust at etcd, in PEM [default: those of the system]
+    #[arg(long, value_name = "FILE")]
+    source_cacert: Option<PathBuf>,
+    /// Certificate to show to etcd, in PEM; goes with --source-cert-key
+    #[arg(long, value_name = "FILE", requires = "source_cert_key")]
+    source_cert: Option<PathBuf>,
+    /// Key of --source-cert, in PEM
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_cert_key: Option<PathBuf>,
+}
+
+impl Import {
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let name = self.file.display().to_string();
+        let client = global.client()?;
+        if self.running.follow && !is_url(&name) {
+            return Err(Failure::usage(format!("{name}: only an etcd that runs can be followed, by its URL")));
+        }
+        if self.running.follow && self.existing == ExistingName::Skip {
+            return Err(Failure::usage(
+                "--existing skip and --follow contradict each other: what is followed is replaced",
+            ));
+        }
+        let mut source = if is_url(&name) { Some(self.running.open(&name).await?) } else { None };
+        let (parsed, leased) = match &mut source {
+            Some(source) => ((std::mem::take(&mut source.pairs), Vec::new()), source.leased),
+            None => import::parse(&name, self.read_file(&name)?, self.format.map(Into::into))?,
+        };
+        if leased > 0 {
+            note(&format!("keys with leases were skipped ({leased}), because their owners can't keep them alive here"));
+        }
+        let prefix = Bytes::copy_from_slice(self.prefix.as_encoded_bytes());
+        let importer = Importer { prefix: &prefix, existing: self.existing.into(), dry_run: self.dry_run };
+        let (entries, again) = importer.checked(&name, parsed)?;
+
+        let line = progress(entries.len() as u64);
+        let show = |phase: Phase, keys: usize| {
+            line.set_message(if phase == Phase::Comparing { "comparing" } else { "writing" });
+            line.set_position(keys as u64);
+        };
+        let tally = importer.run(&client, &entries, show).await;
+        line.finish_and_clear();
+        let tally = tally?;
+        facts::tell(
+            global,
+            vec![
+                ("file", json!(name)),
+                ("dry_run", json!(self.dry_run)),
+                ("written", json!(tally.written)),
+                ("replaced", json!(tally.replaced)),
+                ("same", json!(tally.same)),
+                ("skipped", json!(tally.skipped)),
+                ("given_again", json!(again)),
+            ],
+        )?;
+
+        let Some(source) = source.filter(|_| self.running.follow) else { return Ok(()) };
+        if self.running.after.is_none() {
+            let extra = extra_keys(&client, &prefix, &entries).await?;
+            if !extra.is_empty() {
+                note(&format!("keys that are left unchanged ({}): {}", extra.len(), shown(&extra)));
+            }
+        }
+        // Following may take days.
+        drop(entries);
+        follow(global, &source, &client, &prefix).await
+    }
+
+    fn read_file(&self, name: &str) -> Result<Vec<u8>, Failure> {
+        let wrong = |why: String| Failure::usage(format!("{name}: {why}"));
+        if name.contains("://") {
+            return Err(wrong("only files can be read, and an etcd at http:// or https://".to_owned()));
+        }
+        let mut bytes = Vec::new();
+        let read_all = if self.file == Path::new("-") {
+            std::io::stdin().lock().read_to_end(&mut bytes)
+        } else {
+            std::fs::File::open(&self.file).and_then(|mut file| file.read_to_end(&mut bytes))
+        };
+        read_all.map_err(|error| wrong(error.to_string()))?;
+        Ok(bytes)
+    }
+}
+
+impl Running {
+    async fn open(&self, url: &str) -> Result<Source, Failure> {
+        let identity = self.source_cert.as_deref().zip(self.source_cert_key.as_deref());
+        let tls = (self.source_cacert.is_some() || identity.is_some())
+            .then(|| ClientTls::new(self.source_cacert.as_deref(), identity));
+        let tls = tls.transpose().map_err(|error| Failure::usage(error.to_string()))?;
+        let user = self.source_user.as_ref().map(|user| {
+            let password = password(&format!("Password of {user} at etcd: "))?;
+            Ok::<_, Failure>((user.to_string(), password))
+        });
+        let etcd = Etcd::open(url, tls, user.transpose()?).await?;
+        let line = ProgressBar::new_spinner().with_message("reading etcd");
+        let source = Source::open(etcd, self.after, |keys| line.inc(keys as u64)).await;
+        line.finish_and_clear();
+        Ok(source?)
+    }
+}
+
+/// Follows etcd until a signal arrives. Fails if the cluster has not caught up by then.
+async fn follow(global: &Global, source: &Source, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
+    let line = ProgressBar::new_spinner();
+    let show = |lag: Lag| match lag {
+        Lag::CaughtUp { revision, is_new } => {
+            line.set_message(format!("caught up with revision {revision} of etcd; press Ctrl-C to stop"));
+            if is_new && !std::io::stderr().is_terminal() {
+                note(&format!("caught up with revision {revision} of etcd"));
+            }
+        }
+        Lag::Revisions(count) => line.set_message(format!("{count} revisions behind etcd")),
+        Lag::Unknown(error) => line.set_message(error.to_string()),
+    };
+    let followed = source.follow(client, prefix, signal()?, show).await;
+    line.finish_and_clear();
+    let Followed { revision: applied, changes } = followed?;
+    facts::tell(global, vec![("followed_to", json!(applied)), ("changes", json!(changes))])?;
+    let newest = source.etcd.revision().await?;
+    if newest > applied {
+        let behind = newest - applied;
+        return Err(Failure::refused(format!(
+            "etcd is at revision {newest}, {behind} ahead: --follow --after {applied} brings the rest"
+        )));
+    }
+    Ok(())
+}
+
+fn is_url(name: &str) -> bool {
+    name.starts_with("http://") || name.starts_with("https://")
+}
+
+/// A line that is drawn anew while it goes on; on a standard error that is no terminal, nothing.
+fn progress(keys: u64) -> ProgressBar {
+    let line = ProgressBar::new(keys);
+    // A template that is wrong would only cost the looks.
+    if let Ok(style) = ProgressStyle::with_template("{bar:20} {pos} of {len}, {per_sec}  {msg}") {
+        line.set_style(style);
+    }
+    line
+}

@@ -1,0 +1,50 @@
+//! Questions to the operator: passwords and confirmations.
+
+use std::io::{self, BufRead, IsTerminal as _, Write as _};
+
+use super::Failure;
+
+/// Asks for a password at a terminal, and otherwise reads the first line of standard input.
+pub(super) fn password(question: &str) -> Result<String, Failure> {
+    let unreadable = |error: io::Error| Failure::usage(format!("can't read the password: {error}"));
+    if io::stdin().is_terminal() {
+        return rpassword::prompt_password(question).map_err(unreadable);
+    }
+    let mut line = String::new();
+    io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
+    Ok(line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned())
+}
+
+/// Tells on standard error, as the output may be for a program, and asks whether to go on.
+pub(super) async fn ask(told: &str) -> Result<(), Failure> {
+    let mut terminal = io::stderr();
+    write!(terminal, "{told}\nTo go on, type yes: ")?;
+    terminal.flush()?;
+    // On a thread of its own, so that a signal ends the command meanwhile.
+    let asked = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));
+    asked.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+}
+
+fn confirmed(input: &mut impl BufRead) -> Result<(), Failure> {
+    let mut line = String::new();
+    input.read_line(&mut line).map_err(|error| Failure::usage(format!("can't read the answer: {error}")))?;
+    if line.trim() == "yes" {
+        return Ok(());
+    }
+    Err(Failure::refused("that is not \"yes\"; nothing was changed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_yes_confirms() {
+        let answer = |text: &str| confirmed(&mut text.as_bytes());
+        assert!(answer("yes\n").is_ok() && answer(" yes \r\n").is_ok());
+        for other in ["", "\n", "y\n", "no\n", "YES!\n", "n\nyes\n"] {
+            let refused = format!("{:?}", answer(other).unwrap_err());
+            assert!(refused.contains("Refused") && refused.contains("nothing was changed"), "{other:?}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Temporary directories for restored and decrypted data: private to the user, and removed when dropped.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::Failure;
+use crate::encryption::{self, Keyring};
+
+/// How often the removal of a folder is tried in which somebody may still be writing.
+const REMOVALS_MAX: usize = 200;
+
+/// The pause between two tries, and so often in a row the folder has to be gone.
+const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
+const ABSENT_ENOUGH: u32 = 3;
+
+/// A folder that is gone when this is dropped.
+#[derive(Debug)]
+pub(super) struct Scratch(tempfile::TempDir);
+
+impl Scratch {
+    pub(super) fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // A thread of a command that was interrupted may add files while they are removed, and make folders anew behind that.
+        let mut absent = 0;
+        for _ in 0..REMOVALS_MAX {
+            match std::fs::remove_dir_all(self.path()) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => absent += 1,
+                Ok(()) | Err(_) => absent = 0,
+            }
+            if absent == ABSENT_ENOUGH {
+                break;
+            }
+            std::thread::sleep(REMOVAL_PAUSE);
+        }
+    }
+}
+
+/// Makes a folder to work in, for this user alone. In an encrypted directory, where nodes have their drills, it gets a key that
+/// ends with this process.
+pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
+    let mut builder = tempfile::Builder::new();
+    let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
+    let made = match place {
+        Some(place) => builder.tempdir_in(place),
+        None => builder.tempdir(),
+    };
+    if let Ok(folder) = &made
+        && encryption::directory_of(folder.path()).is_some()
+    {
+        encryption::unlock(folder.path(), Keyring::ephemeral());
+    }
+    made.map(Scratch).map_err(|error| {
+        Failure::usage(format!("can't make a folder to work in: {error}; name another with --scratch"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_unpacked_of_an_archive_is_for_its_user_alone() {
+        assert_eq!(scratch(None).unwrap().path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    }
+}

@@ -1,0 +1,89 @@
+//! Compares keys and values with those in the cluster.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
+use std::path::Path;
+
+use tempfile::NamedTempFile;
+
+use super::formats::Form;
+use super::formats::read::read;
+use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
+use crate::api::model::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
+use crate::client::{self, Client, WriteOptions};
+use crate::types::Key;
+
+/// What the cluster has under a key, compared with the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Found {
+    Nothing,
+    Same,
+    /// Another value, of this revision.
+    Other(u64),
+}
+
+/// What the cluster has under a few keys.
+pub(super) async fn look(client: &Client, batch: &[Entry]) -> Result<Vec<Found>, Error> {
+    let (mut found, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
+    while let Some(part) = waiting.pop() {
+        let get = |(key, _): &Entry| {
+            TxnOp::Get(TxnGet { selector: Selector::Key(key.as_bytes().clone()), limit: None, keys_only: false })
+        };
+        let request = TxnRequest { compare: Vec::new(), success: part.iter().map(get).collect(), failure: Vec::new() };
+        let answer = match client.txn(&request, WriteOptions::default()).await {
+            Ok(answer) => answer.value,
+            // What is there may be larger than what comes, and more than one answer holds.
+            Err(error) if part.len() > 1 && error.code() == Some(Code::BadRequest) => {
+                let (first, second) = part.split_at(part.len() / 2);
+                waiting.extend([second, first]);
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        for ((_, value), reply) in part.iter().zip(answer.responses) {
+            let TxnOpReply::Get(reply) = reply else {
+                return Err(client::Error::Integrity(
+                    "the cluster answered a read with another kind of response".into(),
+                )
+                .into());
+            };
+            found.push(match reply.items.first() {
+                None => Found::Nothing,
+                Some(record) if record.value.as_ref() == Some(value) => Found::Same,
+                Some(record) => Found::Other(record.mod_revision),
+            });
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the keys that have the same value in the cluster from a file of JSON lines. Returns how many keys are left.
+///
+/// The file is replaced atomically, and is never in memory as a whole.
+pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize, Error> {
+    let failed = |error: io::Error| Error::invalid(format!("can't rewrite {}: {error}", path.display()));
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut saved = BufReader::new(File::open(path).map_err(failed)?).lines().peekable();
+    let mut out = BufWriter::new(NamedTempFile::new_in(folder).map_err(failed)?);
+    let mut kept = 0;
+    while saved.peek().is_some() {
+        let (mut lines, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
+            let line = line.map_err(failed)?;
+            let entry = read(Form::Jsonl, &line).0.pop().and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
+            batch.push(entry.ok_or_else(|| failed(io::Error::other("it was changed meanwhile")))?);
+            bytes += line.len();
+            lines.push(line);
+        }
+        for (line, found) in lines.iter().zip(look(client, &batch).await?) {
+            if found != Found::Same {
+                writeln!(out, "{line}").map_err(failed)?;
+                kept += 1;
+            }
+        }
+    }
+    let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
+    file.as_file().sync_all().map_err(failed)?;
+    file.persist(path).map_err(|error| failed(error.error))?;
+    Ok(kept)
+}

@@ -1,0 +1,50 @@
+//! Export: writes the keys under prefixes in one of the file formats.
+//!
+//! The keys of one prefix are all from the same revision.
+
+use std::io::Write;
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+
+use super::Error;
+use super::formats::write::{Unwritten, Writer};
+use super::formats::{Fault, Form};
+use crate::client::{Client, ListOptions};
+use crate::types::KeyRange;
+
+/// The result of an export.
+pub(crate) struct Exported<W> {
+    pub(crate) out: W,
+    pub(crate) written: usize,
+    /// The keys that the format can't hold.
+    pub(crate) left_out: Vec<Fault>,
+}
+
+/// Writes every key that `format` can hold. The keys of a later prefix may be from a later revision.
+pub(crate) async fn export<W: Write>(
+    client: &Client,
+    prefixes: &[Bytes],
+    format: Form,
+    out: W,
+) -> Result<Exported<W>, Error> {
+    let strips_prefix = matches!(format, Form::Env | Form::Properties | Form::Configmap);
+    let mut writer = Writer::new(format, out)?;
+    let mut left_out = Vec::new();
+    for prefix in prefixes {
+        let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
+        let mut records = pin!(client.list(range, ListOptions::default()));
+        while let Some(record) = records.next().await {
+            let record = record?;
+            let key = if strips_prefix { record.key.slice(prefix.len()..) } else { record.key };
+            match writer.put(&key, &record.value.unwrap_or_default()) {
+                Ok(()) => {}
+                Err(Unwritten::LeftOut(fault)) => left_out.push(fault),
+                Err(Unwritten::Failed(error)) => return Err(error.into()),
+            }
+        }
+    }
+    let written = writer.written();
+    Ok(Exported { out: writer.finish()?, written, left_out })
+}

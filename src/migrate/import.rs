@@ -1,0 +1,228 @@
+//! Import: checks keys and values, and writes them to a running cluster.
+//!
+//! All input is checked before anything is written. Keys that already have the same value are not written again, so an interrupted
+//! import can be repeated.
+
+use std::collections::BTreeMap;
+
+use super::compare::{Found, look};
+use super::formats::read::{form_of, read};
+use super::formats::{Fault, Form, Pair, Read, shown};
+use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE, etcd_snapshot};
+use crate::api::model::{Compare, CompareOperator, CompareTarget, TxnOp, TxnPut, TxnRequest};
+use crate::client::{Client, WriteOptions};
+use crate::codec::text;
+use crate::types::Key;
+use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
+
+/// The largest value that nodes can be told to take.
+const BYTES_MAX: usize = TXN_BYTES_MAX - KEY_BYTES_MAX;
+
+/// How often keys are looked at again that somebody else changes.
+const TRIES_MAX: usize = 20;
+
+/// What to do with keys that exist with another value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Existing {
+    Fail,
+    Skip,
+    Replace,
+}
+
+/// The pass over the keys that an import is in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Comparing,
+    Writing,
+}
+
+/// How many keys were treated in each way.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) written: usize,
+    pub(crate) replaced: usize,
+    pub(crate) same: usize,
+    pub(crate) skipped: usize,
+}
+
+/// The options of an import.
+pub(crate) struct Importer<'a> {
+    /// Put in front of every key.
+    pub(crate) prefix: &'a [u8],
+    pub(crate) existing: Existing,
+    pub(crate) dry_run: bool,
+}
+
+/// Parses the file `name`, detecting its format if none is given. Also returns how many keys with leases were skipped.
+pub(crate) fn parse(name: &str, bytes: Vec<u8>, format: Option<Form>) -> Result<(Read, usize), Error> {
+    let wrong = |why: String| Error::invalid(format!("{name}: {why}"));
+    if format.is_none() && etcd_snapshot::is_snapshot(&bytes) {
+        let etcd_snapshot::Snapshot { pairs, leased } = etcd_snapshot::read(&bytes.into()).map_err(wrong)?;
+        return Ok(((pairs, Vec::new()), leased));
+    }
+    let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
+    let format = format.or_else(|| form_of(name, &text));
+    let format = format.ok_or_else(|| wrong("can't detect the format; give it with --format".to_owned()))?;
+    Ok((read(format, &text), 0))
+}
+
+impl Importer<'_> {
+    /// Validates what was parsed. Returns the entries in key order, and the number of duplicates; the last value of a key wins.
+    pub(crate) fn checked(&self, name: &str, (pairs, mut faults): Read) -> Result<(Vec<Entry>, usize), Error> {
+        let (mut all, mut again) = (BTreeMap::new(), 0);
+        for Pair { key: name, value, line } in pairs {
+            let key = Key::new([self.prefix, &name[..]].concat());
+            let fault = match &key {
+                Err(error) => Some(error.to_string()),
+                Ok(_) if value.len() > BYTES_MAX => Some(format!(
+                    "the value has {} bytes; {BYTES_MAX} are the most that a cluster can allow",
+                    value.len()
+                )),
+                Ok(_) => None,
+            };
+            match (key, fault) {
+                (Ok(key), None) => again += usize::from(all.insert(key, value).is_some()),
+                // What is no list of lines has keys alone.
+                (_, fault) if line == 0 => faults.push(Fault::of_key(&name, fault.unwrap_or_default())),
+                (_, fault) => faults.push(Fault::at_line(line, fault.unwrap_or_default())),
+            }
+        }
+        if !faults.is_empty() {
+            let (count, faults) = (faults.len(), shown(&faults));
+            return Err(Error::invalid(format!("{name}: nothing was written; faults ({count}): {faults}")));
+        }
+        Ok((all.into_iter().collect(), again))
+    }
+
+    /// Compares the entries with the cluster, and writes them. `progress` gets the number of keys done in each phase.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        entries: &[Entry],
+        progress: impl Fn(Phase, usize),
+    ) -> Result<Tally, Error> {
+        probe(client, entries).await?;
+        let batches = batches(entries);
+        let mut conflicts = Vec::new();
+        let mut tally = Tally::default();
+        if self.existing == Existing::Fail || self.dry_run {
+            let mut count = 0;
+            progress(Phase::Comparing, count);
+            for batch in &batches {
+                for ((key, _), found) in batch.iter().zip(look(client, batch).await?) {
+                    match found {
+                        Found::Other(_) => conflicts.push(Fault::of_key(key.as_ref(), "it has another value")),
+                        Found::Same => tally.same += 1,
+                        Found::Nothing => tally.written += 1,
+                    }
+                }
+                count += batch.len();
+                progress(Phase::Comparing, count);
+            }
+        }
+        if self.existing == Existing::Fail && !conflicts.is_empty() {
+            let why = "--existing skip keeps what is there, replace takes what is in the file";
+            return Err(Error::conflict(format!(
+                "nothing was written; keys with other values ({}): {}; {why}",
+                conflicts.len(),
+                shown(&conflicts)
+            )));
+        }
+        if self.dry_run {
+            match self.existing {
+                Existing::Replace => tally.replaced = conflicts.len(),
+                Existing::Skip | Existing::Fail => tally.skipped = conflicts.len(),
+            }
+        } else {
+            tally = Tally::default();
+            let mut count = 0;
+            progress(Phase::Writing, count);
+            for batch in &batches {
+                let done = self.write(client, batch, &mut tally).await;
+                done.map_err(|error| {
+                    error.with(&format!(
+                        "{} keys were written; the same command goes on",
+                        tally.written + tally.replaced
+                    ))
+                })?;
+                count += batch.len();
+                progress(Phase::Writing, count);
+            }
+        }
+        Ok(tally)
+    }
+
+    /// Writes what is to be written of a few keys, all at one revision.
+    async fn write(&self, client: &Client, batch: &[Entry], tally: &mut Tally) -> Result<(), Error> {
+        for _ in 0..TRIES_MAX {
+            let found = look(client, batch).await?;
+            let mut request = TxnRequest { compare: Vec::new(), success: Vec::new(), failure: Vec::new() };
+            let mut now = Tally::default();
+            for ((key, value), found) in batch.iter().zip(found) {
+                let revision = match (found, self.existing) {
+                    (Found::Same, _) => {
+                        now.same += 1;
+                        continue;
+                    }
+                    (Found::Nothing, _) => {
+                        now.written += 1;
+                        0
+                    }
+                    (Found::Other(revision), Existing::Replace) => {
+                        now.replaced += 1;
+                        revision
+                    }
+                    (Found::Other(_), Existing::Skip) => {
+                        now.skipped += 1;
+                        continue;
+                    }
+                    (Found::Other(_), Existing::Fail) => {
+                        return Err(Error::conflict(format!("the key '{key}' has got another value meanwhile")));
+                    }
+                };
+                let (key, target) = (key.as_bytes().clone(), CompareTarget::ModRevision(revision));
+                request.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
+                request.success.push(TxnOp::Put(TxnPut { key, value: value.clone(), lease: 0 }));
+            }
+            if request.success.is_empty() || client.txn(&request, WriteOptions::default()).await?.value.succeeded {
+                tally.written += now.written;
+                tally.replaced += now.replaced;
+                tally.same += now.same;
+                tally.skipped += now.skipped;
+                return Ok(());
+            }
+        }
+        Err(Error::contended("somebody else changes the same keys all the time"))
+    }
+}
+
+/// Has the cluster say whether it takes the largest value, where it does not by default. Nothing is written by it.
+async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
+    let largest = entries.iter().max_by_key(|(_, value)| value.len());
+    let Some((key, value)) = largest.filter(|(_, value)| value.len() > VALUE_BYTES_MAX) else { return Ok(()) };
+    let (key, never) = (key.as_bytes().clone(), CompareTarget::Version(JSON_INTEGER_MAX));
+    let put = TxnOp::Put(TxnPut { key: key.clone(), value: value.clone(), lease: 0 });
+    let compare = vec![Compare { key, target: never, op: CompareOperator::Equal }];
+    let request = TxnRequest { compare, success: vec![put], failure: Vec::new() };
+    let taken = client.txn(&request, WriteOptions::default()).await;
+    taken
+        .map(drop)
+        .map_err(|error| Error::from(error).with("nothing was written; --value-bytes-max of the nodes allows more"))
+}
+
+/// What is written at once.
+fn batches(entries: &[Entry]) -> Vec<&[Entry]> {
+    let (mut batches, mut begin, mut bytes) = (Vec::new(), 0, 0);
+    for (at, (key, value)) in entries.iter().enumerate() {
+        let own = key.as_bytes().len() + value.len();
+        if at > begin && (at - begin >= KEYS_AT_ONCE || bytes + own > BYTES_AT_ONCE) {
+            batches.push(&entries[begin..at]);
+            (begin, bytes) = (at, 0);
+        }
+        bytes += own;
+    }
+    if begin < entries.len() {
+        batches.push(&entries[begin..]);
+    }
+    batches
+}

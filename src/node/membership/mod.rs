@@ -252,8 +252,10 @@ impl Membership {
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let cluster = Some(self.transfers.cluster);
         let order = Order { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
+        // After all members have moved, the membership still has the leader's old address.
+        let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
         // Not where votes travel: they may be asked for while this waits for its answer.
-        let call = self.transfers.transport.call(&member.peer_addr, Channel::Forward, encode(&order), deadline);
+        let call = self.transfers.transport.call(&address, Channel::Forward, encode(&order), deadline);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|why| Err(MemberError::Unknown(why))),
             Err(error @ CallError::NoAnswer { .. }) => Err(MemberError::Unknown(error.to_string())),

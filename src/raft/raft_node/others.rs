@@ -14,6 +14,11 @@ impl RaftNode {
         peers.transport.expect(peers.book.expected());
     }
 
+    /// The address at which a member is called: where it was found, or else the one in the membership.
+    pub(crate) fn address_of(&self, id: NodeId) -> Option<String> {
+        self.0.server.read_index.peers.book.address(id)
+    }
+
     /// That another member refuses this node's messages, which one, and why; `None` if none did of late.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {

@@ -28,6 +28,7 @@ mod long_values;
 mod membership;
 mod moving;
 mod old_data;
+mod old_data_11088eb;
 mod open_files;
 mod operator;
 mod partitions;

@@ -1,0 +1,197 @@
+//! Data that the program of commit 11088eb stored opens whole, and then goes to the newest format level.
+//!
+//! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside each data
+//! directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both in
+//! `tests/manual/scenes/all-on.sh`).
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use quorate::state::Level;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::process::{Cluster, Member, PATIENCE, Settings, http};
+
+/// An unpacked fixture, and three nodes beside it that are not started.
+struct Fixture {
+    cluster: Cluster,
+    dir: PathBuf,
+    root_token: String,
+}
+
+impl Fixture {
+    async fn unpack(name: &str, parts: &[&str]) -> Self {
+        let cluster = Cluster::prepare(&Settings::default()).await;
+        let file = format!("{}/tests/fixtures/{name}-11088eb.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let dir = cluster.dir.path().to_owned();
+        let done = Command::new("tar").args(["-xzf", &file, "-C"]).arg(&dir).args(parts).status().unwrap();
+        assert!(done.success(), "tar can't unpack {file}");
+        Self { root_token: fs::read_to_string(dir.join("root.token")).unwrap(), cluster, dir }
+    }
+
+    /// A cluster of one with a directory of `levels-11088eb.tar.gz`, and what the old program answered there.
+    async fn single(name: &str) -> (Self, Value) {
+        let answers = format!("{name}.json");
+        let mut fixture = Self::unpack("levels", &[name, &answers, "root.token"]).await;
+        fixture.keep_first_node();
+        fs::rename(fixture.dir.join(name), &fixture.cluster.nodes[0].dir).unwrap();
+        let answers = fixture.answers(&answers);
+        (fixture, answers)
+    }
+
+    fn keep_first_node(&mut self) {
+        self.cluster.nodes.truncate(1);
+        self.cluster.nodes[0].initial_cluster = None;
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.dir.join(file)).unwrap()
+    }
+
+    fn answers(&self, file: &str) -> Value {
+        serde_json::from_str(&self.read(file)).unwrap()
+    }
+
+    /// Every member answers as the old program did. It may add fields.
+    async fn check(&self, answers: &Value) {
+        for node in &self.cluster.nodes {
+            // Not all of the recorded requests wait until the node has caught up.
+            call(node, Method::GET, "/v1/kv?limit=1", &self.root_token, "").await;
+            for (path, expected) in answers.as_object().unwrap() {
+                let (_, found) = call(node, Method::GET, path, &self.root_token, "").await;
+                assert!(includes(&found, expected), "{} answers {path} with {found}, not {expected}", node.name);
+            }
+        }
+    }
+
+    /// Starts the members, raises the format level, restarts them and writes. The data is checked after each step.
+    async fn check_upgrade(&mut self, mut answers: Value) {
+        self.cluster.start_all().await;
+        self.check(&answers).await;
+        let level = json!({ "level": Level::NEWEST.get() });
+        let raised =
+            call(&self.cluster.nodes[0], Method::POST, "/v1/cluster/level", &self.root_token, &level.to_string()).await;
+        assert_eq!(raised, (200, level.clone()));
+        answers["/v1/status"]["format"] = level;
+        self.check(&answers).await;
+        self.cluster.nodes.iter_mut().for_each(Member::kill);
+        self.cluster.start_all().await;
+        self.check(&answers).await;
+        let (_, written) = call(&self.cluster.nodes[0], Method::PUT, "/v1/kv/new", &self.root_token, "1").await;
+        assert_eq!(written["mod_revision"], answers["/v1/status"]["revision"].as_u64().unwrap() + 1, "{written}");
+    }
+
+    /// Tokens, the password, the quota, the lease, the mirror and the stored response of `cluster-11088eb.tar.gz` are in force.
+    async fn check_rules(&self) {
+        let (node, billing, revoked) = (&self.cluster.nodes[0], self.read("billing.token"), self.read("revoked.token"));
+        let password = json!({ "user": "ada", "password": "correct horse" }).to_string();
+        for (method, path, token, body, status) in [
+            (Method::GET, "/v1/kv/config/colour", "", "", 401),
+            (Method::GET, "/v1/kv/config/colour", &revoked, "", 401),
+            (Method::GET, "/v1/kv/config/colour", &billing, "", 200),
+            (Method::PUT, "/v1/kv/config/colour", &billing, "black", 403),
+            (Method::PUT, "/v1/kv/app/small/2", &billing, "over the quota", 507),
+            (Method::POST, "/v1/leases/77/keepalive", &billing, "", 200),
+            (Method::GET, "/v1/outcomes/first", &billing, "", 200),
+            (Method::PUT, "/v1/kv/shop/1", &self.root_token, "mirrored", 409),
+            (Method::GET, "/v1/kv/config/colour?revision=7", &self.root_token, "", 410),
+            (Method::POST, "/v1/auth/sign-in", "", &password, 201),
+        ] {
+            let (found, answer) = call(node, method, path, token, body).await;
+            assert_eq!(found, status, "{path}: {answer}");
+        }
+        let again = http().put(node.url("/v1/kv/app/once")).bearer_auth(&billing).header("idempotency-key", "first");
+        let again: Value = again.body("once").timeout(PATIENCE).send().await.unwrap().json().await.unwrap();
+        assert_eq!(again["version"], 1, "the repeated write is not applied again: {again}");
+    }
+}
+
+/// The status, and the body if it is JSON.
+async fn call(node: &Member, method: Method, path: &str, token: &str, body: &str) -> (u16, Value) {
+    let request = http().request(method, node.url(path)).header("quorate-timeout", "60s").body(body.to_owned());
+    let request = if token.is_empty() { request } else { request.bearer_auth(token) };
+    let response = request.timeout(PATIENCE).send().await.unwrap();
+    (response.status().as_u16(), response.json().await.unwrap_or_default())
+}
+
+/// Whether `found` equals `expected`, apart from further fields in its objects.
+fn includes(found: &Value, expected: &Value) -> bool {
+    match (found, expected) {
+        (Value::Object(found), Value::Object(expected)) => {
+            expected.iter().all(|(name, field)| found.get(name).is_some_and(|found| includes(found, field)))
+        }
+        (Value::Array(found), Value::Array(expected)) => {
+            found.len() == expected.len() && found.iter().zip(expected).all(|(found, item)| includes(found, item))
+        }
+        _ => found == expected,
+    }
+}
+
+#[tokio::test]
+async fn a_directory_of_each_level_opens_whole_and_goes_to_the_newest_level() {
+    for level in 2..=8 {
+        let (mut fixture, answers) = Fixture::single(&format!("level-{level}")).await;
+        assert_eq!(answers["/v1/status"]["format"]["level"], level);
+        fixture.check_upgrade(answers).await;
+        assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state of level {level} was rebuilt");
+    }
+}
+
+#[tokio::test]
+async fn a_log_that_passes_through_all_levels_replays_to_the_same_state() {
+    let (mut fixture, answers) = Fixture::single("level-8").await;
+    fs::remove_dir_all(fixture.cluster.nodes[0].dir.join("state")).unwrap();
+    fixture.cluster.start_all().await;
+    fixture.check(&answers).await;
+}
+
+#[tokio::test]
+async fn a_member_that_the_key_of_a_mirror_has_crashed_starts_again() {
+    let (mut fixture, answers) = Fixture::single("crashed").await;
+    fixture.check_upgrade(answers).await;
+}
+
+#[tokio::test]
+async fn an_encrypted_cluster_with_every_feature_opens_whole_and_goes_to_the_newest_level() {
+    let mut fixture = Fixture::unpack("cluster", &[]).await;
+    let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
+    fixture.cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push(key.clone()));
+    fixture.check_upgrade(fixture.answers("cluster.json")).await;
+    fixture.check_rules().await;
+}
+
+/// Restores from a part of `cluster-11088eb.tar.gz`.
+async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
+    let mut fixture = Fixture::unpack("cluster", &[]).await;
+    fixture.keep_first_node();
+    let node = &fixture.cluster.nodes[0];
+    fs::remove_dir_all(&node.dir).unwrap();
+    let done = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["restore", "--yes", "--bump-revision=0", "--name=n1", "--peer-addr", &node.peer_addr, "--data-dir"])
+        .arg(&node.dir)
+        .args(from(&fixture.dir))
+        .output()
+        .unwrap();
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    // It is another cluster, whose syncs are paused.
+    let mut answers = fixture.answers("cluster.json");
+    answers["/v1/status"].as_object_mut().unwrap().retain(|name, _| name != "cluster_id" && name != "state_hash");
+    answers["/v1/syncs"]["syncs"].as_array_mut().unwrap().iter_mut().for_each(|sync| sync["state"] = json!("paused"));
+    fixture.check_upgrade(answers).await;
+    fixture.check_rules().await;
+}
+
+#[tokio::test]
+async fn an_archive_with_every_feature_is_restored() {
+    let flags = |dir: &Path| {
+        vec![format!("--from=file://{}/archive", dir.display()), format!("--identity={}/key.txt", dir.display())]
+    };
+    check_restored(flags).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_file_with_every_feature_is_restored() {
+    check_restored(|dir| vec![format!("--from={}/saved.snapshot", dir.display())]).await;
+}

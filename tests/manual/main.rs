@@ -29,6 +29,7 @@ macro_rules! scenes {
 }
 
 scenes! {
+    "all-on" => the_runbooks_work_with_every_feature_on_after_an_upgrade,
     "backups" => what_is_saved_and_archived_comes_back,
     "data" => data_comes_in_and_goes_out,
     "deploy" => a_cluster_is_started_and_changed_while_it_serves,

@@ -1,7 +1,7 @@
 //! Where a scene is played: the manual's machines as addresses on loopback and as folders, and those whom they call.
 //!
 //! Guarantees: no block is run in which an absolute path or a foreign host is left; nothing of the caller's environment but
-//! `PATH` reaches it; all its processes end with the test. Leaves out: what stands in for systemd (`stage.sh`).
+//! `PATH` and [`OLD_PROGRAM`] reaches it; all its processes end with the test. Leaves out: what stands in for systemd (`stage.sh`).
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -26,6 +26,9 @@ use crate::pages::{self, Block, root};
 
 /// How long a scene may take on a machine that is busy.
 const SCENE_MAX: Duration = Duration::from_secs(240);
+
+/// Names the program of the last release, for a scene that upgrades from it.
+const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";
 
 /// What the names of the manual stand for, replaced in this order. Machine N is 127.0.7.N; `stage.sh` and the scenes set the variables.
 const NAMES: &[(&str, &str)] = &[
@@ -149,6 +152,7 @@ pub(crate) fn play(name: &str) {
     let ports = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     write_scene(name, site, &ports);
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
+    let old_program = std::env::var_os(OLD_PROGRAM).filter(|program| !program.is_empty());
     let (others, (keyboard, input)) = (others(site), terminal());
     let mut bash = Command::new("bash")
         .args(["-eu", "scene.sh"])
@@ -156,6 +160,7 @@ pub(crate) fn play(name: &str) {
         .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
         .envs([("SITE", site), ("HOME", site), ("TMPDIR", site), ("REPOSITORY", root())])
         .envs([("OTHERS", others.url.clone()), ("WEB_TOKEN", web_token(site))])
+        .envs(old_program.map(|program| (OLD_PROGRAM, fs::canonicalize(program).expect("the old program exists"))))
         .current_dir(site)
         .stdin(input)
         .stdout(keyboard)

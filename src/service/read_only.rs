@@ -7,7 +7,6 @@ use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
 use crate::state::{INLINE_COST_MAX, Rejection, Txn, TxnReply};
-use crate::storage;
 
 impl Service {
     /// Runs a transaction that [is read-only](Txn::is_read_only).
@@ -37,6 +36,6 @@ impl Service {
 }
 
 /// A rejection is reported as if the transaction had gone through the log.
-fn settle<T>(outcome: Result<Result<T, Rejection>, storage::Error>) -> Result<T, ServiceError> {
-    Ok(outcome.map_err(ReadError::from)?.map_err(WriteError::Rejected)?)
+fn settle<T>(outcome: Result<Result<T, Rejection>, impl Into<ReadError>>) -> Result<T, ServiceError> {
+    Ok(outcome.map_err(|error| ServiceError::Read(error.into()))?.map_err(WriteError::Rejected)?)
 }

@@ -12,6 +12,7 @@ pub mod codec;
 pub mod config;
 pub mod encryption;
 pub mod host;
+pub mod latest_value;
 mod migrate;
 mod net;
 pub mod node;
@@ -22,11 +23,14 @@ pub mod state;
 pub mod storage;
 mod sync;
 pub mod telemetry;
+#[cfg(test)]
+mod test_support;
 pub mod tls;
 pub mod transport;
 pub mod types;
-pub mod watch;
 pub mod workload;
 
+#[doc(hidden)]
+pub use latest_value as watch;
 #[doc(hidden)]
 pub use sync::keep_feeds;

@@ -2,7 +2,7 @@
 //!
 //! Leaves out at the port: endpoints that have a node call an address. Their bodies are only parsed here.
 
-#[path = "../src/codec/fuzz.rs"]
+#[path = "../src/test_support/fuzz.rs"]
 mod fuzz;
 mod support;
 

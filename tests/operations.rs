@@ -1,7 +1,7 @@
 //! The page about monitoring against the program: every metric that a node tells stands there, and no other.
 //!
 //! Method: a cluster does a little of everything, then all its `/metrics` are read. Leaves out: whether what the page says of
-//! them is right, and pages with tables that are made from the code (`codec::pages`).
+//! them is right, and pages with tables that are made from the code (`test_support::pages`).
 
 #[path = "support/http.rs"]
 #[allow(dead_code, reason = "only plain requests are needed here")]

@@ -22,10 +22,11 @@ struct Room {
 }
 
 /// Everything below the edge, for the rooms that may use all of it.
-const CORE: [&str; 14] = [
+const CORE: &[&str] = &[
     "types",
     "codec",
     "host",
+    "latest_value",
     "watch",
     "clock",
     "audit",
@@ -41,10 +42,11 @@ const CORE: [&str; 14] = [
 
 /// The layers, lowest first. docs/architecture.md tells the reasons; a change here is a change there.
 const ROOMS: &[Room] = &[
+    Room { name: "test_support", may_use: &[], crates: &[] },
     Room { name: "types", may_use: &[], crates: &[] },
     Room { name: "codec", may_use: &["types"], crates: &[] },
     Room { name: "host", may_use: &["types"], crates: &[] },
-    Room { name: "watch", may_use: &[], crates: &[] },
+    Room { name: "latest_value", may_use: &[], crates: &[] },
     Room { name: "net", may_use: &["host"], crates: &[] },
     Room { name: "clock", may_use: &["types", "host"], crates: &[] },
     Room { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
@@ -72,6 +74,7 @@ const ROOMS: &[Room] = &[
             "types",
             "codec",
             "host",
+            "latest_value",
             "watch",
             "clock",
             "telemetry",
@@ -84,13 +87,13 @@ const ROOMS: &[Room] = &[
     },
     Room {
         name: "backup",
-        may_use: &["types", "codec", "host", "watch", "clock", "encryption", "storage", "state", "tls"],
+        may_use: &["types", "codec", "host", "latest_value", "watch", "clock", "encryption", "storage", "state", "tls"],
         crates: &["object_store", "age", "croner"],
     },
-    Room { name: "node", may_use: &CORE, crates: &[] },
+    Room { name: "node", may_use: CORE, crates: &[] },
     Room {
         name: "service",
-        may_use: &["types", "codec", "host", "watch", "net", "clock", "audit", "state", "node"],
+        may_use: &["types", "codec", "host", "latest_value", "watch", "net", "clock", "audit", "state", "node"],
         crates: &["jsonwebtoken", "argon2"],
     },
     Room {
@@ -132,6 +135,7 @@ const ROOMS: &[Room] = &[
             "types",
             "codec",
             "host",
+            "latest_value",
             "watch",
             "clock",
             "tls",

@@ -6,13 +6,10 @@
 //! each room that has a format owns its versions.
 
 pub mod framed;
-#[cfg(test)]
-pub(crate) mod fuzz;
-#[cfg(test)]
-pub(crate) mod golden;
 pub mod ordered;
-#[cfg(test)]
-pub(crate) mod pages;
 pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;
+
+#[cfg(test)]
+pub(crate) use crate::test_support::{fuzz, golden, pages};

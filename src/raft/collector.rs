@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::leadership::{Leader, Leadership};
 use super::log_store::LogStore;
-use super::state_store::StateAccess;
+use super::store::state_store::StateAccess;
 use super::types::TypeConfig;
 use crate::clock;
 

@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::engine_home::Engines;
 use super::log_store::LogConfig;
+use super::store::generations::Engines;
 use crate::state::StateConfig;
 
 /// Below this the network is taken for a local one.

@@ -6,15 +6,15 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::watch;
+use crate::latest_value;
 
 /// A shared flag with a reason. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Fatal(Arc<watch::Sender<Option<String>>>);
+pub struct Fatal(Arc<latest_value::Sender<Option<String>>>);
 
 impl Default for Fatal {
     fn default() -> Self {
-        Self(Arc::new(watch::Sender::new(None)))
+        Self(Arc::new(latest_value::Sender::new(None)))
     }
 }
 

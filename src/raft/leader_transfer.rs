@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use super::leadership::{Leader, Leadership};
-use super::state_store::StateStore;
+use super::store::state_store::StateStore;
 use super::types::TypeConfig;
 use crate::clock::Instant;
 use crate::types::NodeId;

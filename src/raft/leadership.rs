@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use super::membership_change::Roster;
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
+use crate::latest_value;
 use crate::types::{Member, NodeId, Term};
-use crate::watch;
 
 /// Who leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,12 +55,12 @@ pub(super) struct Leadership {
     /// When this node last began to hand over, as `heard_ms`.
     handed_ms: Arc<AtomicU64>,
     /// Whether this node leads and has lost its quorum, as far as [`Self::watch_quorum`] found.
-    lost: Arc<watch::Sender<bool>>,
+    lost: Arc<latest_value::Sender<bool>>,
 }
 
 impl Leadership {
     pub(super) fn new(me: NodeId, metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Self {
-        let lost = Arc::new(watch::Sender::new(false));
+        let lost = Arc::new(latest_value::Sender::new(false));
         let never = || Arc::new(AtomicU64::new(NEVER));
         Self { me, metrics, heard_ms: never(), epoch: clock::now(), handed_ms: never(), lost }
     }
@@ -122,7 +122,7 @@ impl Leadership {
     }
 
     /// Whether this node leads, but has lost its quorum, and when that changes.
-    pub(super) fn lost_quorum(&self) -> watch::Receiver<bool> {
+    pub(super) fn lost_quorum(&self) -> latest_value::Receiver<bool> {
         self.lost.subscribe()
     }
 

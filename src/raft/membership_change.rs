@@ -16,7 +16,7 @@ use openraft::raft::Precondition;
 
 use tokio_util::task::TaskTracker;
 
-use super::state_store::StateStore;
+use super::store::state_store::StateStore;
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::clock::Instant;
 use crate::types::{LogPosition, Member, NodeId};

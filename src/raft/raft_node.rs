@@ -16,36 +16,36 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::address_book::AddressBook;
-use super::clocks::Clocks;
 use super::collector::RaftCollector;
 use super::config::{RaftConfig, Timers};
-use super::engine_home::EngineHome;
 use super::fatal::Fatal;
-use super::forgetting::Acknowledged;
 use super::leader_transfer::{LeaderMover, MoveError, TransferMetrics};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
 use super::log_store::{LogError, LogStore};
 use super::maintenance::{Maintenance, watch_leadership};
 use super::membership_change::{self, ChangeError, Roster};
 use super::metrics::{ProposerMetrics, StateMetrics};
-use super::network::{NetworkFactory, Peers, Quorum};
-use super::packing::{Packer, PackingMetrics, Unpacker};
+use super::proposer::clocks::Clocks;
 use super::proposer::{ProposeError, Proposer};
-use super::read_barrier::{BarrierError, ReadBarrier, ReadIndexSource};
-use super::server::PeerServer;
-use super::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-use super::snapshot_transfer::{LogHolds, Outgoing, Receiver, TransferMetrics as SnapshotTransferMetrics};
-use super::startup::{StartupError, open_machine};
-use super::state_store::{AppliedTo, StateAccess, StateStore};
+use super::read::barrier::{BarrierError, ReadBarrier, ReadIndexSource};
+use super::replication::address_book::AddressBook;
+use super::replication::compression::{Packer, PackingMetrics, Unpacker};
+use super::replication::lost_entries::Acknowledged;
+use super::replication::network::{NetworkFactory, Peers, Quorum};
+use super::replication::server::PeerServer;
+use super::replication::snapshot_transfer::{LogHolds, Outgoing, Receiver, TransferMetrics as SnapshotTransferMetrics};
+use super::store::generations::EngineHome;
+use super::store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use super::store::startup::{StartupError, open_machine};
+use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::latest_value;
 use crate::state::{Command, Level, Mirrors, Outcome, Quotas, StateReader, Targets, Users};
 use crate::telemetry::Metrics;
 use crate::transport::{PeerHandler, Transport};
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Term, Turn};
-use crate::watch;
 
 /// Why consensus can't start.
 #[derive(Debug, thiserror::Error)]
@@ -284,43 +284,43 @@ impl RaftNode {
 
     /// News of what is applied here.
     #[must_use]
-    pub fn applied(&self) -> watch::Receiver<AppliedTo> {
+    pub fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.0.state.applied()
     }
 
     /// News of the places for backups that are declared, as of what is applied here.
     #[must_use]
-    pub fn targets(&self) -> watch::Receiver<Targets> {
+    pub fn targets(&self) -> latest_value::Receiver<Targets> {
         self.0.state.targets()
     }
 
     /// The format level of the cluster, as far as it is applied here.
     #[must_use]
-    pub fn levels(&self) -> watch::Receiver<Level> {
+    pub fn levels(&self) -> latest_value::Receiver<Level> {
         self.0.state.levels()
     }
 
     /// The quotas, as of when one was last declared, counted or removed; [`Self::reader`] tells what is used.
     #[must_use]
-    pub fn quotas(&self) -> watch::Receiver<Quotas> {
+    pub fn quotas(&self) -> latest_value::Receiver<Quotas> {
         self.0.state.quotas()
     }
 
     /// Who there is and what they may, as of when that was last changed.
     #[must_use]
-    pub fn users(&self) -> &watch::Receiver<Users> {
+    pub fn users(&self) -> &latest_value::Receiver<Users> {
         self.0.state.users()
     }
 
     /// What is kept as it is in other clusters, as of what is applied here.
     #[must_use]
-    pub fn mirrors(&self) -> watch::Receiver<Mirrors> {
+    pub fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
         self.0.state.mirrors()
     }
 
     /// News of internal records, such as leases, as of what is applied here.
     #[must_use]
-    pub fn turns(&self) -> watch::Receiver<Turn> {
+    pub fn turns(&self) -> latest_value::Receiver<Turn> {
         self.0.state.turns()
     }
 

@@ -15,7 +15,7 @@ use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver,
 use openraft::{OptionalSend, OptionalSync, TokioRuntime};
 
 use crate::host;
-use crate::watch;
+use crate::latest_value;
 
 /// The runtime of openraft's tasks.
 #[derive(Debug)]
@@ -123,11 +123,11 @@ pub struct HouseWatch;
 
 /// Sends into one.
 #[derive(Debug)]
-pub struct HouseSender<T>(watch::Sender<T>);
+pub struct HouseSender<T>(latest_value::Sender<T>);
 
 /// Sees what was sent into one.
 #[derive(Debug)]
-pub struct HouseReceiver<T>(watch::Receiver<T>);
+pub struct HouseReceiver<T>(latest_value::Receiver<T>);
 
 impl<T> Clone for HouseSender<T> {
     fn clone(&self) -> Self {
@@ -144,10 +144,10 @@ impl<T> Clone for HouseReceiver<T> {
 impl Watch for HouseWatch {
     type Sender<T: OptionalSend + OptionalSync> = HouseSender<T>;
     type Receiver<T: OptionalSend + OptionalSync> = HouseReceiver<T>;
-    type Ref<'a, T: OptionalSend + 'a> = watch::Ref<'a, T>;
+    type Ref<'a, T: OptionalSend + 'a> = latest_value::Ref<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Self::Sender<T>, Self::Receiver<T>) {
-        let (sender, receiver) = watch::channel(init);
+        let (sender, receiver) = latest_value::channel(init);
         (HouseSender(sender), HouseReceiver(receiver))
     }
 }
@@ -164,7 +164,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<HouseWatch, T> for HouseSender<
         self.0.send_if_modified(modify)
     }
 
-    fn borrow_watched(&self) -> watch::Ref<'_, T> {
+    fn borrow_watched(&self) -> latest_value::Ref<'_, T> {
         self.0.borrow()
     }
 
@@ -178,11 +178,11 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<HouseWatch, T> for HouseRecei
         self.0.changed().await.map_err(|_| RecvError(()))
     }
 
-    fn borrow_watched(&self) -> watch::Ref<'_, T> {
+    fn borrow_watched(&self) -> latest_value::Ref<'_, T> {
         self.0.borrow()
     }
 
-    fn borrow_and_update(&mut self) -> watch::Ref<'_, T> {
+    fn borrow_and_update(&mut self) -> latest_value::Ref<'_, T> {
         self.0.borrow_and_update()
     }
 }

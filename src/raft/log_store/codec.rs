@@ -22,7 +22,7 @@ use raft_log::codeq::{Decode, Encode};
 
 use super::flush::Flushed;
 use crate::encryption::{self, Keyring};
-use crate::raft::membership::of_v1;
+use crate::raft::store::membership::of_v1;
 use crate::raft::types::{Entry, LeaderId, Payload, Vote};
 use crate::types::{LogIndex, LogPosition, MemberV1, NodeId, Term};
 

@@ -14,18 +14,18 @@ use super::end_mark::EndMark;
 use super::metrics::LogMetrics;
 use super::origins::Origins;
 use crate::clock::{self, Instant};
+use crate::latest_value;
 use crate::raft::types::TypeConfig;
-use crate::watch;
 
 /// Why the log can no longer be written; `None` while it can. Once set it stays, and the process must end: after a
 /// failed fsync the page cache can't be believed (D16).
-pub(in crate::raft) type Fatal = watch::Receiver<Option<Arc<str>>>;
+pub(in crate::raft) type Fatal = latest_value::Receiver<Option<Arc<str>>>;
 
 /// What the pieces on their way to the disk have in common.
 #[derive(Debug)]
 pub(super) struct FlushContext {
     pub(super) metrics: LogMetrics,
-    pub(super) fatal: watch::Sender<Option<Arc<str>>>,
+    pub(super) fatal: latest_value::Sender<Option<Arc<str>>>,
     /// `None` for a log in memory, or where the mark can't be written.
     pub(super) mark: Option<EndMark>,
     pub(super) origins: Arc<Origins>,

@@ -70,9 +70,9 @@ pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;
 
 use crate::encryption;
+use crate::latest_value;
 use crate::raft::types::Entry;
 use crate::types::{LogIndex, LogPosition, Term};
-use crate::watch;
 use enabling::EnablingEntries;
 use end_mark::EndMark;
 use flush::FlushContext;
@@ -306,7 +306,8 @@ impl LogStore {
             LogMedium::Memory(_) => None,
         };
         let origins = Arc::new(Origins::new(dir));
-        let context = FlushContext { metrics: LogMetrics::default(), fatal: watch::Sender::new(None), mark, origins };
+        let context =
+            FlushContext { metrics: LogMetrics::default(), fatal: latest_value::Sender::new(None), mark, origins };
         let inner = Inner {
             dir: dir.to_owned(),
             created: !exists,

@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn fuzzed_chunks_are_read_or_refused() {
         let chunk = include_bytes!("../../../tests/fixtures/raft-log-v2/r-00_000_000_000_000_000_000.wal");
-        crate::codec::fuzz::run([chunk], |bytes| {
+        crate::test_support::fuzz::run([chunk], |bytes| {
             let _ = scan(bytes);
             decode(bytes).is_ok()
         });

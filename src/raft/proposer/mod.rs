@@ -21,20 +21,22 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
+use self::sizes::{payload_bytes, reply_weight};
 use super::config::Timers;
 use super::leadership::{Leader, Leadership};
 use super::log_store::FlushTime;
 use super::metrics::ProposerMetrics;
-use super::network::Peers;
-use super::payload::{payload_bytes, reply_weight};
-use super::state_store::StateStore;
+use super::replication::network::Peers;
+use super::store::state_store::StateStore;
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
 use crate::state::{Command, Outcome};
 use crate::types::NodeId;
 
+pub(super) mod clocks;
 mod rounds;
 mod sender;
+pub(super) mod sizes;
 
 /// The most groups of commands that wait; one more is refused at once.
 const WAITING_MAX: usize = 16_384;

@@ -9,10 +9,10 @@ use openraft::error::{ClientWriteError, RaftError};
 
 use super::{Group, ProposeError};
 use crate::clock;
-use crate::raft::messages::{ForwardRefusal, Request, Response};
 use crate::raft::metrics::ProposerMetrics;
-use crate::raft::network::{Peers, unexpected};
-use crate::raft::state_store::StateStore;
+use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
+use crate::raft::replication::network::{Peers, unexpected};
+use crate::raft::store::state_store::StateStore;
 use crate::raft::types::TypeConfig;
 use crate::state::{Batch, Command, Outcome};
 use crate::transport::Channel;

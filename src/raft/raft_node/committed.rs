@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 
 use super::RaftNode;
 use crate::raft::log_store::{LogError, LogStore};
-use crate::raft::membership::encode_membership;
+use crate::raft::store::membership::encode_membership;
 use crate::raft::types::{Entry, StoredMembership};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{LogIndex, LogPosition};

@@ -3,7 +3,7 @@
 //! Guarantees: nothing here decides anything. Leaves out: finding it out (`refusals`, `forgetting`; for addresses `node`).
 
 use super::RaftNode;
-use crate::raft::forgetting::Forgetful;
+use crate::raft::replication::lost_entries::Forgetful;
 use crate::types::NodeId;
 
 impl RaftNode {

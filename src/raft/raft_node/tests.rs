@@ -48,8 +48,8 @@ fn steady() -> Timers {
 struct Gate {
     inner: Arc<dyn PeerHandler>,
     /// Calls of a channel behind the first so many.
-    held: watch::Sender<Option<(Channel, u64)>>,
-    lost: watch::Sender<Option<Channel>>,
+    held: latest_value::Sender<Option<(Channel, u64)>>,
+    lost: latest_value::Sender<Option<Channel>>,
     calls: [AtomicU64; Channel::ALL.len()],
     bytes: [AtomicU64; Channel::ALL.len()],
 }
@@ -247,8 +247,8 @@ impl Cluster {
         node.keep_log_behind(None);
         let gate = Gate {
             inner: node.handler(),
-            held: watch::Sender::new(None),
-            lost: watch::Sender::new(None),
+            held: latest_value::Sender::new(None),
+            lost: latest_value::Sender::new(None),
             calls: Default::default(),
             bytes: Default::default(),
         };

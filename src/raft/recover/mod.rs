@@ -32,8 +32,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::log_store::{LogError, LostEnd};
-use super::membership::MembershipError;
-use super::snapshot_store::SnapshotStoreError;
+use super::store::membership::MembershipError;
+use super::store::snapshot_store::SnapshotStoreError;
 use crate::state::LoadError;
 use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;

@@ -10,7 +10,7 @@ use openraft::EntryPayload;
 
 use super::{Counted, DataSource, RecoverError, Survey, SurveyedSnapshot};
 use crate::raft::log_store::{LogConfig, LogStore, LostEnd, READ_BYTES_MAX};
-use crate::raft::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
+use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
 use crate::raft::types::{Entry, Membership};
 use crate::state::snapshot::{self, SnapshotError};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, WallTime};

@@ -3,7 +3,7 @@
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::raft::standing::standing;
+use crate::raft::read::confirmation::standing;
 use crate::transport::memory::MemoryTransport;
 use crate::transport::{CallError, Pipe};
 
@@ -12,7 +12,7 @@ use crate::transport::{CallError, Pipe};
 struct Held {
     calls: MemoryTransport,
     /// Whose answers.
-    of: Arc<watch::Sender<BTreeSet<String>>>,
+    of: Arc<latest_value::Sender<BTreeSet<String>>>,
     /// By member: requests that went there through pipes, and answers that are back from there, held or not.
     counted: Arc<parking_lot::Mutex<BTreeMap<String, [u64; 2]>>>,
 }

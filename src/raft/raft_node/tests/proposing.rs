@@ -1,8 +1,8 @@
 //! The proposer: merging, limits, deadlines, forwarding, lost quorums and moved leaderships.
 
 use super::*;
-use crate::raft::messages::{ForwardRefusal, Request, Response};
 use crate::raft::proposer::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
+use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
 use crate::state::Batch;
 use crate::types::LogIndex;
 

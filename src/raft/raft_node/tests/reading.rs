@@ -1,7 +1,7 @@
 //! Read barriers: what they prove, how few rounds they take, and what they say when they can't.
 
 use super::*;
-use crate::raft::messages::{Request, Response};
+use crate::raft::replication::messages::{Request, Response};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_readers_share_few_rounds() {

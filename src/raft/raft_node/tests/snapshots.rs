@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};
-use crate::raft::messages::{Request, Response, SnapshotOffer};
+use crate::raft::replication::messages::{Request, Response, SnapshotOffer};
 use crate::raft::types::Vote;
 use crate::state::snapshot;
 
@@ -263,7 +263,7 @@ async fn a_snapshot_that_came_through_the_log_meanwhile_counts_once_that_is_flus
     let mut config = cluster.config(3);
     config.log.medium = LogMedium::Memory(log.clone());
     // Its disk works for as long as it is not stopped.
-    let (works, _) = watch::channel(true);
+    let (works, _) = latest_value::channel(true);
     let disk = {
         let (log, mut works) = (log.clone(), works.subscribe());
         tokio::spawn(async move {

@@ -6,7 +6,7 @@ use crate::raft::MoveError;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leadership_moves_to_each_member_and_no_write_fails() {
     let cluster = Cluster::start(3).await;
-    let (stop, stopped) = watch::channel(false);
+    let (stop, stopped) = latest_value::channel(false);
     let writers: Vec<_> = [1, 2, 3, 1, 2, 3]
         .into_iter()
         .enumerate()

@@ -11,8 +11,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
 
 use crate::raft::log_store::{LogConfig, LogStore};
-use crate::raft::membership::encode_membership;
-use crate::raft::snapshot_store::{SnapshotHandle, SnapshotStore};
+use crate::raft::store::membership::encode_membership;
+use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
 use crate::state::{Batch, Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::types::{LogId, TypeConfig, Vote};
 use crate::clock;
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::types::{LogIndex, NodeId, WallTime};
 
 /// A member that has forgotten something.
@@ -33,7 +33,7 @@ pub struct Forgetful {
 
 /// What each member has acknowledged to this leader, and who has forgotten some of it.
 #[derive(Debug, Default)]
-pub(super) struct Acknowledged {
+pub(in crate::raft) struct Acknowledged {
     /// To whom, and up to where.
     upto: Mutex<BTreeMap<NodeId, (Vote, LogId)>>,
     forgetful: Mutex<BTreeMap<NodeId, Forgetful>>,
@@ -42,7 +42,7 @@ pub(super) struct Acknowledged {
 
 /// An append that is about to be sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Question {
+pub(in crate::raft) struct Question {
     to: NodeId,
     vote: Vote,
     prev: Option<LogId>,
@@ -52,7 +52,7 @@ pub(super) struct Question {
 }
 
 impl Acknowledged {
-    pub(super) fn register(registry: &mut Registry) -> Self {
+    pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let this = Self::default();
         let help = "Times that a member was found to have forgotten entries which it had acknowledged to this node";
         registry.register("raft_acknowledged_lost", help, this.found.clone());
@@ -60,13 +60,13 @@ impl Acknowledged {
     }
 
     /// To be called before it is sent: `last` is the last entry that it carries, or `prev` if it carries none.
-    pub(super) fn ask(&self, to: NodeId, vote: Vote, prev: Option<LogId>, last: Option<LogId>) -> Question {
+    pub(in crate::raft) fn ask(&self, to: NodeId, vote: Vote, prev: Option<LogId>, last: Option<LogId>) -> Question {
         let known = self.upto.lock().get(&to).filter(|(of, _)| *of == vote).map(|(_, upto)| *upto);
         Question { to, vote, prev, last, known }
     }
 
     /// What the member has answered.
-    pub(super) fn answered(&self, question: &Question, answer: &AppendEntriesResponse<TypeConfig>) {
+    pub(in crate::raft) fn answered(&self, question: &Question, answer: &AppendEntriesResponse<TypeConfig>) {
         let Question { to, vote, prev, last, known } = *question;
         let has = match answer {
             AppendEntriesResponse::Success => last,
@@ -113,7 +113,7 @@ impl Acknowledged {
     }
 
     /// Those that were noticed in this life of this node.
-    pub(super) fn forgetful(&self) -> Vec<Forgetful> {
+    pub(in crate::raft) fn forgetful(&self) -> Vec<Forgetful> {
         self.forgetful.lock().values().copied().collect()
     }
 }

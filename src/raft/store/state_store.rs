@@ -16,24 +16,24 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
-use super::background;
 use super::checkpoint::CheckpointThread;
-use super::engine_home::{EngineHome, Generation};
-use super::fatal::Fatal;
-use super::log_store::Origins;
+use super::generations::{EngineHome, Generation};
 use super::membership::{decode_membership, encode_membership};
-use super::metrics::StateMetrics;
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
 use super::startup::{Started, load_snapshot};
-use super::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::clock;
 use crate::host;
+use crate::latest_value;
+use crate::raft::background;
+use crate::raft::fatal::Fatal;
+use crate::raft::log_store::Origins;
+use crate::raft::metrics::StateMetrics;
+use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::state::{
     Applied, Batch, Command, INLINE_COST_MAX, Level, Mirrors, Outcome, PinnedState, Quotas, StateConfig, StateMachine,
     StateReader, Targets, Users,
 };
 use crate::types::{LogPosition, Revision, Turn};
-use crate::watch;
 
 /// Pause before a snapshot is tried again that found no room on the disk. Tests have less time.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
@@ -57,54 +57,54 @@ impl From<&Applied> for AppliedTo {
 
 /// What others may use of the state while openraft owns it.
 #[derive(Clone)]
-pub(super) struct StateAccess {
+pub(in crate::raft) struct StateAccess {
     reader: Arc<ArcSwap<StateReader>>,
-    applied: watch::Receiver<AppliedTo>,
-    targets: watch::Receiver<Targets>,
-    levels: watch::Receiver<Level>,
-    quotas: watch::Receiver<Quotas>,
-    turns: watch::Receiver<Turn>,
-    users: watch::Receiver<Users>,
-    mirrors: watch::Receiver<Mirrors>,
-    pub(super) snapshots: Arc<SnapshotStore>,
+    applied: latest_value::Receiver<AppliedTo>,
+    targets: latest_value::Receiver<Targets>,
+    levels: latest_value::Receiver<Level>,
+    quotas: latest_value::Receiver<Quotas>,
+    turns: latest_value::Receiver<Turn>,
+    users: latest_value::Receiver<Users>,
+    mirrors: latest_value::Receiver<Mirrors>,
+    pub(in crate::raft) snapshots: Arc<SnapshotStore>,
 }
 
 impl StateAccess {
-    pub(super) fn reader(&self) -> Arc<StateReader> {
+    pub(in crate::raft) fn reader(&self) -> Arc<StateReader> {
         self.reader.load_full()
     }
 
-    pub(super) fn applied(&self) -> watch::Receiver<AppliedTo> {
+    pub(in crate::raft) fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.applied.clone()
     }
 
-    pub(super) fn targets(&self) -> watch::Receiver<Targets> {
+    pub(in crate::raft) fn targets(&self) -> latest_value::Receiver<Targets> {
         self.targets.clone()
     }
 
-    pub(super) fn levels(&self) -> watch::Receiver<Level> {
+    pub(in crate::raft) fn levels(&self) -> latest_value::Receiver<Level> {
         self.levels.clone()
     }
 
-    pub(super) fn quotas(&self) -> watch::Receiver<Quotas> {
+    pub(in crate::raft) fn quotas(&self) -> latest_value::Receiver<Quotas> {
         self.quotas.clone()
     }
 
-    pub(super) fn turns(&self) -> watch::Receiver<Turn> {
+    pub(in crate::raft) fn turns(&self) -> latest_value::Receiver<Turn> {
         self.turns.clone()
     }
 
-    pub(super) fn users(&self) -> &watch::Receiver<Users> {
+    pub(in crate::raft) fn users(&self) -> &latest_value::Receiver<Users> {
         &self.users
     }
 
-    pub(super) fn mirrors(&self) -> watch::Receiver<Mirrors> {
+    pub(in crate::raft) fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
         self.mirrors.clone()
     }
 }
 
 /// The single writer of the state.
-pub(super) struct StateStore {
+pub(in crate::raft) struct StateStore {
     /// Shared only with the thread that applies a costly entry, while this waits for it: the lock is never contended.
     machine: Arc<Mutex<StateMachine>>,
     membership: StoredMembership,
@@ -114,20 +114,20 @@ pub(super) struct StateStore {
     origins: Arc<Origins>,
     config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
-    applied: watch::Sender<AppliedTo>,
-    targets: watch::Sender<Targets>,
-    levels: watch::Sender<Level>,
-    quotas: watch::Sender<Quotas>,
-    turns: watch::Sender<Turn>,
-    users: watch::Sender<Users>,
-    mirrors: watch::Sender<Mirrors>,
+    applied: latest_value::Sender<AppliedTo>,
+    targets: latest_value::Sender<Targets>,
+    levels: latest_value::Sender<Level>,
+    quotas: latest_value::Sender<Quotas>,
+    turns: latest_value::Sender<Turn>,
+    users: latest_value::Sender<Users>,
+    mirrors: latest_value::Sender<Mirrors>,
     snapshots: Arc<SnapshotStore>,
     metrics: StateMetrics,
     fatal: Fatal,
 }
 
 impl StateStore {
-    pub(super) fn new(
+    pub(in crate::raft) fn new(
         started: Started,
         home: EngineHome,
         origins: Arc<Origins>,
@@ -141,13 +141,13 @@ impl StateStore {
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint = checkpoints_of(&machine, &generation, metrics.clone(), fatal.clone())?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
-        let (applied, applied_rx) = watch::channel(machine.applied().into());
-        let (targets, targets_rx) = watch::channel(machine.applied().targets.alone());
-        let (levels, levels_rx) = watch::channel(machine.applied().level);
-        let (quotas, quotas_rx) = watch::channel(machine.applied().quotas.clone());
-        let (turns, turns_rx) = watch::channel(machine.applied().internal.turn);
-        let (users, users_rx) = watch::channel(machine.applied().users.clone());
-        let (mirrors, mirrors_rx) = watch::channel(machine.applied().mirrors.clone());
+        let (applied, applied_rx) = latest_value::channel(machine.applied().into());
+        let (targets, targets_rx) = latest_value::channel(machine.applied().targets.alone());
+        let (levels, levels_rx) = latest_value::channel(machine.applied().level);
+        let (quotas, quotas_rx) = latest_value::channel(machine.applied().quotas.clone());
+        let (turns, turns_rx) = latest_value::channel(machine.applied().internal.turn);
+        let (users, users_rx) = latest_value::channel(machine.applied().users.clone());
+        let (mirrors, mirrors_rx) = latest_value::channel(machine.applied().mirrors.clone());
         let access = StateAccess {
             reader: reader.clone(),
             applied: applied_rx,
@@ -323,13 +323,13 @@ impl StateStore {
 
     /// Moves everything applied to the engine.
     #[cfg(test)]
-    pub(super) async fn checkpoint_now(&self) {
+    pub(in crate::raft) async fn checkpoint_now(&self) {
         self.checkpoint.make_room().await;
     }
 
     /// The same, and removes all that can go.
     #[cfg(test)]
-    pub(super) fn settle(&self) {
+    pub(in crate::raft) fn settle(&self) {
         let checkpointer = self.machine.lock().checkpointer();
         checkpointer.run().unwrap();
         // Twice in a row: each step waits for the one that the thread is at, which may bring more.
@@ -341,13 +341,13 @@ impl StateStore {
     }
 
     #[cfg(test)]
-    pub(super) fn size_on_disk(&self) -> u64 {
+    pub(in crate::raft) fn size_on_disk(&self) -> u64 {
         crate::storage::Engine::size_on_disk(&*self.generation).unwrap()
     }
 
     /// Lets go of the engine, so that it can be opened again.
     #[cfg(test)]
-    pub(super) async fn close(self) {
+    pub(in crate::raft) async fn close(self) {
         self.checkpoint.end().await;
     }
 
@@ -420,7 +420,7 @@ fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
 }
 
 /// Writes one snapshot of a state that was pinned between two applies.
-pub(super) struct SnapshotBuilder {
+pub(in crate::raft) struct SnapshotBuilder {
     pinned: Option<PinnedState>,
     reader: Arc<ArcSwap<StateReader>>,
     snapshots: Arc<SnapshotStore>,

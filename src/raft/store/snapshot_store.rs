@@ -11,13 +11,13 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::clocks::Clocks;
 use super::membership::{MembershipError, decode_membership};
 use super::retention::is_outgrown;
-use super::snapshot_transfer::is_incoming;
-use super::types::SnapshotMeta;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
+use crate::raft::proposer::clocks::Clocks;
+use crate::raft::replication::snapshot_transfer::is_incoming;
+use crate::raft::types::SnapshotMeta;
 use crate::state::PinnedState;
 use crate::state::snapshot::{self, SnapshotError};
 use crate::storage;
@@ -30,7 +30,7 @@ const FILES_KEPT: usize = 2;
 const DAMAGED: &str = ".damaged";
 
 /// What a complete file is called.
-pub(super) const EXTENSION: &str = "snapshot";
+pub(in crate::raft) const EXTENSION: &str = "snapshot";
 
 /// What a file from elsewhere is called until it is taken over; removed at the next start if it never was.
 const FOREIGN: &str = "foreign.part";
@@ -71,7 +71,7 @@ pub enum SnapshotStoreError {
 
 impl SnapshotStoreError {
     /// Whether the file itself is bad, rather than unreadable at the moment, from a newer program, or another's.
-    pub(super) fn is_damage(&self) -> bool {
+    pub(in crate::raft) fn is_damage(&self) -> bool {
         match self {
             Self::File(error) => error.is_damage(),
             Self::Membership(error) => matches!(error, MembershipError::Malformed(_)),
@@ -80,7 +80,7 @@ impl SnapshotStoreError {
     }
 
     /// Whether a file could not be written for want of room: nothing is damaged, and room may be made.
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::raft) fn is_full(&self) -> bool {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match self {
             Self::Dir { source, .. } | Self::Write(snapshot::WriteError::Io { source, .. }) => {
@@ -118,7 +118,7 @@ impl SnapshotHandle {
     ///
     /// # Errors
     /// It can't be read, does not begin as a snapshot, or is of another cluster.
-    pub(super) fn open(path: PathBuf, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
+    pub(in crate::raft) fn open(path: PathBuf, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
         let meta = snapshot::inspect(&path)?;
         let size = DataFile::open(&path).and_then(|file| file.size());
         let file_bytes = size.map_err(|source| SnapshotStoreError::Dir { path: path.display().to_string(), source })?;
@@ -155,7 +155,7 @@ impl SnapshotHandle {
     }
 
     /// What it holds, in openraft's terms.
-    pub(super) fn raft_meta(&self) -> &SnapshotMeta {
+    pub(in crate::raft) fn raft_meta(&self) -> &SnapshotMeta {
         &self.0.raft_meta
     }
 
@@ -170,19 +170,19 @@ impl SnapshotHandle {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(super) fn verify_again(&self) -> Result<(), SnapshotError> {
+    pub(in crate::raft) fn verify_again(&self) -> Result<(), SnapshotError> {
         snapshot::verify(&self.0.path).map(drop).inspect_err(|error| self.mark_damaged(error))
     }
 
     /// Has it passed over from now on.
-    pub(super) fn mark_damaged(&self, error: &dyn std::fmt::Display) {
+    pub(in crate::raft) fn mark_damaged(&self, error: &dyn std::fmt::Display) {
         tracing::error!(file = %self.0.path.display(), %error, "passing over a damaged snapshot");
         self.0.damaged.store(true, Ordering::Release);
     }
 
     /// Has the next one take its place: most of what it holds is gone from the state by now. Not while somebody else holds it, who may
     /// be sending it; tells whether it was done.
-    pub(super) fn mark_outgrown(&self) -> bool {
+    pub(in crate::raft) fn mark_outgrown(&self) -> bool {
         // The other holder is the list.
         let is_free = Arc::strong_count(&self.0) <= 2;
         self.0.outgrown.fetch_or(is_free, Ordering::AcqRel);
@@ -214,7 +214,7 @@ fn digest_of(path: &Path) -> io::Result<(u64, [u8; 32])> {
 }
 
 /// What the file of a snapshot is called.
-pub(super) fn file_name(meta: &snapshot::SnapshotMeta) -> String {
+pub(in crate::raft) fn file_name(meta: &snapshot::SnapshotMeta) -> String {
     let (term, index) = meta.position.map_or((0, 0), |position| (position.term.get(), position.index.get()));
     format!("{term}-{index}.{EXTENSION}")
 }
@@ -236,7 +236,7 @@ pub struct SnapshotStore {
     /// and why the file can't be read.
     unread: Option<(LogIndex, String)>,
     /// Snapshots are stamped as commands are: a restore to a time goes by both.
-    pub(super) clocks: Clocks,
+    pub(in crate::raft) clocks: Clocks,
 }
 
 impl SnapshotStore {
@@ -278,7 +278,7 @@ impl SnapshotStore {
 
     /// Why a file that reaches as far as `purged` was passed over, if it may be whole, and only can't be read by this program or
     /// user.
-    pub(super) fn unread(&self, purged: Option<LogPosition>) -> Option<String> {
+    pub(in crate::raft) fn unread(&self, purged: Option<LogPosition>) -> Option<String> {
         let (index, why) = self.unread.as_ref()?;
         (Some(*index) >= purged.map(|purged| purged.index)).then(|| why.clone())
     }
@@ -302,12 +302,12 @@ impl SnapshotStore {
     }
 
     /// Whether a file turned out damaged in the life of this process and was not replaced yet.
-    pub(super) fn any_damaged(&self) -> bool {
+    pub(in crate::raft) fn any_damaged(&self) -> bool {
         self.files.lock().iter().any(SnapshotHandle::is_damaged)
     }
 
     /// Passes over the files that end before `position`: the log no longer continues them. They stay on disk.
-    pub(super) fn forget_before(&self, position: LogPosition) {
+    pub(in crate::raft) fn forget_before(&self, position: LogPosition) {
         self.files.lock().retain(|file| file.meta().position >= Some(position));
     }
 
@@ -349,7 +349,11 @@ impl SnapshotStore {
 
     /// As [`Self::adopt`], for the copy of a file that a member has verified: with the same SHA-256 it is as sound, and its records
     /// need not be unpacked before they are loaded.
-    pub(super) fn adopt_copy(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
+    pub(in crate::raft) fn adopt_copy(
+        &self,
+        incoming: &Path,
+        sha256: [u8; 32],
+    ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
         self.take_over(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
     }
@@ -375,7 +379,7 @@ impl SnapshotStore {
     }
 
     /// Makes sure that a snapshot is one of this store's files; one that lies elsewhere is copied and verified.
-    pub(super) fn keep(&self, snapshot: &SnapshotHandle) -> Result<(), SnapshotStoreError> {
+    pub(in crate::raft) fn keep(&self, snapshot: &SnapshotHandle) -> Result<(), SnapshotStoreError> {
         if self.files.lock().iter().any(|file| file.path() == snapshot.path()) {
             return Ok(());
         }
@@ -388,7 +392,7 @@ impl SnapshotStore {
     }
 
     /// Takes the files that were found damaged out of use; they are left for a person to look at.
-    pub(super) fn set_damaged_aside(&self) {
+    pub(in crate::raft) fn set_damaged_aside(&self) {
         self.files.lock().retain(|file| {
             if file.is_damaged() {
                 let mut aside = file.path().as_os_str().to_owned();

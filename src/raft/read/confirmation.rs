@@ -25,12 +25,12 @@ use futures::stream::FuturesUnordered;
 use openraft::RaftState;
 use openraft::error::Fatal;
 
-use super::messages::{ReadIndexRefusal, Request, Response, Standing};
-use super::network::{PeerError, unexpected};
-use super::read_barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
-use super::state_store::StateStore;
-use super::types::{LeaderId, StoredMembership, TypeConfig};
+use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
 use crate::clock;
+use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response, Standing};
+use crate::raft::replication::network::{PeerError, unexpected};
+use crate::raft::store::state_store::StateStore;
+use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::transport::Channel;
 use crate::types::{LogIndex, Member, NodeId};
 
@@ -40,7 +40,7 @@ const OTHERS_PATIENCE: u32 = 2;
 
 /// Whom to ask beside the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Witnesses {
+pub(in crate::raft) enum Witnesses {
     /// No more than are needed, because a call that is given up costs its connection.
     Needed,
     /// Every voter, for as long as a heartbeat may take.
@@ -52,7 +52,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 /// Where this node stands, between the call and its return: asked of Raft's own task, because what is published for others
 /// to read may be older than the call.
-pub(super) async fn standing(
+pub(in crate::raft) async fn standing(
     raft: &openraft::Raft<TypeConfig, StateStore>,
 ) -> Result<(Standing, Arc<StoredMembership>), Fatal<TypeConfig>> {
     raft.with_raft_state(|state: &RaftState<TypeConfig>| {
@@ -70,7 +70,7 @@ pub(super) async fn standing(
 
 impl ReadIndexSource {
     /// The read index of this node, if it leads and a quorum says so within `timeout`.
-    pub(super) async fn confirmed_by_members(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
+    pub(in crate::raft) async fn confirmed_by_members(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
         let asking = async {
             let mut whom = Witnesses::Needed;
             loop {
@@ -88,7 +88,7 @@ impl ReadIndexSource {
 
     /// A read index of the leader that a quorum has confirmed to this node; `None` where that can't be had in this way.
     /// Without a member the leader is this node.
-    pub(super) async fn witnessed(
+    pub(in crate::raft) async fn witnessed(
         &self,
         leader: NodeId,
         member: Option<&Member>,

@@ -56,7 +56,7 @@ const SIZE_BYTES: usize = 4;
 
 /// What packing brings and costs.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PackingMetrics {
+pub(in crate::raft) struct PackingMetrics {
     plain: Counter,
     packed: Counter,
     seconds: Counter<f64, AtomicU64>,
@@ -64,7 +64,7 @@ pub(super) struct PackingMetrics {
 
 impl PackingMetrics {
     /// New figures, shown by `registry`.
-    pub(super) fn register(registry: &mut Registry) -> Self {
+    pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let packing = registry.sub_registry_with_prefix("peer_packing");
         let plain = "Bytes of large messages to members in other zones, before they were compressed";
@@ -78,18 +78,18 @@ impl PackingMetrics {
 
 /// Packs messages. Clones share what they keep.
 #[derive(Clone, Default)]
-pub(super) struct Packer {
+pub(in crate::raft) struct Packer {
     spare: Arc<Mutex<Vec<Compressor<'static>>>>,
     metrics: PackingMetrics,
 }
 
 impl Packer {
-    pub(super) fn new(metrics: PackingMetrics) -> Self {
+    pub(in crate::raft) fn new(metrics: PackingMetrics) -> Self {
         Self { spare: Arc::default(), metrics }
     }
 
     /// The message packed, or as it is where that is not worth it.
-    pub(super) async fn pack(&self, message: Bytes) -> Bytes {
+    pub(in crate::raft) async fn pack(&self, message: Bytes) -> Bytes {
         if message.len() < PACK_BYTES_MIN || form(&message) != Some(Form::Plain) {
             return message;
         }
@@ -132,7 +132,7 @@ impl Packer {
 
 /// Unpacks messages. Clones share the room.
 #[derive(Clone)]
-pub(super) struct Unpacker {
+pub(in crate::raft) struct Unpacker {
     room: Arc<Semaphore>,
 }
 
@@ -143,8 +143,8 @@ impl Default for Unpacker {
 }
 
 /// A message as it was before it was packed. The room it takes is free once this is dropped.
-pub(super) struct Unpacked {
-    pub(super) message: Bytes,
+pub(in crate::raft) struct Unpacked {
+    pub(in crate::raft) message: Bytes,
     _room: Option<OwnedSemaphorePermit>,
 }
 
@@ -153,7 +153,7 @@ impl Unpacker {
     ///
     /// # Errors
     /// [`MessageError::Malformed`] if it was packed and can't be unpacked.
-    pub(super) async fn unpack(&self, message: Bytes) -> Result<Unpacked, MessageError> {
+    pub(in crate::raft) async fn unpack(&self, message: Bytes) -> Result<Unpacked, MessageError> {
         if form(&message) != Some(Form::Zstd) {
             return Ok(Unpacked { message, _room: None });
         }
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn fuzzed_frames_unpack_to_what_they_claim_or_not_at_all() {
-        crate::codec::fuzz::run([zstd::bulk::compress(&text(5_000)[HEAD_BYTES..], 1).unwrap()], |frame| {
+        crate::test_support::fuzz::run([zstd::bulk::compress(&text(5_000)[HEAD_BYTES..], 1).unwrap()], |frame| {
             unpacked(frame, 5_000).inspect(|message| assert_eq!(message.len(), HEAD_BYTES + 5_000)).is_ok()
         });
     }

@@ -25,7 +25,7 @@ const USER_PARTS_MAX: usize = 256;
 
 /// What a command counts for in an entry: no less than its encoded form takes. Everything a client chooses the length of
 /// is counted, or a few commands would make an entry too large for a message or for the log.
-pub(super) fn payload_bytes(command: &Command) -> usize {
+pub(in crate::raft) fn payload_bytes(command: &Command) -> usize {
     let request = command.request.as_ref().map_or(0, |request| request.key.len());
     command.principal.payload_len() + request + operation_bytes(&command.operation)
 }
@@ -46,7 +46,7 @@ fn operation_bytes(operation: &Operation) -> usize {
 
 /// What the answer of a command counts for: what it is expected to take at most, in bytes, of which branch ever. A client
 /// that reads large values, or whole ranges, so fills an entry sooner.
-pub(super) fn reply_weight(command: &Command) -> usize {
+pub(in crate::raft) fn reply_weight(command: &Command) -> usize {
     let txn = match &command.operation {
         Operation::Txn(txn) => txn,
         Operation::Target(_)
@@ -86,7 +86,7 @@ fn branch_weight(txn: &Txn) -> usize {
 
 /// What of the outcomes goes back to a follower, in order: as many as one message carries, in `bytes_max` bytes. Those of
 /// the largest answers stay behind, so that they cost as few others as possible their answer.
-pub(super) fn carried_back(outcomes: Vec<Outcome>, bytes_max: usize) -> Vec<Option<Outcome>> {
+pub(in crate::raft) fn carried_back(outcomes: Vec<Outcome>, bytes_max: usize) -> Vec<Option<Outcome>> {
     let sizes: Vec<usize> = outcomes.iter().map(outcome_bytes).collect();
     let mut total: usize = sizes.iter().sum();
     let mut outcomes: Vec<Option<Outcome>> = outcomes.into_iter().map(Some).collect();

@@ -12,8 +12,8 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotRespon
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::codec::shared;
+use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::state::Outcome;
 use crate::types::{ClusterId, LogIndex, NodeId};
 
@@ -26,12 +26,12 @@ use crate::types::{ClusterId, LogIndex, NodeId};
 const MESSAGE_VERSION: u8 = 2;
 
 /// What stands before the body of a message: version and form.
-pub(super) const HEAD_BYTES: usize = 2;
+pub(in crate::raft) const HEAD_BYTES: usize = 2;
 
 /// How the body of a message is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Form {
+pub(in crate::raft) enum Form {
     /// As it is.
     Plain = 0,
     /// Its size and a zstd frame of it.
@@ -39,30 +39,30 @@ pub(super) enum Form {
 }
 
 /// The head of a message.
-pub(super) fn head(form: Form) -> [u8; HEAD_BYTES] {
+pub(in crate::raft) fn head(form: Form) -> [u8; HEAD_BYTES] {
     [MESSAGE_VERSION, form as u8]
 }
 
 /// The form of a message; `None` if it is of another version, or of a form that is not known here.
-pub(super) fn form(message: &[u8]) -> Option<Form> {
+pub(in crate::raft) fn form(message: &[u8]) -> Option<Form> {
     let found = message.first_chunk::<HEAD_BYTES>()?;
     [Form::Plain, Form::Zstd].into_iter().find(|form| head(*form) == *found)
 }
 
 /// Who says something to whom.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Envelope {
+pub(in crate::raft) struct Envelope {
     /// The cluster both belong to.
-    pub(super) cluster: ClusterId,
+    pub(in crate::raft) cluster: ClusterId,
     /// The sender.
-    pub(super) from: NodeId,
+    pub(in crate::raft) from: NodeId,
     /// The addressee.
-    pub(super) to: NodeId,
+    pub(in crate::raft) to: NodeId,
 }
 
 /// What a member may ask of another.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(in crate::raft) enum Request {
     /// Replicate entries, or a heartbeat.
     Append(AppendEntriesRequest<TypeConfig>),
     /// Ask for a vote.
@@ -103,33 +103,33 @@ pub(super) enum Request {
 
 /// What a snapshot transfer is about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SnapshotOffer {
+pub(in crate::raft) struct SnapshotOffer {
     /// The leader's vote.
-    pub(super) vote: Vote,
+    pub(in crate::raft) vote: Vote,
     /// What the snapshot covers.
-    pub(super) meta: SnapshotMeta,
+    pub(in crate::raft) meta: SnapshotMeta,
     /// Size of the file in bytes.
-    pub(super) file_bytes: u64,
+    pub(in crate::raft) file_bytes: u64,
     /// SHA-256 of the file.
-    pub(super) sha256: [u8; 32],
+    pub(in crate::raft) sha256: [u8; 32],
 }
 
 /// A piece of a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SnapshotPart {
+pub(in crate::raft) struct SnapshotPart {
     /// Which file.
-    pub(super) sha256: [u8; 32],
+    pub(in crate::raft) sha256: [u8; 32],
     /// Where in the file it belongs.
-    pub(super) offset: u64,
+    pub(in crate::raft) offset: u64,
     /// CRC-32C of the bytes.
-    pub(super) crc: u32,
+    pub(in crate::raft) crc: u32,
     /// The bytes.
-    pub(super) bytes: Bytes,
+    pub(in crate::raft) bytes: Bytes,
 }
 
 /// The answers.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Response {
+pub(in crate::raft) enum Response {
     /// To [`Request::Append`].
     Append(AppendEntriesResponse<TypeConfig>),
     /// To [`Request::Vote`] and [`Request::PreVote`].
@@ -156,20 +156,20 @@ pub(super) enum Response {
 
 /// Where a member stood at one moment, between the request and its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Standing {
+pub(in crate::raft) struct Standing {
     /// Whom it has voted for or follows.
-    pub(super) vote: Vote,
+    pub(in crate::raft) vote: Vote,
     /// Whether it is that leader itself.
-    pub(super) leads: bool,
+    pub(in crate::raft) leads: bool,
     /// The last entry that it knew to be committed.
-    pub(super) committed: Option<LogId>,
+    pub(in crate::raft) committed: Option<LogId>,
     /// The entry that set the members it goes by.
-    pub(super) membership: Option<LogId>,
+    pub(in crate::raft) membership: Option<LogId>,
 }
 
 /// Why there is no read index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ReadIndexRefusal {
+pub(in crate::raft) enum ReadIndexRefusal {
     /// The addressee does not lead; perhaps this one does.
     NotLeader(Option<NodeId>),
     /// The addressee leads but has lost its quorum.
@@ -178,7 +178,7 @@ pub(super) enum ReadIndexRefusal {
 
 /// Why forwarded commands have no outcomes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ForwardRefusal {
+pub(in crate::raft) enum ForwardRefusal {
     /// The addressee does not lead, so nothing was proposed: a forwarded command is never forwarded again.
     NotLeader(Option<NodeId>),
     /// Nothing was proposed, for this reason.
@@ -189,7 +189,7 @@ pub(super) enum ForwardRefusal {
 
 /// Why bytes are no message for this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum MessageError {
+pub(in crate::raft) enum MessageError {
     /// From a newer program.
     #[error("peer message format {0} is newer than the one this program speaks ({MESSAGE_VERSION}); upgrade it")]
     Newer(u8),
@@ -221,7 +221,7 @@ pub(super) enum MessageError {
 ///
 /// # Errors
 /// [`MessageError::Malformed`] if a value refuses to be serialized, which none of these do.
-pub(super) fn encode_request(envelope: Envelope, request: &Request) -> Result<Bytes, MessageError> {
+pub(in crate::raft) fn encode_request(envelope: Envelope, request: &Request) -> Result<Bytes, MessageError> {
     encode(&(envelope, request), ENVELOPE_BYTES + payload_bytes(request))
 }
 
@@ -250,7 +250,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 ///
 /// # Errors
 /// As [`encode_request`].
-pub(super) fn encode_response(response: &Response) -> Result<Bytes, MessageError> {
+pub(in crate::raft) fn encode_response(response: &Response) -> Result<Bytes, MessageError> {
     encode(response, 0)
 }
 
@@ -258,7 +258,7 @@ pub(super) fn encode_response(response: &Response) -> Result<Bytes, MessageError
 ///
 /// # Errors
 /// [`MessageError`].
-pub(super) fn decode_request(
+pub(in crate::raft) fn decode_request(
     bytes: &[u8],
     cluster: ClusterId,
     node: NodeId,
@@ -277,7 +277,7 @@ pub(super) fn decode_request(
 ///
 /// # Errors
 /// [`MessageError`].
-pub(super) fn decode_response(bytes: &[u8]) -> Result<Response, MessageError> {
+pub(in crate::raft) fn decode_response(bytes: &[u8]) -> Result<Response, MessageError> {
     decode(bytes)
 }
 
@@ -325,9 +325,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::codec::golden;
     use crate::raft::types::{Entry, LeaderId, Membership, Payload};
     use crate::state::{Batch, Rejection};
+    use crate::test_support::golden;
     use crate::types::{Member, Term};
 
     const ENVELOPE: Envelope = Envelope { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2) };
@@ -483,7 +483,7 @@ mod tests {
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::codec::fuzz::run(crate::codec::golden::read("peer-messages-v2").values(), |bytes| {
+        crate::test_support::fuzz::run(crate::test_support::golden::read("peer-messages-v2").values(), |bytes| {
             decode::<(Envelope, Request)>(bytes).is_ok() | decode_response(bytes).is_ok()
         });
     }

@@ -23,7 +23,7 @@ use super::*;
 use crate::codec::framed;
 use crate::raft::log_store::LogConfig;
 use crate::raft::metrics::StateMetrics;
-use crate::raft::state_store::{StateAccess, StateStore};
+use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Entry, LeaderId, Payload, TypeConfig};
 use crate::raft::{Fatal, RaftConfig, RaftIdentity, RaftNode};
 use crate::state::{Batch, Command, Operation, Principal, Txn, TxnOp};

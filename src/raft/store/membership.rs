@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::types::{LeaderId, Membership, StoredMembership};
+use crate::raft::types::{LeaderId, Membership, StoredMembership};
 use crate::types::{MemberV1, NodeId};
 
 /// The newest format.
@@ -33,7 +33,7 @@ pub enum MembershipError {
 }
 
 /// Encodes a membership.
-pub(super) fn encode_membership(membership: &StoredMembership) -> Bytes {
+pub(in crate::raft) fn encode_membership(membership: &StoredMembership) -> Bytes {
     let out = postcard::to_io(membership, vec![MEMBERSHIP_VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
@@ -42,7 +42,7 @@ pub(super) fn encode_membership(membership: &StoredMembership) -> Bytes {
 ///
 /// # Errors
 /// [`MembershipError`].
-pub(super) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, MembershipError> {
+pub(in crate::raft) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, MembershipError> {
     let malformed = |error: postcard::Error| MembershipError::Malformed(error.to_string());
     match bytes.split_first() {
         None => Ok(StoredMembership::default()),
@@ -60,7 +60,7 @@ pub(super) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, Member
 ///
 /// # Errors
 /// [`MembershipError::Malformed`] if a voter is no member.
-pub(super) fn of_v1(old: &openraft::Membership<NodeId, MemberV1>) -> Result<Membership, MembershipError> {
+pub(in crate::raft) fn of_v1(old: &openraft::Membership<NodeId, MemberV1>) -> Result<Membership, MembershipError> {
     let nodes: BTreeMap<_, _> = old.nodes().map(|(id, member)| (*id, member.clone().into())).collect();
     let new = Membership::new(old.get_joint_config().clone(), nodes);
     new.map_err(|error| MembershipError::Malformed(error.to_string()))

@@ -24,18 +24,18 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{AnyError, RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::address_book::AddressBook;
-use super::clocks::Clocks;
 use super::commit_notices::CommitNotices;
-use super::forgetting::Acknowledged;
-use super::leadership::overdue;
+use super::compression::Packer;
+use super::lost_entries::Acknowledged;
 use super::messages::{Envelope, Request, Response, decode_response, encode_request};
-use super::packing::Packer;
 use super::pipeline;
-use super::refusals::Refusals;
-use super::snapshot_store::SnapshotHandle;
+use super::rejections::Refusals;
 use super::snapshot_transfer::{self, Outgoing};
-use super::types::{LogId, Snapshot, TypeConfig, Vote};
 use crate::clock::{self, Instant};
+use crate::raft::leadership::overdue;
+use crate::raft::proposer::clocks::Clocks;
+use crate::raft::store::snapshot_store::SnapshotHandle;
+use crate::raft::types::{LogId, Snapshot, TypeConfig, Vote};
 use crate::transport::{CallError, Channel, Pipe, Transport};
 use crate::types::{ClusterId, Member, NodeId};
 
@@ -52,28 +52,28 @@ const HELD_BACK_LEASES: u32 = 4;
 const SENT_LEASES: u32 = 4;
 
 /// The time that so many bytes take on the slowest way that is made for.
-pub(super) fn time_on_the_way(bytes: usize) -> Duration {
+pub(in crate::raft) fn time_on_the_way(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_SECOND_MIN)
 }
 
 /// Who this node is, and how it reaches others.
 #[derive(Clone)]
-pub(super) struct Peers {
-    pub(super) transport: Arc<dyn Transport>,
-    pub(super) cluster: ClusterId,
-    pub(super) me: NodeId,
+pub(in crate::raft) struct Peers {
+    pub(in crate::raft) transport: Arc<dyn Transport>,
+    pub(in crate::raft) cluster: ClusterId,
+    pub(in crate::raft) me: NodeId,
     /// Where members are now: openraft keeps calling a member as it was when the call's client was made.
-    pub(super) book: AddressBook,
+    pub(in crate::raft) book: AddressBook,
     /// The data centre of this node, until the membership tells; empty if none was named.
-    pub(super) zone: Arc<str>,
-    pub(super) packer: Packer,
-    pub(super) clocks: Clocks,
-    pub(super) notices: CommitNotices,
+    pub(in crate::raft) zone: Arc<str>,
+    pub(in crate::raft) packer: Packer,
+    pub(in crate::raft) clocks: Clocks,
+    pub(in crate::raft) notices: CommitNotices,
 }
 
 impl Peers {
     /// One request to one member. An append gets the time that its bytes take on top.
-    pub(super) async fn call(
+    pub(in crate::raft) async fn call(
         &self,
         to: NodeId,
         member: &Member,
@@ -105,7 +105,7 @@ impl Peers {
 }
 
 /// What a member answers.
-pub(super) fn understand(answer: &[u8]) -> Result<Response, PeerError> {
+pub(in crate::raft) fn understand(answer: &[u8]) -> Result<Response, PeerError> {
     match decode_response(answer).map_err(|error| PeerError::NotUnderstood(error.to_string()))? {
         Response::Refused(reason) => Err(PeerError::Refused(reason)),
         response => Ok(response),
@@ -114,7 +114,7 @@ pub(super) fn understand(answer: &[u8]) -> Result<Response, PeerError> {
 
 /// Why a member gave no answer to a request.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PeerError {
+pub(in crate::raft) enum PeerError {
     /// The transport brought none.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -128,7 +128,7 @@ pub(super) enum PeerError {
 
 impl PeerError {
     /// Whether the request may have been acted on.
-    pub(super) fn may_have_arrived(&self) -> bool {
+    pub(in crate::raft) fn may_have_arrived(&self) -> bool {
         match self {
             Self::Call(CallError::NoAnswer { .. }) | Self::NotUnderstood(_) => true,
             Self::Call(CallError::Unreachable { .. } | CallError::TooLarge { .. }) | Self::Refused(_) => false,
@@ -149,14 +149,14 @@ impl From<PeerError> for RPCError<TypeConfig> {
 }
 
 /// Makes the clients openraft calls members with.
-pub(super) struct NetworkFactory {
-    pub(super) peers: Peers,
-    pub(super) outgoing: Arc<Outgoing>,
+pub(in crate::raft) struct NetworkFactory {
+    pub(in crate::raft) peers: Peers,
+    pub(in crate::raft) outgoing: Arc<Outgoing>,
     /// Whether appends are sent ahead of the answers to those before.
-    pub(super) pipelined: bool,
-    pub(super) quorum: Quorum,
-    pub(super) refusals: Arc<Refusals>,
-    pub(super) acknowledged: Arc<Acknowledged>,
+    pub(in crate::raft) pipelined: bool,
+    pub(in crate::raft) quorum: Quorum,
+    pub(in crate::raft) refusals: Arc<Refusals>,
+    pub(in crate::raft) acknowledged: Arc<Acknowledged>,
 }
 
 /// Whether a quorum answers this leader. Clones share it.
@@ -166,19 +166,19 @@ pub(super) struct NetworkFactory {
 /// held back as well, and also for a while only: where a quorum needs somebody who lacks an entry that this leader has,
 /// nobody else can be elected before they have it. A leader whose hand-over has failed sends no heartbeats ever again.
 #[derive(Clone)]
-pub(super) struct Quorum {
+pub(in crate::raft) struct Quorum {
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
     lease: Duration,
 }
 
 impl Quorum {
     /// It counts as lost when nobody has confirmed the leadership for as long as `lease`.
-    pub(super) fn new(lease: Duration) -> Self {
+    pub(in crate::raft) fn new(lease: Duration) -> Self {
         Self { metrics: Arc::default(), lease }
     }
 
     /// Where it is looked up, once Raft runs.
-    pub(super) fn watch(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
+    pub(in crate::raft) fn watch(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
         // Set once: Raft is started once.
         let _ = self.metrics.set(metrics);
     }
@@ -217,10 +217,10 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 }
 
 /// Calls to one member.
-pub(super) struct PeerClient {
+pub(in crate::raft) struct PeerClient {
     peers: Peers,
     refusals: Arc<Refusals>,
-    pub(super) acknowledged: Arc<Acknowledged>,
+    pub(in crate::raft) acknowledged: Arc<Acknowledged>,
     target: NodeId,
     /// As it was when this client was made.
     member: Member,
@@ -232,7 +232,7 @@ pub(super) struct PeerClient {
 
 impl PeerClient {
     /// Whether appends may be sent now. Heartbeats have their own rule in openraft.
-    pub(super) fn may_append(&self) -> Result<(), PeerError> {
+    pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
         if self.channel == Channel::Append && self.quorum.is_lost() {
             return Err(PeerError::Refused("not sent: no quorum answers, and others are to be elected".into()));
         }
@@ -240,7 +240,7 @@ impl PeerClient {
     }
 
     /// How long an append may take, beside what its bytes take on the way.
-    pub(super) fn append_timeout(&self, option: &RPCOption) -> Duration {
+    pub(in crate::raft) fn append_timeout(&self, option: &RPCOption) -> Duration {
         match self.channel {
             Channel::Heartbeat => option.hard_ttl(),
             _ => option.hard_ttl().max(APPEND_TIMEOUT_MIN),
@@ -248,12 +248,12 @@ impl PeerClient {
     }
 
     /// Who is called.
-    pub(super) fn target(&self) -> NodeId {
+    pub(in crate::raft) fn target(&self) -> NodeId {
         self.target
     }
 
     /// The round-trip time to it, where it is known.
-    pub(super) fn rtt(&self) -> Option<Duration> {
+    pub(in crate::raft) fn rtt(&self) -> Option<Duration> {
         self.peers.transport.rtt(&self.member().peer_addr)
     }
 
@@ -268,16 +268,16 @@ impl PeerClient {
     }
 
     /// The bytes of a request to this member, packed where that is worth it.
-    pub(super) async fn encode(&self, request: &Request) -> Result<Bytes, PeerError> {
+    pub(in crate::raft) async fn encode(&self, request: &Request) -> Result<Bytes, PeerError> {
         self.peers.encode(self.target, &self.member, request).await
     }
 
     /// A way to send appends ahead of the answers to those before.
-    pub(super) async fn pipe(&self, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
+    pub(in crate::raft) async fn pipe(&self, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
         Ok(self.peers.transport.pipe(&self.member().peer_addr, self.channel, deadline).await?)
     }
 
-    pub(super) async fn call(
+    pub(in crate::raft) async fn call(
         &self,
         channel: Channel,
         request: &Request,
@@ -305,11 +305,11 @@ impl PeerClient {
 }
 
 /// The last entry that a member has once it has taken this.
-pub(super) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+pub(in crate::raft) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
-pub(super) fn unexpected(response: &Response) -> PeerError {
+pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
     PeerError::Refused(format!("unexpected answer: {response:?}"))
 }
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 
-use super::types::TypeConfig;
 use crate::clock::{self, Instant};
-use crate::watch;
+use crate::latest_value;
+use crate::raft::types::TypeConfig;
 
 /// How long a notice waits for entries.
 const WAIT: Duration = Duration::from_millis(1);
@@ -26,16 +26,16 @@ type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Up to which entry members wait to hear that it is committed. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct CommitNotices(watch::Sender<u64>);
+pub(in crate::raft) struct CommitNotices(latest_value::Sender<u64>);
 
 impl CommitNotices {
     /// A member was given this read index.
-    pub(super) fn awaited(&self, index: u64) {
+    pub(in crate::raft) fn awaited(&self, index: u64) {
         self.0.send_if_modified(|awaited| std::mem::replace(awaited, index.max(*awaited)) < index);
     }
 
     /// The appends to one member, without the notices that others make needless.
-    pub(super) fn thin_out<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
+    pub(in crate::raft) fn thin_out<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
@@ -47,7 +47,7 @@ impl CommitNotices {
 
 struct Thinning<S> {
     appends: stream::Fuse<S>,
-    awaited: watch::Receiver<u64>,
+    awaited: latest_value::Receiver<u64>,
     /// The last entry that the member was told to be committed.
     told: u64,
     /// When the first notice behind the last entries was made.

@@ -48,24 +48,24 @@ const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// What a node knows of its log. Numbers of entries are indexes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LogView<'a> {
+pub(in crate::raft) struct LogView<'a> {
     /// Up to where it was removed.
-    pub(super) purged: Option<u64>,
+    pub(in crate::raft) purged: Option<u64>,
     /// The last entries covered by verified snapshots, ascending.
-    pub(super) snapshots: &'a [u64],
+    pub(in crate::raft) snapshots: &'a [u64],
     /// Up to where members still need it: they have everything up to there. `None` if nobody does.
-    pub(super) needed: Option<u64>,
+    pub(in crate::raft) needed: Option<u64>,
     /// Its size on disk.
-    pub(super) bytes: u64,
+    pub(in crate::raft) bytes: u64,
     /// The size that makes a snapshot due.
-    pub(super) due_bytes: u64,
+    pub(in crate::raft) due_bytes: u64,
     /// The size that makes one due where the last is not small.
-    pub(super) usual_due_bytes: u64,
+    pub(in crate::raft) usual_due_bytes: u64,
 }
 
 impl LogView<'_> {
     /// Up to which entry it should be removed now, if at all.
-    pub(super) fn removable(&self) -> Option<u64> {
+    pub(in crate::raft) fn removable(&self) -> Option<u64> {
         let newest = *self.snapshots.last()?;
         let purged = self.purged.unwrap_or(0);
         let by_count = newest.saturating_sub(LOG_ENTRIES_KEPT);
@@ -84,15 +84,15 @@ impl LogView<'_> {
 
 /// What a leader knows of another member.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Follower {
+pub(in crate::raft) struct Follower {
     /// Up to where its log is known to be the leader's; `None` until it has told.
-    pub(super) matched: Option<u64>,
+    pub(in crate::raft) matched: Option<u64>,
     /// How long ago it was heard from last.
-    pub(super) heard: Option<Duration>,
+    pub(in crate::raft) heard: Option<Duration>,
 }
 
 /// Up to where followers that can be reached have the log, of those that a log which begins behind `purged` can serve.
-pub(super) fn needed(followers: impl Iterator<Item = Follower>, purged: Option<u64>) -> Option<u64> {
+pub(in crate::raft) fn needed(followers: impl Iterator<Item = Follower>, purged: Option<u64>) -> Option<u64> {
     let purged = purged.unwrap_or(0);
     let reachable = followers.filter(|one| one.heard.is_some_and(|heard| heard < REACHABLE_WITHIN));
     // Of one that has not told yet all is kept that there is. One that lacks what is gone gets a snapshot.
@@ -102,7 +102,7 @@ pub(super) fn needed(followers: impl Iterator<Item = Follower>, purged: Option<u
 /// How much log makes a snapshot due on this node: the size that is set, less where the newest snapshot is small, and at least that
 /// one's size; and up to a quarter more, for each node another part of it. Nodes of a group write the same log, and would all make
 /// their snapshots at the same time.
-pub(super) fn due_bytes(set: u64, newest_bytes: u64, me: NodeId) -> u64 {
+pub(in crate::raft) fn due_bytes(set: u64, newest_bytes: u64, me: NodeId) -> u64 {
     let bytes = newest_bytes.saturating_mul(SMALL_TIMES).clamp(set / SMALL_PART, set).max(newest_bytes);
     let place = me.get().wrapping_mul(GOLDEN);
     let more = (u128::from(bytes / SPREAD_PART) * u128::from(place)) >> 64;
@@ -111,7 +111,7 @@ pub(super) fn due_bytes(set: u64, newest_bytes: u64, me: NodeId) -> u64 {
 
 /// Whether a snapshot is mostly of what is gone since, by its size and that of what it would be made of today: the state, or a newer
 /// snapshot.
-pub(super) fn is_outgrown(snapshot_bytes: u64, today_bytes: u64) -> bool {
+pub(in crate::raft) fn is_outgrown(snapshot_bytes: u64, today_bytes: u64) -> bool {
     snapshot_bytes > today_bytes.saturating_mul(OUTGROWN_TIMES).saturating_add(OUTGROWN_BYTES_MIN)
 }
 

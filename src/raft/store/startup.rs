@@ -19,11 +19,11 @@ use std::time::Duration;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
-use super::engine_home::{EngineHome, Generation};
-use super::log_store::LogStore;
+use super::generations::{EngineHome, Generation};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
-use super::types::LogId;
 use crate::host;
+use crate::raft::log_store::LogStore;
+use crate::raft::types::LogId;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
 use crate::storage;
@@ -64,9 +64,9 @@ pub enum StartupError {
 }
 
 /// A state machine that is ready to replay the rest of the log.
-pub(super) struct Started {
-    pub(super) machine: StateMachine,
-    pub(super) generation: Arc<Generation>,
+pub(in crate::raft) struct Started {
+    pub(in crate::raft) machine: StateMachine,
+    pub(in crate::raft) generation: Arc<Generation>,
 }
 
 /// Where the log begins and ends.
@@ -77,7 +77,7 @@ struct LogExtent {
 }
 
 /// Opens the state, or rebuilds it, and makes the log continue it.
-pub(super) async fn open_machine(
+pub(in crate::raft) async fn open_machine(
     home: EngineHome,
     snapshots: &SnapshotStore,
     log: &mut LogStore,
@@ -263,7 +263,7 @@ fn rebuild(
 }
 
 /// Loads a snapshot into the next generation.
-pub(super) fn load_snapshot(
+pub(in crate::raft) fn load_snapshot(
     home: &EngineHome,
     snapshot: &SnapshotHandle,
     config: &StateConfig,
@@ -273,7 +273,7 @@ pub(super) fn load_snapshot(
 }
 
 /// As [`load_snapshot`], from a file that is open.
-pub(super) fn load_from(
+pub(in crate::raft) fn load_from(
     home: &EngineHome,
     reader: &mut SnapshotReader,
     config: &StateConfig,

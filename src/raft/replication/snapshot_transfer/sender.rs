@@ -19,9 +19,9 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::background;
-use crate::raft::messages::{Request, Response, SnapshotOffer, SnapshotPart};
-use crate::raft::network::{PeerClient, PeerError, unexpected};
-use crate::raft::snapshot_store::SnapshotHandle;
+use crate::raft::replication::messages::{Request, Response, SnapshotOffer, SnapshotPart};
+use crate::raft::replication::network::{PeerClient, PeerError, unexpected};
+use crate::raft::store::snapshot_store::SnapshotHandle;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::transport::Channel;
 

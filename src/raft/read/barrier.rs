@@ -22,24 +22,24 @@ use openraft::error::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::config::Timers;
-use super::gathering::gather;
-use super::leadership::{Leader, Leadership};
-use super::messages::{ReadIndexRefusal, Request, Response};
-use super::network::Peers;
-use super::standing::Witnesses;
-use super::state_store::{AppliedTo, StateStore};
-use super::types::TypeConfig;
+use super::confirmation::Witnesses;
 use crate::clock::{self, Instant};
+use crate::latest_value;
+use crate::raft::batching::gather;
+use crate::raft::config::Timers;
+use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
+use crate::raft::replication::network::Peers;
+use crate::raft::store::state_store::{AppliedTo, StateStore};
+use crate::raft::types::TypeConfig;
 use crate::transport::Channel;
 use crate::types::LogIndex;
-use crate::watch;
 
 /// The most reads that wait for the next round; one more is refused at once.
 const WAITING_MAX: usize = 65_536;
 
 /// Pause before another round where the last one failed.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub(in crate::raft) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Rounds that begin within a round trip, and the most on their way, where members are far from each other: a read waits for
 /// a 12th part of a round trip on average, and two connections to a member stay for what else goes there.
@@ -76,7 +76,7 @@ type Round = Result<Barrier, BarrierError>;
 
 /// How fresh the local data is, as proven by the last barrier that was applied.
 #[derive(Debug, Clone)]
-pub(super) struct Freshness {
+pub(in crate::raft) struct Freshness {
     origin: Instant,
     /// Microseconds from `origin` to the latest proven moment, plus one; zero while nothing is proven.
     proven: Arc<AtomicU64>,
@@ -93,7 +93,7 @@ impl Freshness {
     }
 
     /// The local data is no older than this; `None` if nothing was ever proven.
-    pub(super) fn staleness(&self) -> Option<Duration> {
+    pub(in crate::raft) fn staleness(&self) -> Option<Duration> {
         let micros = self.proven.load(Ordering::Acquire).checked_sub(1)?;
         Some(clock::now().saturating_duration_since(self.origin + Duration::from_micros(micros)))
     }
@@ -101,9 +101,9 @@ impl Freshness {
 
 /// The way in. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct ReadBarrier {
+pub(in crate::raft) struct ReadBarrier {
     queue: mpsc::Sender<oneshot::Sender<Round>>,
-    applied: watch::Receiver<AppliedTo>,
+    applied: latest_value::Receiver<AppliedTo>,
     leadership: Leadership,
     freshness: Freshness,
     /// A leader that was silent for longer is none to wait for.
@@ -112,9 +112,9 @@ pub(super) struct ReadBarrier {
 
 impl ReadBarrier {
     /// A barrier and the loop that drives it.
-    pub(super) fn new(
+    pub(in crate::raft) fn new(
         source: ReadIndexSource,
-        applied: watch::Receiver<AppliedTo>,
+        applied: latest_value::Receiver<AppliedTo>,
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -123,13 +123,13 @@ impl ReadBarrier {
         (Self { queue, applied, leadership, freshness: Freshness::new(), silence }, driver)
     }
 
-    pub(super) fn freshness(&self) -> &Freshness {
+    pub(in crate::raft) fn freshness(&self) -> &Freshness {
         &self.freshness
     }
 
     /// Returns once everything acknowledged before the call is applied here. Tries until `deadline`, or until this node
     /// is a leader that has lost its quorum.
-    pub(super) async fn wait(&self, deadline: Instant) -> Result<(), BarrierError> {
+    pub(in crate::raft) async fn wait(&self, deadline: Instant) -> Result<(), BarrierError> {
         let mut lost = self.leadership.lost_quorum();
         tokio::select! {
             biased;
@@ -207,17 +207,17 @@ impl ReadBarrier {
 
 /// Where a read index comes from: this node if it leads, else the leader.
 #[derive(Clone)]
-pub(super) struct ReadIndexSource {
-    pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
-    pub(super) peers: Peers,
-    pub(super) leadership: Leadership,
+pub(in crate::raft) struct ReadIndexSource {
+    pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
+    pub(in crate::raft) peers: Peers,
+    pub(in crate::raft) leadership: Leadership,
     /// They tell how long one round may take, and how many go at once.
-    pub(super) timers: Timers,
+    pub(in crate::raft) timers: Timers,
 }
 
 impl ReadIndexSource {
     /// How long one round may take.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(in crate::raft) fn timeout(&self) -> Duration {
         self.timers.election_max
     }
 
@@ -248,7 +248,7 @@ impl ReadIndexSource {
     }
 
     /// The read index of this node, if it leads.
-    pub(super) async fn as_leader(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
+    pub(in crate::raft) async fn as_leader(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
         // Where appends are sent ahead of the answers to those before (`pipeline`), openraft takes the answer to one for that to a
         // later one without entries: its clock of confirmations proves no read there. Also, it has only one question to a member
         // under way at a time.
@@ -269,14 +269,14 @@ impl ReadIndexSource {
 }
 
 /// The single task that asks for read indexes.
-pub(super) struct BarrierLoop {
+pub(in crate::raft) struct BarrierLoop {
     source: ReadIndexSource,
     waiting: mpsc::Receiver<oneshot::Sender<Round>>,
     shutdown: CancellationToken,
 }
 
 impl BarrierLoop {
-    pub(super) async fn run(mut self) {
+    pub(in crate::raft) async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let work = async {
             let far = self.source.timers.far();

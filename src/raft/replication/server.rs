@@ -15,24 +15,24 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::background;
-use super::leadership::{Leader, Leadership};
-use super::log_store::LogStore;
+use super::compression::Unpacker;
 use super::messages::{
     ForwardRefusal, MessageError, Request, Response, SnapshotOffer, decode_request, encode_response,
 };
-use super::packing::Unpacker;
-use super::payload::carried_back;
-use super::proposer::{ProposeError, Proposer};
-use super::read_barrier::ReadIndexSource;
-use super::refusals::Refusals;
-use super::snapshot_store::SnapshotStore;
+use super::rejections::Refusals;
 use super::snapshot_transfer::Receiver;
-use super::standing::standing;
-use super::state_store::{StateAccess, StateStore};
-use super::types::{Snapshot, TypeConfig};
 use crate::clock;
 use crate::codec::shared;
+use crate::raft::background;
+use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::log_store::LogStore;
+use crate::raft::proposer::sizes::carried_back;
+use crate::raft::proposer::{ProposeError, Proposer};
+use crate::raft::read::barrier::ReadIndexSource;
+use crate::raft::read::confirmation::standing;
+use crate::raft::store::snapshot_store::SnapshotStore;
+use crate::raft::store::state_store::{StateAccess, StateStore};
+use crate::raft::types::{Snapshot, TypeConfig};
 use crate::state::{Batch, Outcome};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::types::{ClusterId, LogPosition, NodeId};
@@ -44,23 +44,23 @@ const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 /// Answers for one node.
-pub(super) struct PeerServer {
-    pub(super) cluster: ClusterId,
-    pub(super) me: NodeId,
-    pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
-    pub(super) proposer: Proposer,
-    pub(super) read_index: ReadIndexSource,
-    pub(super) state: StateAccess,
-    pub(super) log: LogStore,
-    pub(super) receiver: Arc<Mutex<Receiver>>,
+pub(in crate::raft) struct PeerServer {
+    pub(in crate::raft) cluster: ClusterId,
+    pub(in crate::raft) me: NodeId,
+    pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
+    pub(in crate::raft) proposer: Proposer,
+    pub(in crate::raft) read_index: ReadIndexSource,
+    pub(in crate::raft) state: StateAccess,
+    pub(in crate::raft) log: LogStore,
+    pub(in crate::raft) receiver: Arc<Mutex<Receiver>>,
     /// Where installations run, so that stopping waits for them.
-    pub(super) tasks: TaskTracker,
-    pub(super) shutdown: CancellationToken,
-    pub(super) leadership: Leadership,
+    pub(in crate::raft) tasks: TaskTracker,
+    pub(in crate::raft) shutdown: CancellationToken,
+    pub(in crate::raft) leadership: Leadership,
     /// Holds a token for each call with forwarded commands.
-    pub(super) forwarded: TaskTracker,
-    pub(super) refusals: Arc<Refusals>,
-    pub(super) unpacker: Unpacker,
+    pub(in crate::raft) forwarded: TaskTracker,
+    pub(in crate::raft) refusals: Arc<Refusals>,
+    pub(in crate::raft) unpacker: Unpacker,
 }
 
 impl PeerHandler for PeerServer {

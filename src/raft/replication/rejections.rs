@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 /// What other members say when they refuse this node's messages, and what this node refuses.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(in crate::raft) struct Refusals {
     latest: Mutex<BTreeMap<NodeId, Refusal>>,
     /// When it was told last that a message of another cluster has come.
     stranger_told: Mutex<Option<Instant>>,
@@ -34,7 +34,7 @@ struct Refusal {
 
 impl Refusals {
     /// A member has refused a message of this node.
-    pub(super) fn note(&self, by: NodeId, address: &str, reason: &str) {
+    pub(in crate::raft) fn note(&self, by: NodeId, address: &str, reason: &str) {
         self.note_at(clock::now(), by, address, reason);
     }
 
@@ -49,7 +49,7 @@ impl Refusals {
     }
 
     /// The latest refusal, if there was one of late.
-    pub(super) fn lately(&self) -> Option<String> {
+    pub(in crate::raft) fn lately(&self) -> Option<String> {
         self.lately_at(clock::now())
     }
 
@@ -61,7 +61,7 @@ impl Refusals {
     }
 
     /// A message of another cluster has come, and was refused.
-    pub(super) fn note_stranger(&self, error: &dyn std::fmt::Display) {
+    pub(in crate::raft) fn note_stranger(&self, error: &dyn std::fmt::Display) {
         let mut told = self.stranger_told.lock();
         if told.is_none_or(|told| told.elapsed() >= PAUSE) {
             *told = Some(clock::now());

@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use super::leadership::Leadership;
+use crate::raft::leadership::Leadership;
 use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{Member, NodeId};
 
 /// Peer addresses and data centres by member. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct AddressBook {
+pub(in crate::raft) struct AddressBook {
     places: Arc<RwLock<BTreeMap<NodeId, Place>>>,
     found: Arc<RwLock<BTreeMap<NodeId, Found>>>,
     /// The highest id that has had a vote since this node was started. Learners don't count: the entry that adds one may be taken
@@ -37,16 +37,16 @@ struct Found {
 
 /// Where a member is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) name: String,
-    pub(super) peer_addr: String,
+pub(in crate::raft) struct Place {
+    pub(in crate::raft) name: String,
+    pub(in crate::raft) peer_addr: String,
     /// Empty if none was named.
-    pub(super) zone: String,
+    pub(in crate::raft) zone: String,
 }
 
 impl AddressBook {
     /// Where a member is reached; `None` for one that is not known.
-    pub(super) fn address(&self, id: NodeId) -> Option<String> {
+    pub(in crate::raft) fn address(&self, id: NodeId) -> Option<String> {
         let known = self.places.read().get(&id).map(|place| place.peer_addr.clone())?;
         let found = self.found.read();
         let found = found.get(&id).filter(|found| found.known == known).map(|found| found.peer_addr.clone());
@@ -54,7 +54,7 @@ impl AddressBook {
     }
 
     /// A member answers at this address, and not where the membership has it.
-    pub(super) fn found_at(&self, id: NodeId, peer_addr: &str) {
+    pub(in crate::raft) fn found_at(&self, id: NodeId, peer_addr: &str) {
         let Some(known) = self.places.read().get(&id).map(|place| place.peer_addr.clone()) else { return };
         let found = Found { known, peer_addr: peer_addr.to_owned() };
         if self.address(id).as_deref() != Some(peer_addr) {
@@ -65,7 +65,11 @@ impl AddressBook {
 
     /// Whether two members stand in data centres that are named, and not the same. With each stands what is taken for its
     /// data centre as long as it is not known here.
-    pub(super) fn are_apart(&self, (one, one_zone): (NodeId, &str), (other, other_zone): (NodeId, &str)) -> bool {
+    pub(in crate::raft) fn are_apart(
+        &self,
+        (one, one_zone): (NodeId, &str),
+        (other, other_zone): (NodeId, &str),
+    ) -> bool {
         let places = self.places.read();
         let zone = |id, otherwise| places.get(&id).map_or(otherwise, |place: &Place| place.zone.as_str());
         let (one, other) = (zone(one, one_zone), zone(other, other_zone));
@@ -75,7 +79,7 @@ impl AddressBook {
     /// Why messages that say to be from member `id` can't be believed of a caller with this name in its certificate. With
     /// `may_be_new` one that is newer than the membership that is known here is: it may be the leader that tells of it. A
     /// first member is never new, nor is one that was known to vote: they were removed.
-    pub(super) fn doubt(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
+    pub(in crate::raft) fn doubt(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
         let places = self.places.read();
         let may_be_new = may_be_new && id.get() > FIRST_IDS.max(self.newest_voter.load(Ordering::Relaxed));
         match places.get(&id) {
@@ -87,7 +91,7 @@ impl AddressBook {
     }
 
     /// Who must answer where: names by address.
-    pub(super) fn expected(&self) -> HashMap<String, String> {
+    pub(in crate::raft) fn expected(&self) -> HashMap<String, String> {
         let (places, found) = (self.places.read(), self.found.read());
         // While two members take each other's address, one may be known at that of the other, which is known there still.
         let is_alone = |place: &&Place| places.values().filter(|other| other.peer_addr == place.peer_addr).count() == 1;
@@ -101,7 +105,7 @@ impl AddressBook {
     }
 
     /// Keeps the book as the membership is, until `shutdown`, and has the transport know who is where.
-    pub(super) async fn follow(
+    pub(in crate::raft) async fn follow(
         self,
         leadership: Leadership,
         transport: Arc<dyn Transport>,
@@ -125,7 +129,7 @@ impl AddressBook {
     }
 
     /// Whether it was another one before.
-    pub(super) fn set(&self, new: BTreeMap<NodeId, Place>) -> bool {
+    pub(in crate::raft) fn set(&self, new: BTreeMap<NodeId, Place>) -> bool {
         let changes = *self.places.read() != new;
         if changes {
             *self.places.write() = new;

@@ -18,22 +18,22 @@ use openraft::error::RPCError;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
-use super::forgetting::Question;
+use super::lost_entries::Question;
 use super::messages::{Request, Response};
 use super::network::{PeerClient, PeerError, last_of, time_on_the_way, understand, unexpected};
-use super::types::{LogId, TypeConfig};
 use crate::clock::{self, Instant};
+use crate::raft::types::{LogId, TypeConfig};
 use crate::transport::{FRAME_BYTES_MAX, Pipe};
 
 /// The most appends under way to one member: more than twice the rounds that a leader has in flight, because the news that
 /// one is committed is an append of its own.
-pub(super) const APPENDS_MAX: usize = 64;
+pub(in crate::raft) const APPENDS_MAX: usize = 64;
 
 /// With so many bytes under way no further append is sent: what 150 ms hold at a gigabit a second, and more.
 const BYTES_MAX: usize = FRAME_BYTES_MAX;
 
 /// What openraft takes for a stream of answers.
-pub(super) type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+pub(in crate::raft) type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// An append under way: what it follows, what its last entry is, and when it was sent.
 struct Sent {
@@ -45,7 +45,7 @@ struct Sent {
 }
 
 /// Sends what comes from `input`, and tells the answers.
-pub(super) fn append<'s, S>(client: &'s mut PeerClient, input: S, option: &RPCOption) -> Answers<'s>
+pub(in crate::raft) fn append<'s, S>(client: &'s mut PeerClient, input: S, option: &RPCOption) -> Answers<'s>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
@@ -172,12 +172,12 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::raft::address_book::{AddressBook, Place};
-    use crate::raft::clocks::Clocks;
-    use crate::raft::messages::{Form, decode_request, encode_response, form};
-    use crate::raft::network::{NetworkFactory, Peers, Quorum};
-    use crate::raft::packing::{Packer, Unpacker};
-    use crate::raft::snapshot_transfer::{LogHolds, Outgoing, TransferMetrics};
+    use crate::raft::proposer::clocks::Clocks;
+    use crate::raft::replication::address_book::{AddressBook, Place};
+    use crate::raft::replication::compression::{Packer, Unpacker};
+    use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
+    use crate::raft::replication::network::{NetworkFactory, Peers, Quorum};
+    use crate::raft::replication::snapshot_transfer::{LogHolds, Outgoing, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::state::Batch;
     use crate::transport::{BoxFuture, CallError, Channel, Transport};

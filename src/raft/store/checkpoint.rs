@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task;
 
-use super::background::stand_back;
-use super::fatal::Fatal;
-use super::metrics::StateMetrics;
 use crate::clock;
 use crate::host;
+use crate::raft::background::stand_back;
+use crate::raft::fatal::Fatal;
+use crate::raft::metrics::StateMetrics;
 use crate::state::{Checkpointer, Work};
 use crate::storage;
 
@@ -31,7 +31,7 @@ const COMPACTION_RESTS: u32 = 3;
 const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
 
 /// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
-pub(super) struct CheckpointThread {
+pub(in crate::raft) struct CheckpointThread {
     handle: Checkpointer,
     thread: Running,
     done: Arc<Notify>,
@@ -109,7 +109,7 @@ impl<C: Fn(&storage::Error)> Maker<C> {
 
 impl CheckpointThread {
     /// Starts it. `condemn` hears of the failure that ends the process.
-    pub(super) fn spawn(
+    pub(in crate::raft) fn spawn(
         checkpointer: Checkpointer,
         metrics: StateMetrics,
         fatal: Fatal,
@@ -144,7 +144,7 @@ impl CheckpointThread {
 
     /// Ends the thread and waits until it has: its engine's directory may be removed then, which a checkpoint that is
     /// still at work would take for a failing disk.
-    pub(super) async fn end(mut self) {
+    pub(in crate::raft) async fn end(mut self) {
         self.handle.close();
         // A panic in it was told on the thread itself.
         match std::mem::replace(&mut self.thread, Running::Ended) {
@@ -155,12 +155,12 @@ impl CheckpointThread {
     }
 
     /// Asks for a checkpoint soon.
-    pub(super) fn request(&self) {
+    pub(in crate::raft) fn request(&self) {
         self.handle.request();
     }
 
     /// Waits for the next checkpoint to end, or for the failure after which there will be none.
-    pub(super) async fn make_room(&self) {
+    pub(in crate::raft) async fn make_room(&self) {
         let done = self.done.notified();
         tokio::pin!(done);
         // Registered before the request, so that a quick checkpoint is not missed.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::TransferMetrics;
 use crate::encryption::DataFile;
 use crate::host;
-use crate::raft::messages::{SnapshotOffer, SnapshotPart};
+use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::types::LogPosition;
 
 /// The file is synced each time this many bytes were written: one sync at the end of a large file would hold up, for as

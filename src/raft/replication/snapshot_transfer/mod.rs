@@ -16,10 +16,10 @@ mod pace;
 mod receiver;
 mod sender;
 
-pub(super) use holds::LogHolds;
-pub(super) use metrics::TransferMetrics;
-pub(super) use receiver::{Receiver, is_incoming};
-pub(super) use sender::send;
+pub(in crate::raft) use holds::LogHolds;
+pub(in crate::raft) use metrics::TransferMetrics;
+pub(in crate::raft) use receiver::{Receiver, is_incoming};
+pub(in crate::raft) use sender::send;
 
 use pace::Pace;
 
@@ -31,7 +31,7 @@ const PART_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What all transfers that leave this node share.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(in crate::raft) struct Outgoing {
     pace: Pace,
     holds: LogHolds,
     metrics: TransferMetrics,
@@ -39,7 +39,7 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     /// Transfers that together send so many bytes a second, keep the log they need with `holds`, and count in `metrics`.
-    pub(super) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
+    pub(in crate::raft) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
         Self { pace: Pace::new(bytes_per_second), holds, metrics }
     }
 }
@@ -49,8 +49,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::raft::membership::encode_membership;
-    use crate::raft::snapshot_store::SnapshotStore;
+    use crate::raft::store::membership::encode_membership;
+    use crate::raft::store::snapshot_store::SnapshotStore;
     use crate::state::{Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;
     use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};

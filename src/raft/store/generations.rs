@@ -44,7 +44,7 @@ pub enum Engines {
 
 /// The directory of generations.
 #[derive(Debug, Clone)]
-pub(super) struct EngineHome {
+pub(in crate::raft) struct EngineHome {
     dir: PathBuf,
     /// Memory for an engine's pages, in bytes.
     cache_bytes: usize,
@@ -52,7 +52,7 @@ pub(super) struct EngineHome {
 }
 
 /// An engine with its place. The state machine holds its engine, so the last reader of a state closes it.
-pub(super) struct Generation {
+pub(in crate::raft) struct Generation {
     path: PathBuf,
     number: u64,
     retired: AtomicBool,
@@ -64,17 +64,17 @@ pub(super) struct Generation {
 }
 
 impl EngineHome {
-    pub(super) fn new(dir: &Path, cache_bytes: usize) -> Self {
+    pub(in crate::raft) fn new(dir: &Path, cache_bytes: usize) -> Self {
         Self { dir: dir.to_owned(), cache_bytes, engines: Engines::Sled }
     }
 
     /// Has its engines made of something else.
-    pub(super) fn with(self, engines: Engines) -> Self {
+    pub(in crate::raft) fn with(self, engines: Engines) -> Self {
         Self { engines, ..self }
     }
 
     /// Where the first generation lives in such a directory.
-    pub(super) fn first_in(dir: &Path) -> PathBuf {
+    pub(in crate::raft) fn first_in(dir: &Path) -> PathBuf {
         dir.join("1")
     }
 
@@ -94,12 +94,12 @@ impl EngineHome {
     }
 
     /// Opens the newest generation; the first one if there is none.
-    pub(super) fn open_newest(&self) -> Result<Arc<Generation>, storage::Error> {
+    pub(in crate::raft) fn open_newest(&self) -> Result<Arc<Generation>, storage::Error> {
         self.open(self.numbers()?.first().copied().unwrap_or(1))
     }
 
     /// Creates the next generation, empty.
-    pub(super) fn open_fresh(&self) -> Result<Arc<Generation>, storage::Error> {
+    pub(in crate::raft) fn open_fresh(&self) -> Result<Arc<Generation>, storage::Error> {
         self.open(self.numbers()?.first().map_or(1, |newest| newest + 1))
     }
 
@@ -138,7 +138,7 @@ impl EngineHome {
     }
 
     /// Removes every other generation that nobody has open: what earlier lives of this process left behind.
-    pub(super) fn remove_others(&self, keep: &Generation) {
+    pub(in crate::raft) fn remove_others(&self, keep: &Generation) {
         let Ok(numbers) = self.numbers() else { return };
         for number in numbers.into_iter().filter(|number| *number != keep.number) {
             remove(&self.dir.join(number.to_string()), &self.engines);
@@ -194,13 +194,13 @@ fn end_process(path: &Path, reason: &storage::Error) {
 
 impl Generation {
     /// Its directory is removed once the last user has let go of it.
-    pub(super) fn retire(&self) {
+    pub(in crate::raft) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
 
     /// Has this generation rebuilt at the next start, if the error says that it is damaged: it would be met again. For
     /// what the engine itself finds, whoever asks it, this is done already.
-    pub(super) fn condemn(&self, error: &storage::Error) {
+    pub(in crate::raft) fn condemn(&self, error: &storage::Error) {
         if !matches!(error, storage::Error::Damaged(_)) || self.condemned.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -208,13 +208,13 @@ impl Generation {
     }
 
     /// Whether nothing was ever written into it.
-    pub(super) fn is_empty(&self) -> Result<bool, storage::Error> {
+    pub(in crate::raft) fn is_empty(&self) -> Result<bool, storage::Error> {
         let (start, end, order) = (Bound::Unbounded, Bound::Unbounded, Order::Ascending);
         Ok(self.engine().scan(Scan { start, end, order, limit: 1, bytes_max: 1 })?.is_empty())
     }
 
     #[cfg(test)]
-    pub(super) fn number(&self) -> u64 {
+    pub(in crate::raft) fn number(&self) -> u64 {
         self.number
     }
 
@@ -369,7 +369,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let home = EngineHome::new(dir.path(), 1024 * 1024);
         drop(home.open_newest().unwrap());
-        let own = "raft::engine_home::tests::a_call_that_never_comes_back_condemns_the_state_and_ends_the_process";
+        let own =
+            "raft::store::generations::tests::a_call_that_never_comes_back_condemns_the_state_and_ends_the_process";
         let ended = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", own, "--nocapture"])
             .env(ENDLESS_VARIABLE, dir.path().join("1"))

@@ -1,0 +1,4 @@
+//! Linearizable reads: read barriers (ReadIndex) and the leadership confirmation that they need.
+
+pub(super) mod barrier;
+pub(super) mod confirmation;

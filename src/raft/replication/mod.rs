@@ -1,0 +1,12 @@
+//! Communication between members: Raft messages, the RPC client and server, and snapshot transfer.
+
+pub(super) mod address_book;
+pub(super) mod commit_notices;
+pub(super) mod compression;
+pub(super) mod lost_entries;
+pub(super) mod messages;
+pub(super) mod network;
+pub(super) mod pipeline;
+pub(super) mod rejections;
+pub(super) mod server;
+pub(super) mod snapshot_transfer;

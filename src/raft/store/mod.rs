@@ -1,0 +1,9 @@
+//! Storage of the state machine: the state store, checkpoints, snapshot files, log retention and startup.
+
+pub(super) mod checkpoint;
+pub(super) mod generations;
+pub(super) mod membership;
+pub(super) mod retention;
+pub(super) mod snapshot_store;
+pub(super) mod startup;
+pub(super) mod state_store;

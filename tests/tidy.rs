@@ -1,10 +1,8 @@
-//! Holds what no lint can see: which room may use which, which room alone names which crate, what `state/` may not
-//! mention, how long files and functions get, and what must not lie about in the tree.
+//! Checks the layout rules that no lint covers: module layers, crates exclusive to a module, determinism of `state/`, file
+//! and function lengths, and leftovers. docs/architecture.md explains the rules.
 //!
-//! Method: every Rust file is read as tokens and as a syntax tree, so that comments, strings and line breaks can't fool a
-//! rule, and each rule is a function from a source to its findings. Guarantees: each rule is also run on a planted
-//! offence, so a rule that has gone blind fails here. Leaves out: style within a line (rustfmt, clippy), and whether the
-//! rules are wise (docs/architecture.md).
+//! Every Rust file is parsed into tokens and a syntax tree, so comments, strings and line breaks cannot fool a rule. Each
+//! rule is also run on a deliberate violation, so a rule that stops matching fails too.
 
 use std::fmt;
 use std::fs;
@@ -13,15 +11,15 @@ use std::path::{Path, PathBuf};
 use proc_macro2::{Delimiter, LineColumn, TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 
-/// A room: a folder or file directly under `src/`, the rooms it may use, and the crates that it alone may name.
-struct Room {
+/// A top-level module under `src/`, the modules that it may use, and the crates that only it may name.
+struct Module {
     name: &'static str,
     may_use: &'static [&'static str],
-    /// In path form (`tokio_util::codec`); together with the other rooms that list the same.
+    /// In path form (`tokio_util::codec`); together with the other modules that list the same.
     crates: &'static [&'static str],
 }
 
-/// Everything below the edge, for the rooms that may use all of it.
+/// Everything below the front ends, for the modules that may use all of it.
 const CORE: &[&str] = &[
     "types",
     "codec",
@@ -40,35 +38,35 @@ const CORE: &[&str] = &[
     "backup",
 ];
 
-/// The layers, lowest first. docs/architecture.md tells the reasons; a change here is a change there.
-const ROOMS: &[Room] = &[
-    Room { name: "test_support", may_use: &[], crates: &[] },
-    Room { name: "types", may_use: &[], crates: &[] },
-    Room { name: "codec", may_use: &["types"], crates: &[] },
-    Room { name: "host", may_use: &["types"], crates: &[] },
-    Room { name: "latest_value", may_use: &[], crates: &[] },
-    Room { name: "net", may_use: &["host"], crates: &[] },
-    Room { name: "clock", may_use: &["types", "host"], crates: &[] },
-    Room { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
-    Room { name: "encryption", may_use: &["codec", "host"], crates: &[] },
-    Room {
+/// The layers, lowest first. Keep this table in line with the code map in docs/architecture.md.
+const MODULES: &[Module] = &[
+    Module { name: "test_support", may_use: &[], crates: &[] },
+    Module { name: "types", may_use: &[], crates: &[] },
+    Module { name: "codec", may_use: &["types"], crates: &[] },
+    Module { name: "host", may_use: &["types"], crates: &[] },
+    Module { name: "latest_value", may_use: &[], crates: &[] },
+    Module { name: "net", may_use: &["host"], crates: &[] },
+    Module { name: "clock", may_use: &["types", "host"], crates: &[] },
+    Module { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
+    Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
+    Module {
         name: "storage",
         may_use: &["types", "codec", "host::page_cache", "clock", "encryption"],
         crates: &["sled"],
     },
-    Room {
+    Module {
         name: "tls",
         may_use: &["types", "codec", "host", "clock"],
         crates: &["rustls", "tokio_rustls", "rustls_native_certs", "webpki", "rcgen"],
     },
-    Room { name: "telemetry", may_use: &["types", "clock"], crates: &["tracing_subscriber"] },
-    Room {
+    Module { name: "telemetry", may_use: &["types", "clock"], crates: &["tracing_subscriber"] },
+    Module {
         name: "transport",
         may_use: &["types", "host", "net", "clock", "tls", "telemetry"],
         crates: &["tokio_util::codec"],
     },
-    Room { name: "state", may_use: &["types", "codec", "encryption", "storage"], crates: &[] },
-    Room {
+    Module { name: "state", may_use: &["types", "codec", "encryption", "storage"], crates: &[] },
+    Module {
         name: "raft",
         may_use: &[
             "types",
@@ -85,20 +83,20 @@ const ROOMS: &[Room] = &[
         ],
         crates: &["openraft", "raft_log", "codeq"],
     },
-    Room {
+    Module {
         name: "backup",
         may_use: &["types", "codec", "host", "latest_value", "watch", "clock", "encryption", "storage", "state", "tls"],
         crates: &["object_store", "age", "croner"],
     },
-    Room { name: "node", may_use: CORE, crates: &[] },
-    Room {
+    Module { name: "node", may_use: CORE, crates: &[] },
+    Module {
         name: "service",
         may_use: &["types", "codec", "host", "latest_value", "watch", "net", "clock", "audit", "state", "node"],
         crates: &["jsonwebtoken", "argon2"],
     },
-    Room {
+    Module {
         name: "api",
-        // Of storage only two values that stand in the doors of `state` and `node`.
+        // Of storage only two types that appear in the interfaces of `state` and `node`.
         may_use: &[
             "types",
             "codec",
@@ -118,18 +116,22 @@ const ROOMS: &[Room] = &[
         crates: &["axum", "http", "utoipa"],
     },
     // `migrate::etcd_gateway` only to re-export its types under their old paths.
-    Room {
+    Module {
         name: "client",
         may_use: &["types", "clock", "tls", "api::model", "migrate::etcd_gateway"],
         crates: &["reqwest", "http"],
     },
-    Room { name: "migrate", may_use: &["types", "codec", "tls", "client", "api::model"], crates: &["reqwest", "http"] },
-    Room {
+    Module {
+        name: "migrate",
+        may_use: &["types", "codec", "tls", "client", "api::model"],
+        crates: &["reqwest", "http"],
+    },
+    Module {
         name: "workload",
         may_use: &["types", "clock", "tls", "client", "api::model"],
         crates: &["hdrhistogram", "http"],
     },
-    Room {
+    Module {
         name: "sync",
         may_use: &[
             "types",
@@ -147,7 +149,7 @@ const ROOMS: &[Room] = &[
         ],
         crates: &["reqwest", "async_nats", "rskafka"],
     },
-    Room {
+    Module {
         name: "server",
         may_use: &[
             "types",
@@ -167,10 +169,10 @@ const ROOMS: &[Room] = &[
         ],
         crates: &[],
     },
-    Room { name: "config", may_use: &["*"], crates: &["clap"] },
-    Room { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "anyhow", "indicatif"] },
-    Room { name: "main", may_use: &["*"], crates: &["clap", "anyhow", "mimalloc"] },
-    Room { name: "lib", may_use: &["*"], crates: &[] },
+    Module { name: "config", may_use: &["*"], crates: &["clap"] },
+    Module { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "anyhow", "indicatif"] },
+    Module { name: "main", may_use: &["*"], crates: &["clap", "anyhow", "mimalloc"] },
+    Module { name: "lib", may_use: &["*"], crates: &[] },
 ];
 
 /// What `state/` may not mention: all of it differs between replicas, or between two runs of one. In path form.
@@ -215,10 +217,10 @@ const TOP_LEVEL: &[&str] = &[
 const FILE_CODE_LINES_MAX: usize = 500;
 /// Lines of code in one function, signature and braces included, tests apart.
 const FUNCTION_CODE_LINES_MAX: usize = 70;
-/// Characters in the `//!` header of a file: less can't say what it is, what it guarantees and what it leaves out.
+/// Characters in the `//!` header of a file: fewer cannot say what the file is for.
 const HEADER_CHARS_MIN: usize = 40;
 
-/// One offence.
+/// One violation of a rule.
 struct Finding {
     file: String,
     line: usize,
@@ -267,7 +269,7 @@ struct Source {
 
 impl Source {
     fn new(path: &str, text: &str) -> Self {
-        let tree = syn::parse_file(text).unwrap_or_else(|error| panic!("{path} is no Rust: {error}"));
+        let tree = syn::parse_file(text).unwrap_or_else(|error| panic!("{path} is not valid Rust: {error}"));
         let tokens: TokenStream = text.parse().unwrap_or_else(|error| panic!("{path} has no tokens: {error}"));
         let mut source = Self {
             path: path.to_owned(),
@@ -288,7 +290,7 @@ impl Source {
     }
 
     /// `state` for `src/state/apply.rs`; `None` outside `src/`.
-    fn room(&self) -> Option<&str> {
+    fn module(&self) -> Option<&str> {
         self.path.strip_prefix("src/")?.split(['/', '.']).next()
     }
 
@@ -409,11 +411,11 @@ fn is_ident(token: &TokenTree, wanted: &str) -> bool {
     matches!(token, TokenTree::Ident(ident) if ident == wanted)
 }
 
-/// A room uses only what stands in its row of [`ROOMS`], by whatever form of path.
+/// A module uses only what is listed in its row of [`MODULES`], by whatever form of path.
 fn layers(source: &Source) -> Vec<Finding> {
-    let Some(own) = source.room() else { return Vec::new() };
-    let Some(room) = ROOMS.iter().find(|room| room.name == own) else {
-        return vec![source.finding(1, format!("\"{own}\" is no room; rooms and layers stand in tests/tidy.rs"))];
+    let Some(own) = source.module() else { return Vec::new() };
+    let Some(module) = MODULES.iter().find(|module| module.name == own) else {
+        return vec![source.finding(1, format!("\"{own}\" is not in the layer table in tests/tidy.rs"))];
     };
     let mut findings = Vec::new();
     for mention in &source.mentions {
@@ -427,11 +429,12 @@ fn layers(source: &Source) -> Vec<Finding> {
         let below =
             |path: &&str| path.split("::").zip(0..).all(|(part, at)| from_root.get(at).is_some_and(|s| s == part));
         // A test may build on whatever lies lower, to make what it needs.
-        let lower = || ROOMS.iter().map(|room| room.name).take_while(|name| *name != own).any(|name| name == used);
+        let lower =
+            || MODULES.iter().map(|module| module.name).take_while(|name| *name != own).any(|name| name == used);
         let allowed = used == own
             || (mention.in_test && lower())
-            || room.may_use.contains(&"*")
-            || room.may_use.iter().any(below);
+            || module.may_use.contains(&"*")
+            || module.may_use.iter().any(below);
         if !allowed {
             findings.push(source.finding(mention.line, format!("`{own}` may not use `{}`", from_root.join("::"))));
         }
@@ -439,15 +442,16 @@ fn layers(source: &Source) -> Vec<Finding> {
     findings
 }
 
-/// A crate that a room has for itself is named nowhere else.
+/// A crate that is exclusive to a module is named nowhere else.
 fn crates(source: &Source) -> Vec<Finding> {
-    let Some(own) = source.room() else { return Vec::new() };
+    let Some(own) = source.module() else { return Vec::new() };
     let mut findings = Vec::new();
     for mention in source.mentions.iter().filter(|mention| mention.segments.len() > 1 || mention.after_use) {
-        let Some(path) = ROOMS.iter().flat_map(|room| room.crates).find(|path| mention.starts_with(path)) else {
+        let Some(path) = MODULES.iter().flat_map(|module| module.crates).find(|path| mention.starts_with(path)) else {
             continue;
         };
-        let owners: Vec<&str> = ROOMS.iter().filter(|room| room.crates.contains(path)).map(|room| room.name).collect();
+        let owners: Vec<&str> =
+            MODULES.iter().filter(|module| module.crates.contains(path)).map(|module| module.name).collect();
         if !mention.after_dot && !owners.contains(&own) {
             let what = format!("only {} may name `{path}`, not `{own}`", owners.join(", "));
             findings.push(source.finding(mention.line, what));
@@ -459,31 +463,31 @@ fn crates(source: &Source) -> Vec<Finding> {
 /// The HTTP front end reaches the node only through `service`, so that it cannot bypass authorization.
 fn front_ends(source: &Source) -> Vec<Finding> {
     // The public constructor `Api::new` takes a node, and only hands it to a service.
-    if source.room() != Some("api") || source.path == "src/api/compat.rs" {
+    if source.module() != Some("api") || source.path == "src/api/compat.rs" {
         return Vec::new();
     }
     let reaches_node = |mention: &&Mention| {
         let is_accessor = mention.after_dot && mention.empty_call && mention.starts_with("node");
         is_accessor || mention.segments.iter().any(|segment| segment == "Node")
     };
-    let offences = source.mentions.iter().filter(|mention| !mention.in_test).filter(reaches_node);
-    offences.map(|mention| source.finding(mention.line, "`api` may not use the node; call `service`")).collect()
+    let violations = source.mentions.iter().filter(|mention| !mention.in_test).filter(reaches_node);
+    violations.map(|mention| source.finding(mention.line, "`api` may not use the node; call `service`")).collect()
 }
 
 /// Nothing in `state/` that could make two replicas differ.
 fn determinism(source: &Source) -> Vec<Finding> {
-    if source.room() != Some("state") {
+    if source.module() != Some("state") {
         return Vec::new();
     }
     let mut findings = Vec::new();
     for mention in source.mentions.iter().filter(|mention| !mention.in_test) {
         for banned in BANNED_IN_STATE {
             if mention.starts_with(banned) || mention.segments.iter().any(|segment| segment == banned) {
-                findings.push(source.finding(mention.line, format!("`{banned}` has no place in state/")));
+                findings.push(source.finding(mention.line, format!("`{banned}` is not allowed in state/")));
             }
         }
     }
-    findings.extend(source.floats.iter().map(|line| source.finding(*line, "a float has no place in state/")));
+    findings.extend(source.floats.iter().map(|line| source.finding(*line, "a float is not allowed in state/")));
     findings
 }
 
@@ -511,13 +515,13 @@ fn exhaustiveness(source: &Source) -> Vec<Finding> {
                     _ => false,
                 };
                 if names.0 && catches_all && !self.0.in_test(line) {
-                    self.1.push(self.0.finding(line, "a match over operations decides on each: no catch-all arm"));
+                    self.1.push(self.0.finding(line, "a match over operations must not have a catch-all arm"));
                 }
             }
             visit::visit_expr_match(self, expression);
         }
     }
-    if source.room() != Some("state") {
+    if source.module() != Some("state") {
         return Vec::new();
     }
     let mut matches = Matches(source, Vec::new());
@@ -564,8 +568,7 @@ fn sizes_and_names(source: &Source) -> Vec<Finding> {
     functions.visit_file(&source.tree);
     let lines = source.code_lines(1, source.text.lines().count().max(1));
     if lines > FILE_CODE_LINES_MAX {
-        let what =
-            format!("{lines} lines of code; {FILE_CODE_LINES_MAX} at most: is there a second thing living in it?");
+        let what = format!("{lines} lines of code; {FILE_CODE_LINES_MAX} at most: split the file");
         functions.1.push(source.finding(1, what));
     }
     functions.1
@@ -580,7 +583,7 @@ fn headers(source: &Source) -> Vec<Finding> {
         .map(|line| line.trim_start_matches("//!"))
         .collect();
     if header.trim().chars().count() < HEADER_CHARS_MIN {
-        return vec![source.finding(1, "no `//!` header: what it is, what it guarantees, what it leaves out")];
+        return vec![source.finding(1, "missing or too short `//!` header: say what the file is for")];
     }
     Vec::new()
 }
@@ -588,13 +591,14 @@ fn headers(source: &Source) -> Vec<Finding> {
 /// Nothing half-done, and no panic that a caller could have been told about instead.
 fn leftovers(source: &Source) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
-        source.ignored.iter().map(|line| source.finding(*line, "an ignored test shows nothing")).collect();
+        source.ignored.iter().map(|line| source.finding(*line, "ignored test: fix it or remove it")).collect();
     for mention in &source.mentions {
         let name = mention.segments.last().map_or("", String::as_str);
         if mention.bang && ["todo", "unimplemented", "dbg"].contains(&name) {
             findings.push(source.finding(mention.line, format!("`{name}!` is left over")));
         }
-        if mention.after_dot && mention.empty_call && name == "unwrap" && !mention.in_test && source.room().is_some() {
+        if mention.after_dot && mention.empty_call && name == "unwrap" && !mention.in_test && source.module().is_some()
+        {
             let what = "`unwrap()`: return the error, or `expect` with the reason why it can't be";
             findings.push(source.finding(mention.line, what));
         }
@@ -686,12 +690,12 @@ fn assert_clean(findings: impl IntoIterator<Item = Finding>) {
 }
 
 #[test]
-fn rooms_use_only_the_rooms_below_them() {
+fn modules_use_only_the_modules_below_them() {
     assert_clean(sources().iter().flat_map(layers));
 }
 
 #[test]
-fn a_crate_that_belongs_to_a_room_is_named_nowhere_else() {
+fn a_crate_that_belongs_to_a_module_is_named_nowhere_else() {
     assert_clean(sources().iter().flat_map(crates));
 }
 
@@ -765,8 +769,8 @@ fn one_package_alone_has_programs() {
     assert_eq!(found, ["Cargo.toml"]);
 }
 
-/// The rules on planted offences: each must find exactly the lines it should, and nothing in what is allowed.
-mod planted {
+/// The rules on deliberate violations: each must find exactly the lines it should, and nothing in what is allowed.
+mod violations {
     use super::*;
 
     /// The lines a rule complains of.
@@ -792,7 +796,7 @@ mod planted {
     }
 
     #[test]
-    fn a_crate_named_outside_its_room_is_found() {
+    fn a_crate_named_outside_its_module_is_found() {
         check(crates, "src/raft/log.rs", "use openraft::Raft;\nuse sled::Db;", &[2]);
         check(crates, "src/node/mod.rs", "use openraft;\nfn f(r: openraft::Raft<C>) {}", &[1, 2]);
         check(crates, "src/node/mod.rs", "use tokio_util::sync::X;\nuse tokio_util::{codec::Y, io::Z};", &[2]);

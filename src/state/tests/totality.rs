@@ -13,12 +13,16 @@ use self::commands::Generator;
 use super::super::form::STORABLE_BYTES_MAX;
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
 use super::super::*;
-use super::harness::{Entry, Harness, command, operation, put, put_op};
-use crate::storage::MemoryEngine;
+use super::harness::{Entry, Harness, command, operation, position, put, put_op, records};
+use crate::encryption::Keyring;
+use crate::storage::{EncryptedEngine, Engine, MemoryEngine, SledConfig, SledEngine};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{ClusterId, WallTime};
 
 const SEEDS_DEFAULT: u64 = 3;
+
+/// A run on disk takes as long as many in memory.
+const DISK_SEEDS_MAX: u64 = 40;
 
 /// Entries of one run, and how many lie between two checkpoints.
 const ENTRIES: usize = 120;
@@ -90,6 +94,38 @@ fn any_decodable_command_is_applied_or_rejected_at_every_level() {
         }
     }
     assert!(applied * 10 > rejected && rejected * 10 > applied, "{applied} applied, {rejected} rejected");
+}
+
+#[test]
+fn the_engines_on_disk_store_whatever_is_applied() {
+    let (first, config) = (setting("QUORATE_TEST_APPLY_FIRST_SEED", 0), SledConfig::default());
+    for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", 2).min(DISK_SEEDS_MAX) {
+        let (directory, keyring) = (tempfile::tempdir().unwrap(), Arc::new(Keyring::ephemeral()));
+        let open = || {
+            let path = directory.path().join("state");
+            let engine: Arc<dyn Engine> = match seed % 2 {
+                0 => Arc::new(SledEngine::open(&path, &config).unwrap()),
+                _ => Arc::new(EncryptedEngine::open(&path, &config, Arc::clone(&keyring)).unwrap()),
+            };
+            StateMachine::open(engine, StateConfig::default()).unwrap()
+        };
+        let (mut machine, mut generator) = (open(), Generator::new(seed, Level::NEWEST));
+        // The longest keys of both key spaces, whatever the seed.
+        let request = Some(RequestId { key: "k".repeat(KEY_BYTES_MAX - 1), fingerprint: 1 });
+        let longest = [put([0xFF; KEY_BYTES_MAX], "v"), Command { request, ..put("k", "v") }];
+        machine.apply(position(0), &[operation(Operation::Raise(Level::NEWEST))]).unwrap();
+        assert!(machine.apply(position(1), &longest).unwrap().iter().all(Result::is_ok));
+        for entry in 2..ENTRIES {
+            let commands = generator.commands(machine.applied());
+            machine.apply(position(entry), &commands).unwrap();
+        }
+        machine.publish();
+        machine.checkpointer().run().unwrap();
+        let expected = (replicated(machine.applied()), records(&machine.pin()));
+        drop(machine);
+        let reopened = open();
+        assert!((replicated(reopened.applied()), records(&reopened.pin())) == expected, "seed {seed}");
+    }
 }
 
 #[test]

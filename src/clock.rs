@@ -14,7 +14,7 @@ pub type Instant = tokio::time::Instant;
 /// Now, on the monotonic clock.
 #[must_use]
 pub fn now() -> Instant {
-    #[expect(clippy::disallowed_methods, reason = "the one place that may")]
+    #[expect(clippy::disallowed_methods, reason = "this module is the only reader of the clock")]
     Instant::now()
 }
 
@@ -24,7 +24,7 @@ pub fn wall() -> WallTime {
     if let Some(simulated) = host::simulated_wall() {
         return simulated;
     }
-    #[expect(clippy::disallowed_methods, reason = "the one place that may")]
+    #[expect(clippy::disallowed_methods, reason = "this module is the only reader of the clock")]
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallTime::new(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

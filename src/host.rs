@@ -45,7 +45,7 @@ struct Threads(Vec<Thread>);
 
 impl fmt::Debug for Threads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} threads to begin", self.0.len())
+        write!(f, "{} threads to start", self.0.len())
     }
 }
 
@@ -60,7 +60,7 @@ struct Machine {
 }
 
 /// Puts back what was there before, when dropped. Not sent to other threads.
-#[must_use = "dropped at once, it changes nothing"]
+#[must_use = "the simulated host is active only while this guard lives"]
 pub struct Entered {
     before: Option<SimulatedHost>,
     _here: std::marker::PhantomData<*const ()>,
@@ -176,7 +176,7 @@ pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> io::Resul
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let Some(host) = simulated() else { return tokio::task::spawn_blocking(work) };
     let pause = host.draw_pause();
-    #[expect(clippy::disallowed_methods, reason = "only in a simulation, where it stands for a thread")]
+    #[expect(clippy::disallowed_methods, reason = "only in a simulation, where the task replaces a thread")]
     tokio::spawn(async move {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -194,7 +194,7 @@ pub(crate) fn blocking<T: Send + 'static>(
 }
 
 fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
-    *done.downcast().expect("what the work gave")
+    *done.downcast().expect("the task has stored its result")
 }
 
 /// Begins a task that `tasks` waits for, with one type for all of them, as [`blocking`] does.

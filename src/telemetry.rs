@@ -100,7 +100,7 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The environment variable can't be read as directives.
-    #[error("RUST_LOG={value:?} is not understood: {source}; write it like \"info,quorate::raft=debug\"")]
+    #[error("RUST_LOG={value:?} is invalid: {source}; write it like \"info,quorate::raft=debug\"")]
     EnvironmentDirectives {
         /// What the variable holds.
         value: String,
@@ -108,9 +108,7 @@ pub enum TelemetryError {
         source: ParseError,
     },
     /// The default directives can't be read as such.
-    #[error(
-        "the log level {value:?} is not understood: {source}; write it like \"info\" or \"info,quorate::raft=debug\""
-    )]
+    #[error("the log level {value:?} is invalid: {source}; write it like \"info\" or \"info,quorate::raft=debug\"")]
     Directives {
         /// What was given.
         value: String,
@@ -118,7 +116,7 @@ pub enum TelemetryError {
         source: ParseError,
     },
     /// The process logs already.
-    #[error("logging was set up before: {0}")]
+    #[error("logging is already initialized: {0}")]
     Twice(#[from] TryInitError),
 }
 
@@ -127,7 +125,7 @@ pub enum TelemetryError {
 ///
 /// # Errors
 /// [`TelemetryError`] if the directives can't be read or the process logs already.
-#[expect(clippy::disallowed_methods, reason = "the one place that knows the conventions of logging")]
+#[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
 pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryError> {
     let filter = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok(), default_directive)?;
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -186,7 +184,7 @@ impl Metrics {
     pub fn new() -> Self {
         let mut ours = Registry::with_prefix("quorate");
         let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-        ours.register("build", "The program that runs", build);
+        ours.register("build", "Build information of the running program", build);
         let mut process = Registry::default();
         process.register_collector(Box::new(process::ProcessCollector));
         Self { registries: Arc::new(Mutex::new(Registries { ours, process })) }

@@ -14,10 +14,10 @@ pub const OVERHEAD_BYTES: usize = 9;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Shorter than any frame.
-    #[error("cut short: {0} bytes")]
+    #[error("truncated: only {0} bytes")]
     Short(usize),
     /// Another kind of data.
-    #[error("not what was expected: it begins with \"{}\", not \"{}\"", .found.escape_ascii(), .expected.escape_ascii())]
+    #[error("wrong magic number: found \"{}\", expected \"{}\"", .found.escape_ascii(), .expected.escape_ascii())]
     Magic {
         /// What was looked for.
         expected: [u8; 4],
@@ -25,7 +25,7 @@ pub enum FrameError {
         found: [u8; 4],
     },
     /// Damaged.
-    #[error("damaged: the checksum does not match")]
+    #[error("corrupt: the checksum does not match")]
     Checksum,
     /// Written by a newer program.
     #[error("format version {found} is newer than the newest this program reads ({newest}); use a newer program")]
@@ -36,7 +36,7 @@ pub enum FrameError {
         newest: u8,
     },
     /// The body is not what the version says.
-    #[error("damaged: the contents can't be decoded")]
+    #[error("corrupt: the contents can't be decoded")]
     Body,
 }
 
@@ -107,6 +107,6 @@ mod tests {
         let newer = open(MAGIC, 1, &seal(MAGIC, 2, b"x")).unwrap_err();
         assert_eq!(newer, FrameError::Newer { found: 2, newest: 1 });
         let other = open(MAGIC, 1, &seal(*b"OTHR", 1, b"x")).unwrap_err();
-        assert_eq!(other.to_string(), "not what was expected: it begins with \"OTHR\", not \"TEST\"");
+        assert_eq!(other.to_string(), "wrong magic number: found \"OTHR\", expected \"TEST\"");
     }
 }

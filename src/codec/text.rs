@@ -12,7 +12,7 @@ const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoText {
     /// It begins as UTF-16, and then there is something else.
-    #[error("it begins as UTF-16 and does not go on like that; save it as UTF-8")]
+    #[error("the text starts as UTF-16 but is not valid UTF-16; save it as UTF-8")]
     Utf16Broken,
     /// A byte that no character in UTF-8 has there.
     #[error("line {line} has a character that is not in UTF-8; save it as UTF-8")]

@@ -23,7 +23,7 @@ pub fn stand_back() {
     }
     let nicer = rustix::process::getpriority_process(None).map(|nice| (nice + BACKGROUND_NICE).min(NICE_MAX));
     if let Err(error) = nicer.and_then(|nice| rustix::process::setpriority_process(None, nice)) {
-        tracing::debug!(%error, "a background thread keeps its priority");
+        tracing::debug!(%error, "can't lower the priority of a background thread");
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn run<T: Send + 'static>(
             stand_back();
             work()
         })?;
-        thread.join().map_err(|_| io::Error::other(format!("{name} panicked; its message stands above")))
+        thread.join().map_err(|_| io::Error::other(format!("{name} panicked; see the message above")))
     });
     waiting.await?
 }

@@ -48,8 +48,12 @@ impl RaftCollector {
         let knows = f64::from(u8::from(self.leadership.leader_heard(self.silence) != Leader::None));
         vec![
             ("raft_term", "Current term", number(Some(raft.current_term.get()))),
-            ("raft_is_leader", "Whether this node leads", Some(leads)),
-            ("raft_has_leader", "Whether this node leads with a quorum, or has heard of a leader lately", Some(knows)),
+            ("raft_is_leader", "Whether this node is the leader", Some(leads)),
+            (
+                "raft_has_leader",
+                "Whether this node is the leader with a quorum, or has recently heard from a leader",
+                Some(knows),
+            ),
             ("raft_last_log_index", "Last entry in the log", number(raft.last_log_index)),
             (
                 "raft_committed_index",
@@ -76,10 +80,22 @@ impl RaftCollector {
         let log_bytes = self.log.size_on_disk();
         vec![
             ("store_revision", "Revision of the store", Some(applied.revision.get() as f64)),
-            ("store_overlay_bytes", "Applied records not yet moved to the engine", Some(reader.overlay_bytes() as f64)),
-            ("store_engine_bytes", "State engine on disk", reader.engine_bytes().ok().map(|bytes| bytes as f64)),
-            ("store_log_bytes", "Raft log on disk", Some(log_bytes as f64)),
-            ("store_snapshot_bytes", "Snapshot files on disk", Some(self.state.snapshots.size_on_disk() as f64)),
+            (
+                "store_overlay_bytes",
+                "Size of applied records not yet checkpointed to the state store",
+                Some(reader.overlay_bytes() as f64),
+            ),
+            (
+                "store_engine_bytes",
+                "Size of the state store on disk",
+                reader.engine_bytes().ok().map(|bytes| bytes as f64),
+            ),
+            ("store_log_bytes", "Size of the Raft log on disk", Some(log_bytes as f64)),
+            (
+                "store_snapshot_bytes",
+                "Size of the snapshot files on disk",
+                Some(self.state.snapshots.size_on_disk() as f64),
+            ),
             (
                 "snapshot_age_seconds",
                 "Age of the newest snapshot",

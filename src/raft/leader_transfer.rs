@@ -26,10 +26,10 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MoveError {
     /// This node does not lead; perhaps this one does.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader(Option<NodeId>),
     /// Another transfer has not ended.
-    #[error("another transfer is under way")]
+    #[error("another leadership transfer is in progress")]
     Busy,
     /// The voters were told, but no leader was elected within the deadline, as far as this node knows.
     #[error("no leader was elected within the deadline")]
@@ -49,9 +49,9 @@ pub(super) struct TransferMetrics {
 impl TransferMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Times this node gave the leadership to the member it was meant for";
+        let help = "Leadership transfers from this node in which the target was elected";
         registry.register("raft_leader_transfers", help, metrics.moved.clone());
-        let help = "Times this node tried to and another member was elected, or none in time";
+        let help = "Leadership transfers from this node that timed out or elected another member";
         registry.register("raft_leader_transfers_failed", help, metrics.failed.clone());
         metrics
     }
@@ -99,7 +99,7 @@ impl LeaderMover {
             return Err(MoveError::NotLeader(leader.id()));
         }
         let term = self.leadership.term();
-        tracing::info!(to = to.get(), term = term.get(), "handing over the leadership");
+        tracing::info!(to = to.get(), term = term.get(), "transferring leadership");
         self.leadership.hands_over();
         self.raft.trigger().transfer_leader(to).await.map_err(|_| MoveError::Stopping)?;
         let elected = async {

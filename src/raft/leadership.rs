@@ -116,7 +116,7 @@ impl Leadership {
             found = if overdue { found + looked } else { 0 };
             let lost = found >= LOST_LOOKS;
             if self.lost.send_if_modified(|before| std::mem::replace(before, lost) != lost) && lost {
-                tracing::warn!("no quorum confirms that this node leads; it stops serving until one does");
+                tracing::warn!("the leader lost its quorum; rejecting requests until a quorum responds");
             }
         }
     }
@@ -152,9 +152,9 @@ impl Leadership {
             let leader = self.leader_heard(silence);
             if leader.is_known() != told.is_some() || told.as_ref().is_some_and(|told| *told != leader) {
                 match &leader {
-                    Leader::Me => tracing::info!("this node leads"),
+                    Leader::Me => tracing::info!("this node is now the leader"),
                     Leader::Other(id, member) => tracing::info!(leader = member.name, id = id.get(), "following"),
-                    Leader::None => tracing::warn!("no leader is heard from"),
+                    Leader::None => tracing::warn!("no contact with a leader"),
                 }
                 told = leader.is_known().then_some(leader);
             }

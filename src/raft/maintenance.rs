@@ -192,7 +192,7 @@ async fn remove_leftovers(receiver: Arc<Mutex<Receiver>>, state: StateAccess) {
         let mut receiver = receiver.lock().await;
         let applied = state.applied().borrow().position;
         if let Err(error) = receiver.remove_outdated(applied).await {
-            tracing::warn!(%error, "can't remove what is left of a snapshot that was on its way here");
+            tracing::warn!(%error, "can't remove a partially received snapshot");
         }
     }
 }
@@ -236,7 +236,7 @@ async fn watch_for_the_end(raft: openraft::Raft<TypeConfig, StateStore>, log: Lo
     tokio::select! {
         biased;
         failure = log_failure(log.fatal()) => fatal.raise(&format!("writing the log failed: {failure}")),
-        failure = stopped => if let Some(failure) = failure { fatal.raise(&format!("consensus stopped: {failure}")) },
+        failure = stopped => if let Some(failure) = failure { fatal.raise(&format!("Raft stopped: {failure}")) },
     }
 }
 

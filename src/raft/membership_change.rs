@@ -60,10 +60,10 @@ impl Roster {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This node does not lead, or gives the leadership away.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader,
     /// Another change has not ended, or the membership is not the one that was seen.
-    #[error("another change is under way")]
+    #[error("another membership change is in progress")]
     Busy,
     /// It may come about, or not.
     #[error("{0}")]
@@ -99,13 +99,13 @@ pub(super) async fn change(
             let now = roster(raft);
             let begun = now.position != seen && (now.members, now.voters) == goal;
             Err(if begun {
-                ChangeError::Unknown("it was begun, and the next leader goes on".into())
+                ChangeError::Unknown("the change was started, and the next leader continues it".into())
             } else {
                 of_failure(error)
             })
         }
-        Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped meanwhile".into())),
-        Err(_) => Err(ChangeError::Unknown("it was not committed within the deadline".into())),
+        Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped during the change".into())),
+        Err(_) => Err(ChangeError::Unknown("the change was not committed within the deadline".into())),
     }
 }
 
@@ -135,7 +135,7 @@ pub(super) async fn fresh_index(
 fn of_failure(error: WriteFailure) -> ChangeError {
     let error = match error {
         RaftError::APIError(error) => error,
-        RaftError::Fatal(_) => return ChangeError::Unknown("this node stopped meanwhile".into()),
+        RaftError::Fatal(_) => return ChangeError::Unknown("this node stopped during the change".into()),
     };
     match error {
         ClientWriteError::ForwardToLeader(_) => ChangeError::NotLeader,

@@ -63,11 +63,11 @@ impl StateMetrics {
         registry.register("apply_entries_per_batch", help, metrics.entries_per_apply.clone());
         let help = "Time to apply all entries that were ready";
         registry.register_with_unit("apply", help, Unit::Seconds, metrics.apply_seconds.clone());
-        let help = "Time to move applied records to the state engine and flush it";
+        let help = "Time to write a checkpoint to the state store and flush it";
         registry.register_with_unit("checkpoint", help, Unit::Seconds, metrics.checkpoint_seconds.clone());
-        let help = "Records moved to the state engine";
+        let help = "Records written to the state store by checkpoints";
         registry.register("checkpoint_records", help, metrics.checkpoint_records.clone());
-        let help = "Versions removed from the state engine, because history begins behind them";
+        let help = "Compacted versions removed from the state store";
         registry.register("compacted_versions", help, metrics.compacted_versions.clone());
         let help = "Time to write and verify a snapshot";
         registry.register_with_unit("snapshot_build", help, Unit::Seconds, metrics.snapshot_seconds.clone());

@@ -63,7 +63,7 @@ pub enum OpenError {
     #[error("{0}")]
     Io(#[from] io::Error),
     /// openraft refused what it found.
-    #[error("consensus can't start: {0}")]
+    #[error("Raft can't start: {0}")]
     Raft(String),
 }
 
@@ -487,7 +487,7 @@ impl RaftNode {
         self.0.tasks.wait().await;
         // Only the committed mark may wait for the disk still; without it the next start replays less by itself.
         if let Err(error) = self.0.log.sync().await {
-            tracing::warn!(%error, "the log was not synced at the end");
+            tracing::warn!(%error, "can't sync the log during shutdown");
         }
     }
 

@@ -24,13 +24,13 @@ pub enum Error {
         source: std::io::Error,
     },
     /// What was read back is not what was written.
-    #[error("damaged data: {0}")]
+    #[error("corrupt data: {0}")]
     Damaged(String),
     /// The directory is held by another process.
     #[error("{0} is in use by another process")]
     InUse(String),
     /// A batch above [`BATCH_OPERATIONS_MAX`]: a mistake of the caller; nothing was applied.
-    #[error("a batch of {operations} operations, allowed are {BATCH_OPERATIONS_MAX}: split it")]
+    #[error("a batch has {operations} operations, the limit is {BATCH_OPERATIONS_MAX}: split it")]
     BatchTooLarge {
         /// The writes in the refused batch.
         operations: usize,

@@ -305,7 +305,7 @@ impl SledEngine {
         if let Some(failure) = self.broken.get() {
             return Err(failure.again());
         }
-        how(&self.path).map_err(|source| self.broken_by(classify(&self.path, "note the files of", source)))
+        how(&self.path).map_err(|source| self.broken_by(classify(&self.path, "record the file stamps of", source)))
     }
 
     /// Syncs the long values, and notes that sled's files are about to change.
@@ -349,11 +349,11 @@ impl Drop for SledEngine {
             // Dropping sled behind a failure waits for ever or aborts the process.
             #[expect(clippy::mem_forget, reason = "see above")]
             std::mem::forget(handles);
-            tracing::warn!(path = %self.path.display(), "the store was left without closing it");
+            tracing::warn!(path = %self.path.display(), "the store was abandoned without being closed");
         } else if catch_unwind(AssertUnwindSafe(|| drop(handles))).is_err() {
             tracing::warn!(path = %self.path.display(), "the store was not closed cleanly");
         } else if let Err(error) = self.stamp(stamps::rest_synced) {
-            tracing::warn!(path = %self.path.display(), %error, "the store was closed, but its files can't be noted");
+            tracing::warn!(path = %self.path.display(), %error, "the store was closed, but its file stamps can't be recorded");
         }
     }
 }
@@ -392,14 +392,13 @@ fn prepare(path: &Path) -> Result<(), Error> {
 fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> Result<Calls, Error> {
     let (path, limit, tell, broken) = (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
     let found = move || {
-        let text =
-            format!("sled does not come back from a call to {}, after {limit:?} of processor time", path.display());
+        let text = format!("sled is stuck in a call to {}, after {limit:?} of CPU time", path.display());
         let error = Error::Damaged(text);
         let _ = broken.set(Failure::of(&error));
         tell(&path, &error);
     };
     Calls::watch(limit, found)
-        .map_err(|source| Error::Io { action: "start the thread that watches the store".to_owned(), source })
+        .map_err(|source| Error::Io { action: "start the store's watchdog thread".to_owned(), source })
 }
 
 /// Opens, waiting for a lock that another process may be about to release.
@@ -606,7 +605,7 @@ impl Engine for SledEngine {
         flushed.add(&stats);
         let cut = has_cut_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
         if cut {
-            return Err(self.broken_by(Error::Damaged(format!("sled has cut a leaf in {}", self.path.display()))));
+            return Err(self.broken_by(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display()))));
         }
         // A leaf that was flushed often is counted often: so the estimate is held against the size of the leaves as well.
         let limit = self.config.pinned_bytes;

@@ -191,7 +191,7 @@ impl Spill {
     pub fn write(&self) {
         let Some(_writing) = self.writing.try_lock() else { return };
         if let Err(error) = self.write_blocks() {
-            tracing::debug!(%error, "the cache of values on disk takes no more");
+            tracing::debug!(%error, "the disk cache of values accepts no more entries");
             self.ring.lock().is_stopped = true;
         }
     }

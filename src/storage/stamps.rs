@@ -102,7 +102,9 @@ pub(super) fn check(store: &Path) -> io::Result<()> {
     let different = different.or_else(|| different_log(&stamps, found.log, folded).map(log_name));
     match different {
         None => Ok(()),
-        Some(name) => Err(invalid(format!("{name} is not the file that was flushed last: an earlier copy, or cut"))),
+        Some(name) => {
+            Err(invalid(format!("{name} is not the file that was flushed last: it is an earlier copy, or truncated")))
+        }
     }
 }
 

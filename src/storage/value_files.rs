@@ -92,7 +92,7 @@ impl ValueFiles {
         let writing = Mutex::new(Writing { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
         let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
         linked::remove_strays(&files.directory)
-            .map_err(|source| Error::Io { action: format!("tidy {}", files.directory.display()), source })?;
+            .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
         }

@@ -37,10 +37,10 @@ impl Collector for ProcessCollector {
         let count = |value: usize| value as f64;
         for (name, unit, help, value) in [
             ("process_start_time", Some(Unit::Seconds), "When the process started, since the Unix epoch.", start),
-            ("process_resident_memory", Some(Unit::Bytes), "Memory of the process that is in RAM.", status("VmRSS:")),
-            ("process_virtual_memory", Some(Unit::Bytes), "Address space of the process.", status("VmSize:")),
+            ("process_resident_memory", Some(Unit::Bytes), "Resident memory of the process.", status("VmRSS:")),
+            ("process_virtual_memory", Some(Unit::Bytes), "Virtual memory of the process.", status("VmSize:")),
             ("process_open_fds", None, "Open file descriptors.", open_descriptors().map(count)),
-            ("process_max_fds", None, "The most file descriptors that may be open.", limits),
+            ("process_max_fds", None, "Maximum number of open file descriptors.", limits),
         ] {
             if let Some(value) = value {
                 let gauge = ConstGauge::new(value);

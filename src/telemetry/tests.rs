@@ -75,7 +75,7 @@ fn the_plain_text_has_the_same_series_under_types_that_older_scrapers_know() {
     for lines in [
         "# HELP quorate_example_read_bytes_total An example.\n# TYPE quorate_example_read_bytes_total counter\n\
          quorate_example_read_bytes_total 0\n",
-        "# HELP quorate_build_info The program that runs.\n# TYPE quorate_build_info gauge\nquorate_build_info{",
+        "# HELP quorate_build_info Build information of the running program.\n# TYPE quorate_build_info gauge\nquorate_build_info{",
         "# TYPE quorate_example_duration_seconds histogram\nquorate_example_duration_seconds_sum 0.003\n",
     ] {
         assert!(plain.contains(lines), "no {lines} in\n{plain}");

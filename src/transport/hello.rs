@@ -116,7 +116,7 @@ pub(super) fn answer(ours: Versions, verdict: Result<u8, Refusal>) -> [u8; ANSWE
 pub(super) fn understand(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result<u8, String> {
     let [a, b, c, d, code, version, oldest, newest] = answer;
     if [a, b, c, d] != MAGIC {
-        return Err("what listens there is no member's peer port".to_owned());
+        return Err("this is not the peer port of a member".to_owned());
     }
     if code == 0 {
         let ok = (ours.oldest..=ours.newest).contains(&version);
@@ -128,9 +128,9 @@ pub(super) fn understand(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result<u
             spoken(Versions { oldest, newest }),
             spoken(ours)
         ),
-        Some(Refusal::Busy) => "it has as many connections as it may".to_owned(),
+        Some(Refusal::Busy) => "it has reached its connection limit".to_owned(),
         Some(Refusal::Channel) => "it does not know this channel".to_owned(),
-        Some(Refusal::Clear) => "it takes encrypted connections only; start this node with --tls-cert".to_owned(),
+        Some(Refusal::Clear) => "it accepts only TLS connections; start this node with --tls-cert".to_owned(),
         None => format!("it refused with the unknown code {code}"),
     })
 }
@@ -190,9 +190,9 @@ mod tests {
         let version =
             "it speaks peer protocol versions 2 to 3, this member speaks version 1: upgrade the older of the two";
         assert_eq!(said(Refusal::Version), version);
-        assert_eq!(said(Refusal::Busy), "it has as many connections as it may");
+        assert_eq!(said(Refusal::Busy), "it has reached its connection limit");
         assert_eq!(said(Refusal::Channel), "it does not know this channel");
-        assert!(understand(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("no member's peer port"));
+        assert!(understand(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("not the peer port of a member"));
     }
 
     #[test]

@@ -118,7 +118,7 @@ impl Shared {
     fn admit(self: &Arc<Self>, stream: TcpStream, from: SocketAddr, tracker: &TaskTracker) {
         let Ok(place) = self.places.take(from.ip()) else {
             self.metrics.connection_refused(Refusal::Busy.name());
-            debug!(%from, "too many connections of peers: closed one");
+            debug!(%from, "too many peer connections; closed one");
             // Eight bytes fit into a fresh socket's buffer; if they don't, the close has to say it, as it has to where they should be
             // encrypted.
             let _ = stream.try_write(&hello::answer(OURS, Err(Refusal::Busy)));
@@ -143,7 +143,7 @@ impl Shared {
         let (mut frames, caller, channel) = tokio::select! {
             biased;
             () = &mut stopping => return Ok(()),
-            met = within(self.limits.hello_timeout, "hello", self.meet(stream)) => met?,
+            met = within(self.limits.hello_timeout, "the handshake", self.meet(stream)) => met?,
         };
         let mut graced = pin!(async {
             self.shutdown.cancelled().await;
@@ -165,11 +165,11 @@ impl Shared {
                 };
                 let answer = answer.await.ok_or(End::NotUnderstood)?;
                 if answer.len() > FRAME_BYTES_MAX {
-                    warn!(channel = channel.name(), bytes = answer.len(), "an answer is over the frame limit");
+                    warn!(channel = channel.name(), bytes = answer.len(), "a response is over the frame limit");
                     return Err(End::AnswerTooLarge);
                 }
                 let write = async { frames.write(&answer).await.map_err(|error| error.source) };
-                within(self.limits.frame_timeout, "reading of an answer", async { Ok(write.await?) }).await
+                within(self.limits.frame_timeout, "the peer to read a response", async { Ok(write.await?) }).await
             };
             tokio::select! {
                 biased;
@@ -214,10 +214,10 @@ impl Shared {
 
     /// Waits for a request, then reads it.
     async fn next_request(&self, frames: &mut Frames, patience: Duration) -> Result<Option<bytes::Bytes>, End> {
-        if !within(patience, "request", async { Ok(frames.begun().await?) }).await? {
+        if !within(patience, "a request", async { Ok(frames.begun().await?) }).await? {
             return Ok(None);
         }
-        within(self.limits.frame_timeout, "rest of a request", async { Ok(frames.next().await?) }).await
+        within(self.limits.frame_timeout, "the rest of a request", async { Ok(frames.next().await?) }).await
     }
 }
 
@@ -229,19 +229,19 @@ async fn within<T>(limit: Duration, what: &'static str, wait: impl Future<Output
 /// Why a connection ended before its other side closed it.
 #[derive(Debug, thiserror::Error)]
 enum End {
-    #[error("it is no member: no hello")]
+    #[error("not a member: no valid handshake")]
     NoHello,
-    #[error("it can't be trusted: {0}")]
+    #[error("the peer can't be trusted: {0}")]
     NotTrusted(io::Error),
-    #[error("refused for its {}", .0.name())]
+    #[error("rejected, reason: {}", .0.name())]
     Refused(Refusal),
-    #[error("no {0} in time")]
+    #[error("timed out waiting for {0}")]
     Late(&'static str),
-    #[error("its request was no message of this protocol")]
+    #[error("the request is not a message of the peer protocol")]
     NotUnderstood,
-    #[error("the answer is over the frame limit")]
+    #[error("the response is over the frame limit")]
     AnswerTooLarge,
-    #[error("this member stopped before the answer")]
+    #[error("this member stopped before it responded")]
     Stopped,
     #[error(transparent)]
     Io(#[from] io::Error),

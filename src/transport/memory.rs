@@ -157,7 +157,7 @@ impl MemoryTransport {
             return Err("the link is cut");
         }
         let served = network.board.lock().served.get(to).map(|to| (Arc::clone(&to.handler), to.stopped.clone()));
-        let (handler, stopped) = served.ok_or("nobody listens there")?;
+        let (handler, stopped) = served.ok_or("nothing listens at this address")?;
         *sent = true;
         // A task of its own: a caller that gives up does not end the work of the called.
         #[expect(clippy::disallowed_methods, reason = "awaited right below; ends with the endpoint")]
@@ -168,12 +168,12 @@ impl MemoryTransport {
                 answer = handler.handle(channel, request) => answer,
             }
         });
-        let answer = work.await.ok().flatten().ok_or("it closed the connection without an answer")?;
+        let answer = work.await.ok().flatten().ok_or("it closed the connection without a response")?;
         if answer.len() > FRAME_BYTES_MAX {
-            return Err("the answer is over the frame limit");
+            return Err("the response is over the frame limit");
         }
         if network.drops_answer(from, to) {
-            return Err("the answer was dropped");
+            return Err("the response was dropped");
         }
         if !network.pass(to, from).await {
             return pending().await;

@@ -103,25 +103,29 @@ impl TransportMetrics {
     pub fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let peer = registry.sub_registry_with_prefix("peer");
-        peer.register("calls", "Calls to peers that were answered", new.calls.clone());
-        peer.register("call_errors", "Calls to peers that brought no answer", new.errors.clone());
+        peer.register("calls", "Calls to peers that got a response", new.calls.clone());
+        peer.register("call_errors", "Calls to peers that got no response", new.errors.clone());
         peer.register("connects", "Connections opened to peers", new.connects.clone());
         let sent = "Bytes of requests sent to peers, without framing";
         peer.register_with_unit("sent", sent, Unit::Bytes, new.sent.clone());
-        let received = "Bytes of answers received from peers, without framing";
+        let received = "Bytes of responses received from peers, without framing";
         peer.register_with_unit("received", received, Unit::Bytes, new.received.clone());
-        let duration = "Time from a call to its answer, the peer's work included";
+        let duration = "Time from a call to its response, including the peer's work";
         peer.register_with_unit("call_duration", duration, Unit::Seconds, new.duration.clone());
         let round_trip = "Smoothed round-trip time of heartbeats";
         peer.register_with_unit("round_trip", round_trip, Unit::Seconds, new.round_trip.clone());
 
         let listener = registry.sub_registry_with_prefix("peer_listener");
-        listener.register("connections", "Connections that peers hold open now", new.connections.clone());
-        let frames = "Memory of large requests of peers that are read or worked on";
+        listener.register("connections", "Open connections from peers", new.connections.clone());
+        let frames = "Memory used by large peer requests that are being read or processed";
         listener.register_with_unit("request", frames, Unit::Bytes, new.frame_bytes.clone());
-        listener.register("accepted", "Connections taken from peers", new.accepted.clone());
-        listener.register("refused", "Connections turned away or closed for what they sent", new.refused.clone());
-        listener.register("requests", "Requests of peers that were answered", new.requests.clone());
+        listener.register("accepted", "Connections accepted from peers", new.accepted.clone());
+        listener.register(
+            "refused",
+            "Peer connections rejected, or closed because of invalid input",
+            new.refused.clone(),
+        );
+        listener.register("requests", "Peer requests served", new.requests.clone());
         new
     }
 

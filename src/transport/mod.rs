@@ -93,7 +93,7 @@ pub enum CallError {
         reason: String,
     },
     /// The call may have reached the peer, but no answer came: the connection broke or time ran out.
-    #[error("no answer from {peer}: {reason}")]
+    #[error("no response from {peer}: {reason}")]
     NoAnswer {
         /// The address that was called.
         peer: String,
@@ -163,7 +163,7 @@ pub trait Transport: Send + Sync + 'static {
         _channel: Channel,
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
-        let reason = "this transport has no pipes".to_owned();
+        let reason = "this transport does not support pipelining".to_owned();
         Box::pin(std::future::ready(Err(CallError::Unreachable { peer: peer.to_owned(), reason })))
     }
 

@@ -68,7 +68,7 @@ impl TcpPipe {
         match timeout_at(deadline, frames.write(&request)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(self.break_off(error.source)),
-            Err(_elapsed) => return Err(self.break_off("it does not take what is sent")),
+            Err(_elapsed) => return Err(self.break_off("timed out sending the request")),
         }
         self.frames = Some(frames);
         self.sent.push_back(Sent { at, bytes: request.len() });
@@ -77,12 +77,12 @@ impl TcpPipe {
 
     async fn answer(&mut self, deadline: Instant) -> Result<Bytes, CallError> {
         if self.sent.is_empty() {
-            return Err(self.break_off("nothing was asked"));
+            return Err(self.break_off("no request is in flight"));
         }
         let Some(frames) = self.frames.as_mut() else { return Err(self.break_off("the connection is closed")) };
         let answer = match timeout_at(deadline, frames.next()).await {
             Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Err(self.break_off("it closed the connection without an answer")),
+            Ok(Ok(None)) => return Err(self.break_off("it closed the connection without a response")),
             Ok(Err(error)) => return Err(self.break_off(error)),
             Err(_elapsed) => return Err(self.break_off("the deadline passed")),
         };

@@ -292,7 +292,7 @@ impl TcpTransport {
                 lane.put_back(frames);
                 Ok(answer)
             }
-            Ok(None) => Err(Failure::Sent("it closed the connection without an answer".to_owned())),
+            Ok(None) => Err(Failure::Sent("it closed the connection without a response".to_owned())),
             Err(error) => Err(Failure::Sent(error.to_string())),
         }
     }
@@ -329,7 +329,7 @@ impl TcpTransport {
         let exchange = async {
             frames.write(&request).await.map_err(|error| error.source.to_string())?;
             let answer = frames.next().await.map_err(|error| error.to_string())?;
-            answer.ok_or_else(|| "it closed the connection without an answer".to_owned())
+            answer.ok_or_else(|| "it closed the connection without a response".to_owned())
         };
         let answer = timeout_at(deadline, exchange).await;
         let answer = answer.unwrap_or_else(|_elapsed| Err("the deadline passed".to_owned()));
@@ -389,10 +389,9 @@ async fn open(
         let mut frames = Frames::new(stream).map_err(|error| error.to_string())?;
         let greeted = frames.write_bare(&hello::greet(OURS, channel)).await;
         // Read even if that failed: a listener that has no room says so without waiting for a hello.
-        let answer = frames
-            .read_bare()
-            .await
-            .map_err(|error| format!("no hello from it, is this a peer port? ({})", greeted.err().unwrap_or(error)))?;
+        let answer = frames.read_bare().await.map_err(|error| {
+            format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
+        })?;
         hello::understand(OURS, answer)?;
         Ok(frames)
     });
@@ -409,14 +408,16 @@ async fn secure(
 ) -> Result<Stream, String> {
     match tls.call_member(stream).await {
         Ok((_, name)) if expected.as_ref().is_some_and(|expected| *expected != name) => {
-            Err(format!("the certificate there is that of {name}, not of {}", expected.unwrap_or_default()))
+            Err(format!("the peer's certificate belongs to {name}, not to {}", expected.unwrap_or_default()))
         }
         Ok((stream, _)) => Ok(stream),
         Err(error) if tls.allows_clear() && NodeTls::met_no_tls(&error) => {
             dial(address, limit).await.map(Stream::from).map_err(|error| error.to_string())
         }
-        Err(error) if NodeTls::met_no_tls(&error) => Err(format!("it does not speak TLS, or has no room ({error})")),
-        Err(error) => Err(format!("it can't be trusted: {error}")),
+        Err(error) if NodeTls::met_no_tls(&error) => {
+            Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
+        }
+        Err(error) => Err(format!("the peer can't be trusted: {error}")),
     }
 }
 
@@ -433,7 +434,7 @@ async fn dial(address: &str, limit: Duration) -> io::Result<TcpStream> {
         match timeout(share, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => last = error,
-            Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not answer")),
+            Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
         }
     }
     Err(last)

@@ -204,7 +204,7 @@ impl WalPayload {
 fn decode_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), CodecError> {
     let [format, kind, l0, l1, l2, l3, s0, s1, s2, s3] = head;
     if crc32c::crc32c(&head[..6]) != u32::from_be_bytes([s0, s1, s2, s3]) {
-        return Err(CodecError::Malformed("entry head"));
+        return Err(CodecError::Malformed("entry header"));
     }
     if format > FORMAT {
         return Err(CodecError::Newer(format));
@@ -212,7 +212,7 @@ fn decode_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), CodecError> {
     let Some(kind) = Kind::of_tags([format, kind]) else { return Err(CodecError::Malformed("entry kind")) };
     match usize::try_from(u32::from_be_bytes([l0, l1, l2, l3])) {
         Ok(len) if len <= ENTRY_BYTES_MAX => Ok((kind, len)),
-        _ => Err(CodecError::Malformed("entry head")),
+        _ => Err(CodecError::Malformed("entry header")),
     }
 }
 
@@ -366,7 +366,7 @@ mod tests {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             let error = WalPayload::decode(&bad[..]).unwrap_err();
-            assert_eq!(kind_of(&error), Some(CodecError::Malformed("entry head")), "bit {bit}");
+            assert_eq!(kind_of(&error), Some(CodecError::Malformed("entry header")), "bit {bit}");
         }
     }
 

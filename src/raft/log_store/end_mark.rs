@@ -87,13 +87,13 @@ impl EndMark {
         if let Err(error) = written {
             // Once: from here on nothing is beyond it.
             self.end.store(u64::MAX, Ordering::Relaxed);
-            tracing::warn!(%error, "the mark at the end of the Raft log can't be written; the end is not watched any more");
+            tracing::warn!(%error, "can't write the end mark of the Raft log; a loss of later entries will not be detected");
         }
     }
 }
 
 fn passed_over(path: &Path, error: &dyn std::fmt::Display) {
-    tracing::warn!(file = %path.display(), %error, "passing over the mark at the end of the Raft log");
+    tracing::warn!(file = %path.display(), %error, "ignoring the unreadable end mark of the Raft log");
 }
 
 #[cfg(test)]

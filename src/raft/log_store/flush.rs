@@ -118,6 +118,6 @@ impl raft_log::Callback for Flushed {
 impl Drop for Flushed {
     fn drop(&mut self) {
         // A writer that failed drops what is still in its queue without a word.
-        self.tell(Err(io::Error::other("the writer of the log has stopped")));
+        self.tell(Err(io::Error::other("the log writer has stopped")));
     }
 }

@@ -356,7 +356,7 @@ impl Image {
                 let out_of_order = Some(*position) <= marks.last;
                 let gap = marks.last.is_some() && position.index.get() != next_index(marks.last.as_ref());
                 if out_of_order || gap {
-                    return Err(refused(format!("{position} can't come behind {:?}", marks.last)));
+                    return Err(refused(format!("{position} can't be appended after {:?}", marks.last)));
                 }
                 marks.last = Some(*position);
                 self.bytes += payload.len() as u64 + RECORD_OVERHEAD_BYTES;

@@ -107,7 +107,7 @@ impl Collector for WalCollector {
         };
         let counters = [
             ("raft_log_writes", "Batches written", figures.writes),
-            ("raft_log_fsyncs", "Batches brought to disk by fdatasync", figures.syncs),
+            ("raft_log_fsyncs", "Batches flushed with fdatasync", figures.syncs),
             ("raft_log_written_bytes", "Bytes written", figures.written_bytes),
             ("raft_log_fsync_microseconds", "Time spent in fdatasync", figures.sync_us),
         ];

@@ -155,7 +155,7 @@ pub enum LogError {
     },
     /// Something is wrong with what may have been acknowledged. Nothing was changed.
     #[error(
-        "the log is damaged at byte {offset} of {}: {reason}; this node must not vote with it",
+        "the log is corrupt at byte {offset} of {}: {reason}; this node must not vote with it",
         .file.display()
     )]
     Damaged {
@@ -168,8 +168,8 @@ pub enum LogError {
     },
     /// It was once longer. Nothing was changed.
     #[error(
-        "the log is damaged at byte {} of {}: {}; this node must not vote with it; only where the quorum is \
-         lost for good, as the last resort, 'quorate recover' tells how far it is whole",
+        "the log is corrupt at byte {} of {}: {}; this node must not vote with it; as a last resort, if the \
+         quorum is permanently lost, 'quorate recover' reports how much of the log is intact",
         .0.offset, .0.file.display(), .0.reason
     )]
     LostEnd(LostEnd),
@@ -220,7 +220,7 @@ impl LogError {
 
     /// There has to be a log, and there is none.
     fn nothing_left(dir: &Path) -> Self {
-        Self::Damaged { file: dir.to_owned(), offset: 0, reason: "nothing is left of what it held".into() }
+        Self::Damaged { file: dir.to_owned(), offset: 0, reason: "all of its contents are missing".into() }
     }
 }
 

@@ -140,7 +140,7 @@ impl Unfinished {
             file = %self.path.display(),
             kept_bytes = self.kept_bytes,
             dropped_bytes = self.dropped.len(),
-            "cut off the end of the Raft log, behind its last valid record"
+            "truncated the Raft log after its last valid record"
         );
         self.file.set_len(self.kept_bytes).map_err(LogError::io("truncate", &self.path))?;
         self.file.sync_all().map_err(LogError::io("sync", &self.path))
@@ -209,7 +209,7 @@ fn lost_end(path: &Path, offset: u64, missing: u64, fault: Option<Fault>) -> Res
         None | Some(Fault::Torn) => gone(missing),
         // Without a valid record it may be a file of something else.
         Some(Fault::BadEnd(reason)) if missing > 0 && offset > 0 => {
-            format!("{reason}, and with it {missing} bytes that were on the disk from there on can't be used")
+            format!("{reason}; {missing} fsynced bytes from that offset on are unusable")
         }
         Some(fault) => return Err(fault.at(path, offset)),
     };
@@ -217,7 +217,7 @@ fn lost_end(path: &Path, offset: u64, missing: u64, fault: Option<Fault>) -> Res
 }
 
 fn gone(missing: u64) -> String {
-    format!("it ends there, and {missing} bytes that were on the disk behind it are gone")
+    format!("the log ends there, and {missing} fsynced bytes after that offset are missing")
 }
 
 /// Brings a log that was just made to the disk, so that what is written elsewhere may rely on its being there. Returns up to
@@ -268,14 +268,14 @@ fn end_of(chunks: &[Chunk]) -> Result<Option<u64>, LogError> {
 }
 
 fn gap(path: &Path) -> LogError {
-    Fault::Damaged("the chunk before it is missing or too short".into()).at(path, 0)
+    Fault::Damaged("the previous chunk is missing or too short".into()).at(path, 0)
 }
 
 impl Fault {
     fn at(self, path: &Path, offset: u64) -> LogError {
         let file = path.to_owned();
         match self {
-            Self::Torn => LogError::Damaged { file, offset, reason: "cut off".into() },
+            Self::Torn => LogError::Damaged { file, offset, reason: "truncated record".into() },
             Self::BadEnd(reason) | Self::Damaged(reason) => LogError::Damaged { file, offset, reason },
             Self::Newer(found) => LogError::Newer { file, found, newest: codec::FORMAT },
         }
@@ -288,7 +288,7 @@ fn sync_and_forget(path: &Path) -> Result<File, LogError> {
     file.sync_all().map_err(LogError::io("sync", path))?;
     #[cfg(target_os = "linux")]
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)
-        .map_err(|errno| LogError::io("advise on", path)(errno.into()))?;
+        .map_err(|errno| LogError::io("drop the page cache of", path)(errno.into()))?;
     Ok(file)
 }
 
@@ -331,13 +331,13 @@ fn judge(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
     let declared = codec::append_record_bytes(rest);
     let after = declared.map_or(1, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     if let Some(at) = (after..rest.len()).find(|at| decode(&rest[*at..]).is_ok()) {
-        return Fault::Damaged(format!("valid records follow {at} bytes behind the bad one ({error})"));
+        return Fault::Damaged(format!("valid records follow {at} bytes after the corrupt one ({error})"));
     }
     let zeros = rest.iter().rev().take_while(|byte| **byte == 0).count();
     if error.kind() == io::ErrorKind::UnexpectedEof || zeros >= ZERO_TAIL_BYTES {
         return Fault::Torn;
     }
-    Fault::BadEnd(format!("the last record is complete but bad ({error})"))
+    Fault::BadEnd(format!("the last record is complete but corrupt ({error})"))
 }
 
 /// Whether the disk still has the sector around `end` as it was when the log ended there.

@@ -230,7 +230,7 @@ impl Inner {
             wal.flush(true, Some(told))
         })
         .await?;
-        rx.await.map_err(|_gone| io::Error::other("the writer of the log has stopped"))?
+        rx.await.map_err(|_gone| io::Error::other("the log writer has stopped"))?
     }
 
     /// Writes a record that nobody waits for: it goes along with the next append, or follows by itself shortly after.

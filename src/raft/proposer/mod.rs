@@ -57,7 +57,7 @@ pub enum ProposeError {
     #[error("too many commands are waiting")]
     Overloaded,
     /// Not proposed: forwarded to this node, which does not lead; perhaps this one does.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader(Option<NodeId>),
     /// Not proposed: the node stops.
     #[error("the node is stopping")]
@@ -191,7 +191,7 @@ impl Proposer {
             // Dropped unproposed: because its time was over, if it is.
             Ok(Err(_)) if stage.abandon() && clock::now() >= deadline => Err(self.not_proposed()),
             Ok(Err(_)) if stage.is_abandoned() => Err(ProposeError::Stopping),
-            Ok(Err(_)) => Err(ProposeError::Unknown("the node stopped while the write was on its way".into())),
+            Ok(Err(_)) => Err(ProposeError::Unknown("the node stopped while the write was in flight".into())),
             Err(_) if stage.abandon() => Err(self.not_proposed()),
             Err(_) => Err(ProposeError::Unknown("no quorum confirmed the write within the deadline".into())),
         }

@@ -121,7 +121,11 @@ fn answer(groups: Vec<Group>, outcomes: impl IntoIterator<Item = Option<Outcome>
     for group in groups {
         let share: Vec<Outcome> = outcomes.by_ref().take(group.commands.len()).flatten().collect();
         let whole = share.len() == group.commands.len();
-        let missing = || ProposeError::Unknown("it was applied, but its answer had no room on the way back".into());
+        let missing = || {
+            ProposeError::Unknown(
+                "the write was applied, but its result was too large for the leader's response".into(),
+            )
+        };
         let result = if whole { Ok(share) } else { Err(missing()) };
         // A caller that has stopped waiting has been told "unknown".
         let _ = group.reply.send(result);

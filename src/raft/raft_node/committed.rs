@@ -17,13 +17,13 @@ use crate::types::{LogIndex, LogPosition};
 #[derive(Debug, thiserror::Error)]
 pub enum CommittedError {
     /// They were removed from the log of this node.
-    #[error("the log of this node begins behind entry {purged}; what was before is removed")]
+    #[error("the log of this node starts after entry {purged}; earlier entries were purged")]
     Gone {
         /// The last entry that was removed.
         purged: LogPosition,
     },
     /// What the caller has is not what this node has.
-    #[error("entry {found} stands in the log where {expected} was expected: this is the log of another history")]
+    #[error("the log has entry {found} where {expected} was expected: it belongs to a different history")]
     Diverged {
         /// The caller's last entry.
         expected: LogPosition,

@@ -167,7 +167,7 @@ async fn begin(source: &Opened, into: &Path) -> Result<(StateMachine, Draft), Re
         let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
         reader.copy_to(draft);
         let machine = load_from(&home, &mut reader, &config)?.machine;
-        draft = reader.into_draft().expect("what was loaded was read to its end");
+        draft = reader.into_draft().expect("the loaded snapshot was read to its end");
         Ok((machine, draft))
     });
     loaded.await

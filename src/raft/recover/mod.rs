@@ -170,8 +170,8 @@ pub enum RecoverError {
     },
     /// Entries are gone from the log and no whole snapshot covers them.
     #[error(
-        "the log begins behind entry {purged}, and no whole snapshot file reaches that far; take another survivor, or a \
-         saved snapshot with --from"
+        "the log starts after entry {purged}, and no intact snapshot file reaches that far; use another \
+         surviving member, or a saved snapshot with --from"
     )]
     Unrecoverable {
         /// The last entry that is gone.
@@ -189,7 +189,7 @@ pub enum RecoverError {
         reason: String,
     },
     /// It is not what was looked at.
-    #[error("the data has changed since it was looked at; is something else at work on it? Run the command again")]
+    #[error("the data changed after it was inspected; check that no other process uses it, then run the command again")]
     Changed,
     /// A membership can't be decoded.
     #[error(transparent)]
@@ -204,7 +204,7 @@ pub enum RecoverError {
     #[error("can't write the snapshot: {0}")]
     Write(#[from] WriteError<storage::Error>),
     /// So many revisions can't be left out.
-    #[error("the revision would be {revision} with {skipped} left out; it must stay below 2^53: leave out fewer")]
+    #[error("the revision would be {revision} after skipping {skipped}; it must stay below 2^53: skip fewer revisions")]
     Revision {
         /// The revision of the data.
         revision: Revision,

@@ -253,6 +253,6 @@ async fn continuing(begun: Option<LogPosition>, log: &mut LogStore) -> Result<Ra
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RecoverError> + Send + 'static,
 ) -> Result<T, RecoverError> {
-    let panicked = |error: tokio::task::JoinError| RecoverError::io("work on", Path::new("the disk"))(error.into());
+    let panicked = |error: tokio::task::JoinError| RecoverError::io("access", Path::new("the disk"))(error.into());
     tokio::task::spawn_blocking(work).await.map_err(panicked)?
 }

@@ -261,7 +261,7 @@ async fn a_log_that_lost_its_end_is_taken_up_to_there_and_tells_what_is_missing(
         assert_eq!((made.revision_before.get(), made.keys), (19, 19));
         serves(into.path(), &made, 19).await;
         let refused = open(dir.path(), OLD).await.map(drop).unwrap_err().to_string();
-        assert!(refused.contains("are gone") && refused.contains("'quorate recover'"), "{refused}");
+        assert!(refused.contains("are missing") && refused.contains("'quorate recover'"), "{refused}");
     }
 }
 
@@ -272,6 +272,6 @@ async fn the_old_cluster_can_not_be_opened_with_the_new_data_or_the_other_way_ro
     let (into, _) = found(&survey, 0).await;
     for (data, cluster) in [(into.path(), OLD), (dir.path(), NEW)] {
         let refused = open(data, cluster).await.map(drop).unwrap_err().to_string();
-        assert!(refused.contains("the snapshot is of cluster"), "{refused}");
+        assert!(refused.contains("the snapshot is from cluster"), "{refused}");
     }
 }

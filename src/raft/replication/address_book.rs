@@ -58,7 +58,7 @@ impl AddressBook {
         let Some(known) = self.places.read().get(&id).map(|place| place.peer_addr.clone()) else { return };
         let found = Found { known, peer_addr: peer_addr.to_owned() };
         if self.address(id).as_deref() != Some(peer_addr) {
-            tracing::info!(member = id.get(), instead_of = found.known, peer_addr, "found a member elsewhere");
+            tracing::info!(member = id.get(), instead_of = found.known, peer_addr, "found a member at a new address");
             self.found.write().insert(id, found);
         }
     }
@@ -84,9 +84,9 @@ impl AddressBook {
         let may_be_new = may_be_new && id.get() > FIRST_IDS.max(self.newest_voter.load(Ordering::Relaxed));
         match places.get(&id) {
             Some(place) if place.name == caller => None,
-            Some(place) => Some(format!("member {id} is {}, and the certificate is that of {caller}", place.name)),
+            Some(place) => Some(format!("member {id} is {}, but the certificate belongs to {caller}", place.name)),
             None if places.last_key_value().is_none_or(|(newest, _)| may_be_new && id > *newest) => None,
-            None => Some(format!("{caller} says to be member {id}, and there is none here")),
+            None => Some(format!("{caller} claims to be member {id}, but this node knows no such member")),
         }
     }
 
@@ -150,9 +150,9 @@ mod tests {
         book.set(BTreeMap::from([(id(1), place("n1")), (id(1_007), place("n4"))]));
         assert_eq!((book.doubt(id(1), "n1", false), book.doubt(id(1_009), "n5", true)), (None, None));
         let why = |member, caller, may_be_new| book.doubt(id(member), caller, may_be_new).unwrap();
-        assert_eq!(why(1, "n4", true), "member 1 is n1, and the certificate is that of n4");
-        assert_eq!(why(2, "n2", true), "n2 says to be member 2, and there is none here");
-        assert_eq!(why(1_009, "n5", false), "n5 says to be member 1009, and there is none here");
+        assert_eq!(why(1, "n4", true), "member 1 is n1, but the certificate belongs to n4");
+        assert_eq!(why(2, "n2", true), "n2 claims to be member 2, but this node knows no such member");
+        assert_eq!(why(1_009, "n5", false), "n5 claims to be member 1009, but this node knows no such member");
     }
 
     #[test]

@@ -69,9 +69,9 @@ impl PackingMetrics {
         let packing = registry.sub_registry_with_prefix("peer_packing");
         let plain = "Bytes of large messages to members in other zones, before they were compressed";
         packing.register_with_unit("plain", plain, Unit::Bytes, new.plain.clone());
-        let packed = "Bytes of the same messages as they were sent";
+        let packed = "Bytes of large messages to members in other zones, after they were compressed";
         packing.register_with_unit("sent", packed, Unit::Bytes, new.packed.clone());
-        packing.register_with_unit("spent", "Time spent on compressing them", Unit::Seconds, new.seconds.clone());
+        packing.register_with_unit("spent", "Time spent compressing messages", Unit::Seconds, new.seconds.clone());
         new
     }
 }
@@ -157,9 +157,9 @@ impl Unpacker {
         if form(&message) != Some(Form::Zstd) {
             return Ok(Unpacked { message, _room: None });
         }
-        let malformed = |what: String| MessageError::Malformed(format!("can't be unpacked: {what}"));
+        let malformed = |what: String| MessageError::Malformed(format!("can't be decompressed: {what}"));
         let size = message.get(HEAD_BYTES..).and_then(|rest| rest.first_chunk::<SIZE_BYTES>());
-        let size = u32::from_le_bytes(*size.ok_or_else(|| malformed("it ends too early".into()))?);
+        let size = u32::from_le_bytes(*size.ok_or_else(|| malformed("it is truncated".into()))?);
         let bytes = size as usize;
         if bytes + HEAD_BYTES > FRAME_BYTES_MAX {
             return Err(malformed(format!("it claims {bytes} bytes, and at most {FRAME_BYTES_MAX} are allowed")));
@@ -248,12 +248,12 @@ mod tests {
     #[tokio::test]
     async fn a_message_takes_no_more_than_it_claims_and_claims_no_more_than_a_frame() {
         let bomb = zstd::bulk::compress(&vec![0; FRAME_BYTES_MAX * 2], 1).unwrap();
-        assert!(refusal(packed_as(1_000, &bomb)).await.contains("can't be unpacked"));
+        assert!(refusal(packed_as(1_000, &bomb)).await.contains("can't be decompressed"));
         assert!(refusal(packed_as(u32::MAX, &bomb)).await.contains("it claims 4294967295 bytes"));
         let small = zstd::bulk::compress(&[0; 50], 1).unwrap();
         assert!(refusal(packed_as(51, &small)).await.contains("it holds 50 bytes and claims 51"));
-        assert!(refusal(packed_as(50, b"no zstd")).await.contains("can't be unpacked"));
-        assert!(refusal(Bytes::copy_from_slice(&head(Form::Zstd))).await.contains("it ends too early"));
+        assert!(refusal(packed_as(50, b"no zstd")).await.contains("can't be decompressed"));
+        assert!(refusal(Bytes::copy_from_slice(&head(Form::Zstd))).await.contains("it is truncated"));
     }
 
     #[tokio::test]

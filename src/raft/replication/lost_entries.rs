@@ -54,7 +54,7 @@ pub(in crate::raft) struct Question {
 impl Acknowledged {
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let this = Self::default();
-        let help = "Times that a member was found to have forgotten entries which it had acknowledged to this node";
+        let help = "Times a member was found to have lost entries that it had acknowledged to this node";
         registry.register("raft_acknowledged_lost", help, this.found.clone());
         this
     }
@@ -104,7 +104,7 @@ impl Acknowledged {
             member = id.get(),
             acknowledged = acknowledged.get(),
             missing = missing.get(),
-            "a member has forgotten entries that it had acknowledged: they are sent again, but its disk is not to be trusted; \
+            "a member has lost entries that it had acknowledged; resending them, but its disk is unreliable: \
              replace the member"
         );
         let mut forgetful = self.forgetful.lock();

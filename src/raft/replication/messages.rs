@@ -191,16 +191,16 @@ pub(in crate::raft) enum ForwardRefusal {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::raft) enum MessageError {
     /// From a newer program.
-    #[error("peer message format {0} is newer than the one this program speaks ({MESSAGE_VERSION}); upgrade it")]
+    #[error("peer message format {0} is newer than this program's ({MESSAGE_VERSION}); upgrade this node")]
     Newer(u8),
     /// From an older program.
-    #[error("peer message format {0} is older than the one this program speaks ({MESSAGE_VERSION}); upgrade the other")]
+    #[error("peer message format {0} is older than this program's ({MESSAGE_VERSION}); upgrade the sender")]
     Older(u8),
     /// Not a message.
     #[error("not a peer message: {0}")]
     Malformed(String),
     /// From another cluster.
-    #[error("the message is of cluster {found}, this node belongs to cluster {expected}")]
+    #[error("the message is from cluster {found}, this node belongs to cluster {expected}")]
     OtherCluster {
         /// The cluster of this node.
         expected: ClusterId,
@@ -315,8 +315,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
             postcard::from_bytes(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
         }
         // Whoever takes packed messages unpacks them before.
-        Some(Form::Zstd) => Err(malformed("it is packed")),
-        None => Err(malformed("its form is not known")),
+        Some(Form::Zstd) => Err(malformed("it is compressed")),
+        None => Err(malformed("its encoding is unknown")),
     }
 }
 
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn messages_of_other_clusters_and_for_other_nodes_are_refused_by_name() {
         let other = decode_request(&bytes(), ClusterId::new(8), ENVELOPE.to).unwrap_err();
-        assert_eq!(other.to_string(), "the message is of cluster 7, this node belongs to cluster 8");
+        assert_eq!(other.to_string(), "the message is from cluster 7, this node belongs to cluster 8");
         let other = decode_request(&bytes(), ENVELOPE.cluster, NodeId::new(3)).unwrap_err();
         assert_eq!(other.to_string(), "the message is for node 2, this is node 3");
     }
@@ -358,11 +358,11 @@ mod tests {
             other[at] = byte;
             decode_request(&other, ENVELOPE.cluster, ENVELOPE.to).unwrap_err().to_string()
         };
-        let newer = "peer message format 9 is newer than the one this program speaks (2); upgrade it";
-        let older = "peer message format 1 is older than the one this program speaks (2); upgrade the other";
+        let newer = "peer message format 9 is newer than this program's (2); upgrade this node";
+        let older = "peer message format 1 is older than this program's (2); upgrade the sender";
         assert_eq!((refusal(0, 9).as_str(), refusal(0, 1).as_str()), (newer, older));
         assert_eq!(refusal(0, 0), "not a peer message: no version");
-        assert_eq!(refusal(1, 9), "not a peer message: its form is not known");
+        assert_eq!(refusal(1, 9), "not a peer message: its encoding is unknown");
         assert_eq!(refusal(1, Form::Zstd as u8), "not a peer message: it is packed");
     }
 

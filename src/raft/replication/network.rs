@@ -119,10 +119,10 @@ pub(in crate::raft) enum PeerError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// It answered that it could not act, or with something else than was asked.
-    #[error("the peer refused: {0}")]
+    #[error("the peer rejected the request: {0}")]
     Refused(String),
     /// It answered, but the answer can't be read here (a newer program may say more): it may well have acted.
-    #[error("the answer of the peer can't be understood: {0}")]
+    #[error("the peer's response can't be decoded: {0}")]
     NotUnderstood(String),
 }
 
@@ -234,7 +234,9 @@ impl PeerClient {
     /// Whether appends may be sent now. Heartbeats have their own rule in openraft.
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
         if self.channel == Channel::Append && self.quorum.is_lost() {
-            return Err(PeerError::Refused("not sent: no quorum answers, and others are to be elected".into()));
+            return Err(PeerError::Refused(
+                "not sent: this leader has lost its quorum and yields to a new election".into(),
+            ));
         }
         Ok(())
     }
@@ -310,7 +312,7 @@ pub(in crate::raft) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Op
 }
 
 pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
-    PeerError::Refused(format!("unexpected answer: {response:?}"))
+    PeerError::Refused(format!("unexpected response: {response:?}"))
 }
 
 /// What openraft takes for a stream of answers, once there is one.

@@ -42,7 +42,7 @@ impl Refusals {
         let mut latest = self.latest.lock();
         let known = latest.get(&by).filter(|known| known.reason == reason).map(|known| known.told);
         let told = known.filter(|told| now.saturating_duration_since(*told) < PAUSE).unwrap_or_else(|| {
-            tracing::warn!(member = by.get(), address, reason, "a member refuses the messages of this node");
+            tracing::warn!(member = by.get(), address, reason, "a member rejects this node's messages");
             now
         });
         latest.insert(by, Refusal { reason: reason.to_owned(), at: now, told });
@@ -57,7 +57,7 @@ impl Refusals {
         let latest = self.latest.lock();
         let (by, refusal) = latest.iter().max_by_key(|(_, refusal)| refusal.at)?;
         let fresh = now.saturating_duration_since(refusal.at) < PAUSE;
-        fresh.then(|| format!("member {by} refuses this node: {}", refusal.reason))
+        fresh.then(|| format!("member {by} rejects this node: {}", refusal.reason))
     }
 
     /// A message of another cluster has come, and was refused.
@@ -65,7 +65,7 @@ impl Refusals {
         let mut told = self.stranger_told.lock();
         if told.is_none_or(|told| told.elapsed() >= PAUSE) {
             *told = Some(clock::now());
-            tracing::warn!(%error, "refused a message; a node of another cluster takes this one for a member");
+            tracing::warn!(%error, "rejected a message from a node of another cluster");
         }
     }
 }

@@ -94,7 +94,7 @@ impl PeerServer {
                 self.read_index.peers.book.doubt(envelope.from, &caller, may_be_new)
             });
             if let Some(doubt) = doubt {
-                tracing::debug!(doubt, "refused a message");
+                tracing::debug!(doubt, "rejected a message");
                 return Err(io::Error::other(doubt));
             }
             self.answer(decoded).await

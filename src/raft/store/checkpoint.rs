@@ -71,7 +71,7 @@ impl<C: Fn(&storage::Error)> Maker<C> {
                 (self.condemn)(&error);
                 self.fatal.raise(&format!("{what} failed: {error}"));
             }
-            Err(_) => self.fatal.raise(&format!("{what} panicked; its message stands above")),
+            Err(_) => self.fatal.raise(&format!("{what} panicked; see the message above")),
         }
         self.done.notify_waiters();
         self.fatal.reason().is_none()

@@ -106,9 +106,9 @@ impl EngineHome {
     fn open(&self, number: u64) -> Result<Arc<Generation>, storage::Error> {
         let path = self.dir.join(number.to_string());
         match std::fs::read_to_string(condemned(&path)) {
-            Ok(reason) => return Err(storage::Error::Damaged(format!("found when it was used last: {reason}"))),
+            Ok(reason) => return Err(storage::Error::Damaged(format!("detected during the previous run: {reason}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(self.error("look for what is condemned in", error)),
+            Err(error) => return Err(self.error("check for a corruption marker in", error)),
         }
         let engine = Some(self.engine_at(&path)?);
         Ok(Arc::new(Generation {
@@ -175,9 +175,10 @@ fn condemned(path: &Path) -> PathBuf {
 fn write_condemned(path: &Path, reason: &storage::Error) {
     let path = condemned(path);
     // A reason may name a key.
-    let reason = encryption::keyring_of(&path).map_or_else(|| reason.to_string(), |_| "damage, as logged then".into());
+    let reason = encryption::keyring_of(&path)
+        .map_or_else(|| reason.to_string(), |_| "corruption; see the log of that run".into());
     if let Err(error) = std::fs::write(&path, reason) {
-        tracing::error!(path = %path.display(), %error, "can't condemn a damaged state; remove state/ before the next start");
+        tracing::error!(path = %path.display(), %error, "can't mark the state store as corrupt; remove state/ before the next start");
     }
 }
 
@@ -241,7 +242,7 @@ impl Drop for Generation {
             return close();
         }
         if let Err(error) = std::thread::Builder::new().name("retire".into()).spawn(close) {
-            tracing::warn!(%error, "an old state generation is left to the next start");
+            tracing::warn!(%error, "an old state generation remains until the next start");
         }
     }
 }
@@ -278,7 +279,7 @@ impl Engine for Generation {
 
 impl Generation {
     fn with_values<T>(&self, work: impl FnOnce(&dyn Values) -> Result<T, storage::Error>) -> Result<T, storage::Error> {
-        let values = self.engine().values().expect("given out only where the engine has them");
+        let values = self.engine().values().expect("only handed out if the engine has value files");
         work(values).inspect_err(|error| self.condemn(error))
     }
 }
@@ -352,7 +353,7 @@ mod tests {
         generation.condemn(&storage::Error::Damaged("rot".into()));
         drop(generation);
         let refused = home.open_newest().map(drop).unwrap_err();
-        assert_eq!(refused.to_string(), "damaged data: found when it was used last: damaged data: rot");
+        assert_eq!(refused.to_string(), "corrupt data: detected during the previous run: corrupt data: rot");
         let next = home.open_fresh().unwrap();
         home.remove_others(&next);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the reason goes with the directory");
@@ -378,7 +379,7 @@ mod tests {
             .unwrap();
         let told = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.code(), Some(EXIT_DAMAGED), "{told}");
-        assert!(told.ends_with("quorate: ending after a local failure: damaged data: endless\n"), "{told}");
+        assert!(told.ends_with("quorate: ending after a local failure: corrupt data: endless\n"), "{told}");
         let refused = home.open_newest().map(drop).unwrap_err();
         assert!(matches!(refused, storage::Error::Damaged(_)), "{refused}");
     }

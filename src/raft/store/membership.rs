@@ -35,7 +35,7 @@ pub enum MembershipError {
 /// Encodes a membership.
 pub(in crate::raft) fn encode_membership(membership: &StoredMembership) -> Bytes {
     let out = postcard::to_io(membership, vec![MEMBERSHIP_VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+    Bytes::from(out.expect("serializing plain data into a vector can't fail"))
 }
 
 /// Decodes a membership; empty bytes are the empty one.

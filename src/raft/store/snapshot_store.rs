@@ -60,7 +60,7 @@ pub enum SnapshotStoreError {
     #[error(transparent)]
     Membership(#[from] MembershipError),
     /// A file of another cluster.
-    #[error("the snapshot is of cluster {found}, this node belongs to cluster {expected}")]
+    #[error("the snapshot is from cluster {found}, this node belongs to cluster {expected}")]
     OtherCluster {
         /// The cluster of this node.
         expected: ClusterId,
@@ -176,7 +176,7 @@ impl SnapshotHandle {
 
     /// Has it passed over from now on.
     pub(in crate::raft) fn mark_damaged(&self, error: &dyn std::fmt::Display) {
-        tracing::error!(file = %self.0.path.display(), %error, "passing over a damaged snapshot");
+        tracing::error!(file = %self.0.path.display(), %error, "skipping a corrupt snapshot");
         self.0.damaged.store(true, Ordering::Release);
     }
 
@@ -261,14 +261,14 @@ impl SnapshotStore {
                     Ok(handle) => files.push(handle),
                     Err(error @ SnapshotStoreError::OtherCluster { .. }) => return Err(error),
                     Err(error) => {
-                        tracing::error!(file = name, %error, "passing over a snapshot that can't be read");
+                        tracing::error!(file = name, %error, "skipping a snapshot that can't be read");
                         if !error.is_damage() {
                             unread = unread.max(Some((index_of(&name), error.to_string())));
                         }
                     }
                 }
             } else if !is_incoming(&name) && !name.ends_with(DAMAGED) {
-                tracing::warn!(file = name, "removing what an interrupted snapshot left behind");
+                tracing::warn!(file = name, "removing an incomplete snapshot file");
                 std::fs::remove_file(&path).map_err(io)?;
             }
         }
@@ -398,7 +398,7 @@ impl SnapshotStore {
                 let mut aside = file.path().as_os_str().to_owned();
                 aside.push(DAMAGED);
                 if let Err(error) = std::fs::rename(file.path(), &aside) {
-                    tracing::warn!(file = %file.path().display(), %error, "can't rename a damaged snapshot");
+                    tracing::warn!(file = %file.path().display(), %error, "can't rename a corrupt snapshot");
                 }
             }
             !file.is_damaged()

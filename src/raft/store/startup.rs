@@ -42,18 +42,18 @@ pub enum StartupError {
     #[error("can't rebuild the state: {0}")]
     Storage(#[from] storage::Error),
     /// This machine lacks what it takes to open the engine; nothing was changed.
-    #[error("can't open the state: {0}; nothing was changed: make room, or raise the limit, and start again")]
+    #[error("can't open the state: {0}; nothing was changed: free disk space or raise the limit, then start again")]
     Shortage(#[source] storage::Error),
     /// Entries are gone from the log and no whole snapshot covers them.
-    #[error("the state can't be rebuilt: the log begins behind entry {purged}, and no whole snapshot reaches that far")]
+    #[error("the state can't be rebuilt: the log starts after entry {purged}, and no intact snapshot reaches that far")]
     Unrecoverable {
         /// The last entry that is gone.
         purged: u64,
     },
     /// Entries are gone from the log, and what covers them may be whole, but can't be read by this program or user.
     #[error(
-        "the state can't be rebuilt: the log begins behind entry {purged}, and a snapshot that may reach that far can't be \
-         read: {why}; nothing was changed"
+        "the state can't be rebuilt: the log starts after entry {purged}, and a snapshot that may reach that \
+         far can't be read: {why}; nothing was changed"
     )]
     Unread {
         /// The last entry that is gone.
@@ -88,7 +88,7 @@ pub(in crate::raft) async fn open_machine(
     let started = match open_trusted(&home, &extent, log, &config).await? {
         Ok(started) => with_newer_snapshot(started, &home, snapshots, &config).await?,
         Err(reason) => {
-            tracing::warn!(reason, "the state engine can't be trusted; rebuilding it from snapshot and log");
+            tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
             let (candidates, unread) = (snapshots.all(), snapshots.unread(extent.purged.map(Into::into)));
             host::blocking(move || rebuild(&home, candidates, unread, &extent, &config))
                 .await
@@ -173,7 +173,7 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
     if logged == Some(applied) {
         return Ok(());
     }
-    tracing::warn!(state = %applied, log = show(extent.last), "the log does not continue the state; it begins behind it now");
+    tracing::warn!(state = %applied, log = show(extent.last), "the log does not continue the state; resetting the log to start after the state");
     // A log gives nothing up that it knows to be committed; that lies before the state, and goes with what is purged.
     let committed = log.read_committed().await.map_err(StartupError::Log)?;
     log.truncate_after(extent.purged.max(committed)).await.map_err(StartupError::Log)?;
@@ -193,9 +193,7 @@ fn open_newest(home: &EngineHome, config: StateConfig) -> Result<Started, storag
     let generation = home.open_newest()?;
     // A load that was interrupted, or the beginning of a first checkpoint. In which format it is, only the marker would tell.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
-        return Err(storage::Error::Damaged(
-            "the store has records, but nothing says up to where they are whole".into(),
-        ));
+        return Err(storage::Error::Damaged("the store has records but no applied marker".into()));
     }
     Ok(Started { machine: StateMachine::open(generation.clone(), config)?, generation })
 }
@@ -204,7 +202,7 @@ fn open_newest(home: &EngineHome, config: StateConfig) -> Result<Started, storag
 async fn distrust(applied: &Applied, extent: &LogExtent, log: &mut LogStore) -> Result<Option<String>, StartupError> {
     let marker: Option<LogId> = applied.position.map(Into::into);
     if marker < extent.purged {
-        return Ok(Some(format!("it ends at {}, but the log begins behind {}", show(marker), show(extent.purged))));
+        return Ok(Some(format!("it ends at {}, but the log starts after {}", show(marker), show(extent.purged))));
     }
     let Some(marker) = marker else { return Ok(None) };
     if Some(marker) == extent.purged {
@@ -212,7 +210,7 @@ async fn distrust(applied: &Applied, extent: &LogExtent, log: &mut LogStore) -> 
     }
     if Some(marker.index) > extent.last.map(|last| last.index) {
         return Ok(Some(format!(
-            "it ends at {}, behind the end of the log at {}",
+            "it ends at {}, after the end of the log at {}",
             show(Some(marker)),
             show(extent.last)
         )));

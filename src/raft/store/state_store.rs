@@ -431,7 +431,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
-        let mut pinned = self.pinned.take().ok_or_else(|| io::Error::other("a builder builds once"))?;
+        let mut pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot builder was already used"))?;
         let started = clock::now();
         let handle = loop {
             let snapshots = self.snapshots.clone();
@@ -441,7 +441,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // full disk must not end them all. What is pinned can't be compacted, which may be what makes room; so the
                 // next try is of a later state.
                 Err(error) if error.is_full() => {
-                    tracing::error!(%error, "no room for a snapshot; the log grows until there is: make room");
+                    tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
                     tokio::time::sleep(FULL_DISK_PAUSE).await;
                     pinned = self.reader.load().pin();
                 }

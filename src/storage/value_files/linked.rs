@@ -122,7 +122,7 @@ impl ValueFiles {
             number
         };
         let written = write_heads(&heads_of(&self.path(number)), number, values);
-        let locations = written.map_err(|source| self.error("write the heads of", number, source))?;
+        let locations = written.map_err(|source| self.error("write the value headers of", number, source))?;
         writing.link = Some(Link { number, chunk: chunk.path.clone(), end });
         Ok(locations)
     }

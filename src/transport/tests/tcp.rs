@@ -255,7 +255,9 @@ async fn what_is_no_member_is_unreachable() {
     let http =
         impostor(|mut stream| async move { stream.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap() }).await;
     let closing = impostor(|stream| async move { drop(stream) }).await;
-    for (address, reason) in [(silent, late.as_str()), (http, "no member's peer port"), (closing, "no hello")] {
+    for (address, reason) in
+        [(silent, late.as_str()), (http, "not the peer port of a member"), (closing, "no handshake response")]
+    {
         let answer = transport.call(&address, Channel::Append, Bytes::new(), clock::now() + AMPLE).await;
         let Err(CallError::Unreachable { reason: found, .. }) = answer else { panic!("{answer:?}") };
         assert!(found.contains(reason), "{found}");
@@ -357,7 +359,7 @@ async fn connections_are_limited_in_total_and_per_address_and_free_again() {
             held.push(stream);
         }
         let answer = ask(&wire, Channel::Append, b"x").await.unwrap_err();
-        let why = format!("can't reach {}: it has as many connections as it may", wire.address);
+        let why = format!("can't reach {}: it has reached its connection limit", wire.address);
         assert_eq!(answer.to_string(), why);
         assert_eq!(wire.refused("busy"), 1);
         assert_eq!(wire.series("peer_listener_connections"), room);

@@ -118,7 +118,7 @@ async fn an_unsynced_end_that_lacks_its_first_blocks_is_repaired() {
     for block in [512, 4_096] {
         let (dir, next, begins) = of_many_sectors(20).await;
         edit(&newest(&dir), |bytes| bytes[begins..begins.next_multiple_of(block)].fill(0));
-        assert_damaged(&dir, begins as u64, "that were on the disk behind it are gone");
+        assert_damaged(&dir, begins as u64, "fsynced bytes after that offset are missing");
         forget_mark(&dir);
         for start in 1..=2 {
             let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
@@ -198,7 +198,7 @@ async fn a_complete_last_record_that_is_bad_is_damage() {
         let at = record_of(bytes, 4) + 60;
         bytes[at] ^= 1;
     });
-    assert_damaged(&dir, None, "complete but bad");
+    assert_damaged(&dir, None, "complete but corrupt");
 }
 
 #[tokio::test]
@@ -285,7 +285,7 @@ async fn an_end_that_was_synced_and_is_gone_is_damage() {
         let dir = written(60).await;
         assert_eq!(open(dir.path()).last(), Some(position(2, 59)), "a whole log is opened");
         cut(&dir, last(&std::fs::read(newest(&dir)).unwrap()));
-        assert_damaged(&dir, None, "that were on the disk behind it are gone");
+        assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
         forget_mark(&dir);
         assert!(open(dir.path()).last() < Some(position(2, 59)), "{what}: only the mark has told");
     }
@@ -304,7 +304,7 @@ async fn the_rest_of_a_log_that_lost_its_end_can_be_read_and_stays_refused() {
         ("at a record", |dir, last| edit(&newest(dir), |bytes| bytes.truncate(last))),
         ("inside a record", |dir, last| edit(&newest(dir), |bytes| bytes.truncate(last + 30))),
         ("zeros", |dir, last| edit(&newest(dir), |bytes| bytes[last..].fill(0))),
-        ("complete but bad", |dir, last| edit(&newest(dir), |bytes| bytes[last + 60] ^= 1)),
+        ("complete but corrupt", |dir, last| edit(&newest(dir), |bytes| bytes[last + 60] ^= 1)),
         ("a chunk", |dir, _| std::fs::remove_file(newest(dir)).unwrap()),
     ];
     for (what, cut) in cuts {
@@ -382,7 +382,7 @@ async fn a_vote_that_was_synced_and_is_gone_is_damage() {
     let before = std::fs::read(newest(&dir)).unwrap();
     open(dir.path()).save_vote(&vote(3)).await.unwrap();
     std::fs::write(newest(&dir), before).unwrap();
-    assert_damaged(&dir, None, "that were on the disk behind it are gone");
+    assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
 }
 
 /// Refused once, a node may be started again by whoever watches over it: it must not find a log then that the first start made.
@@ -407,7 +407,7 @@ async fn a_log_of_which_nothing_is_left_is_refused_again_and_again() {
             let before = dir.path().exists().then(|| contents(&dir));
             for start in 1..=2 {
                 let error = LogStore::open_existing(dir.path(), small()).unwrap_err().to_string();
-                assert!(error.contains("nothing is left of what it held"), "{what}, start {start}: {error}");
+                assert!(error.contains("all of its contents are missing"), "{what}, start {start}: {error}");
                 assert_eq!(dir.path().exists().then(|| contents(&dir)), before, "{what}, start {start}");
             }
         }
@@ -421,7 +421,7 @@ async fn a_log_without_a_mark_has_one_once_it_was_opened() {
     forget_mark(&dir);
     drop(open(dir.path()));
     edit(&newest(&dir), |bytes| bytes.truncate(record_of(bytes, 4)));
-    assert_damaged(&dir, None, "that were on the disk behind it are gone");
+    assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
 }
 
 /// The mark is a hint: a node whose log is whole starts without it.

@@ -32,16 +32,16 @@ impl TransferMetrics {
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let catchup = registry.sub_registry_with_prefix("catchup");
-        catchup.register("begun", "Transfers of a snapshot to a member that it has answered", new.begun.clone());
-        catchup.register("finished", "Transfers of a snapshot that ended with its installation", new.finished.clone());
-        catchup.register("active", "Transfers of a snapshot to members under way", new.active.clone());
+        catchup.register("begun", "Snapshot transfers that the receiving member accepted", new.begun.clone());
+        catchup.register("finished", "Snapshot transfers that ended with the snapshot installed", new.finished.clone());
+        catchup.register("active", "Outgoing snapshot transfers in progress", new.active.clone());
         let sent = "Bytes of snapshots sent to members, compressed as they are in the file";
         catchup.register_with_unit("sent", sent, Unit::Bytes, new.sent.clone());
         let again = "Bytes of snapshots sent again, because it was not known whether they had arrived";
         catchup.register_with_unit("sent_again", again, Unit::Bytes, new.sent_again.clone());
-        let limited = "Time that transfers have waited for the limit";
+        let limited = "Time that snapshot transfers waited for the bandwidth limit";
         catchup.register_with_unit("limited", limited, Unit::Seconds, new.limited.clone());
-        let received = "Bytes of snapshots received from leaders and kept";
+        let received = "Bytes of snapshots received from leaders and stored";
         catchup.register_with_unit("received", received, Unit::Bytes, new.received.clone());
         new
     }

@@ -23,10 +23,10 @@ const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
     /// The disk refused.
-    #[error("can't keep the snapshot: {0}")]
+    #[error("can't store the snapshot: {0}")]
     Io(#[from] io::Error),
     /// The part was damaged on its way.
-    #[error("the part at byte {0} was damaged on its way")]
+    #[error("the part at byte {0} was corrupted in transit")]
     Checksum(u64),
     /// Parts of a file that was not announced, or another one.
     #[error("no transfer of this snapshot was announced")]
@@ -180,7 +180,7 @@ fn remove_others(dir: &Path, keep: &str) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(|name| is_incoming(name) && name != keep) {
-            tracing::info!(file = %entry.path().display(), "removing what is left of a snapshot that was on its way here");
+            tracing::info!(file = %entry.path().display(), "removing a partially received snapshot");
             std::fs::remove_file(entry.path())?;
         }
     }

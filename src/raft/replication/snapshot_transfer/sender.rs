@@ -84,7 +84,8 @@ pub(in crate::raft) async fn send(
             Err(unreachable(&error).into())
         }
         Err(SendError::Overtaken) => {
-            let told = "the log was removed beyond this snapshot, which takes too long to send; the newest one is sent";
+            let told =
+                "the log was purged beyond this snapshot during its transfer; sending the newest snapshot instead";
             tracing::warn!(file = %handle.path().display(), "{told}");
             Err(unreachable(&std::io::Error::other(told)).into())
         }
@@ -176,7 +177,7 @@ impl<'a> Transfer<'a> {
             if self.hold.is_none() || self.moved_at.elapsed() > STALLED_MAX {
                 return Err(error.into());
             }
-            tracing::debug!(%error, file_bytes = self.offer.file_bytes, sent = self.sent_to, "a snapshot transfer was cut");
+            tracing::debug!(%error, file_bytes = self.offer.file_bytes, sent = self.sent_to, "a snapshot transfer was interrupted");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }

@@ -474,7 +474,7 @@ async fn a_purged_log_without_a_whole_snapshot_is_told_as_beyond_repair() {
     assert!(matches!(error, StartupError::Unrecoverable { purged: 29 }));
     assert_eq!(
         error.to_string(),
-        "the state can't be rebuilt: the log begins behind entry 29, and no whole snapshot reaches that far"
+        "the state can't be rebuilt: the log starts after entry 29, and no intact snapshot reaches that far"
     );
 }
 

@@ -1,7 +1,7 @@
-//! The only caller of `now()`.
+//! The only module that reads the time: monotonic time, wall time and CPU time.
 //!
-//! Guarantees: every duration in the program is measured on one monotonic clock, which a test can pause (tokio's), and
-//! wall time is read in one place, to stamp commands and to show people; so is processor time. Leaves out: timers; those are tokio's own.
+//! All durations are measured on Tokio's monotonic clock, which a test can pause. Wall time is used only to stamp
+//! commands and for display.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

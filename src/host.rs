@@ -1,10 +1,8 @@
-//! What a node gets from the machine it runs on, beside disk and network: wall time, chance, and threads for work that
-//! blocks. A simulation puts a machine of its own in this place, for all that runs on its thread. What the machine has
-//! left, room on the disk and open files, is told here as well.
+//! Services of the machine: wall time, randomness, blocking threads, free disk space and open files.
 //!
-//! Guarantees: without a simulation these are the operating system's clock, rand's generator and Tokio's blocking pool, at
-//! the cost of looking at a thread-local; on a [`SimulatedHost`] all three follow from its seed and from what it is told, and
-//! no other thread runs. Leaves out: the monotonic clock (`clock`), which is Tokio's and can be paused by itself.
+//! Normally these are the system clock, rand's generator and Tokio's blocking pool, at the cost of one thread-local
+//! lookup. A simulation installs a [`SimulatedHost`] for its thread. All three then follow from its seed and settings,
+//! and no other thread runs. The monotonic clock is in `clock`.
 
 pub mod files;
 pub(crate) mod page_cache;
@@ -61,7 +59,7 @@ struct Machine {
 
 /// Puts back what was there before, when dropped. Not sent to other threads.
 #[must_use = "the simulated host is active only while this guard lives"]
-pub struct Entered {
+pub struct HostGuard {
     before: Option<SimulatedHost>,
     _here: std::marker::PhantomData<*const ()>,
 }
@@ -97,9 +95,9 @@ impl SimulatedHost {
     }
 
     /// Makes it the machine of what this thread does until the guard is dropped.
-    pub fn enter(&self) -> Entered {
+    pub fn enter(&self) -> HostGuard {
         let before = SIMULATED.with(|simulated| simulated.replace(Some(self.clone())));
-        Entered { before, _here: std::marker::PhantomData }
+        HostGuard { before, _here: std::marker::PhantomData }
     }
 
     fn draw(&self) -> u64 {
@@ -113,7 +111,7 @@ impl SimulatedHost {
     }
 }
 
-impl Drop for Entered {
+impl Drop for HostGuard {
     fn drop(&mut self) {
         SIMULATED.with(|simulated| *simulated.borrow_mut() = self.before.take());
     }
@@ -201,6 +199,10 @@ fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
 pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output: Send> + Send + 'static) {
     tasks.spawn(task.map(drop).boxed());
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use HostGuard as Entered;
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,7 @@
-//! Tokio's watch channel, with one promise more: who waits is woken in the order in which they began to wait.
+//! A channel that holds only its latest value: Tokio's `watch` channel, with waiters woken in FIFO order.
 //!
-//! Tokio spreads waiters over eight lists by a random number that only an unstable setting of the compiler can seed. Here
-//! they wait in one list, so that a simulation repeats exactly. Guarantees: values, versions and the end of a channel are
-//! Tokio's own. Leaves out: what nobody here uses of it.
+//! Tokio spreads waiters over eight lists by a random number, which only an unstable compiler setting can seed. This
+//! channel has one list, so that a simulation is reproducible. Values, versions and closing behave as in Tokio.
 
 use std::sync::Arc;
 
@@ -14,9 +13,9 @@ pub use tokio::sync::watch::error::{RecvError, SendError};
 /// Sends values. Clones send into the same channel.
 #[derive(Debug)]
 pub struct Sender<T> {
-    // Before the bell: what ends with the last sender must have ended when the bell rings.
+    // Dropped before the notifier, so that the channel is already closed when waiters wake.
     values: watch::Sender<T>,
-    bell: Bell,
+    notifier: Notifier,
 }
 
 /// Sees the latest value.
@@ -26,11 +25,11 @@ pub struct Receiver<T> {
     changed: Arc<Notify>,
 }
 
-/// Wakes all that wait; also when a sender goes, which may be the last one.
+/// Wakes all waiters, also when a sender is dropped, since it may be the last one.
 #[derive(Debug)]
-struct Bell(Arc<Notify>);
+struct Notifier(Arc<Notify>);
 
-impl Drop for Bell {
+impl Drop for Notifier {
     fn drop(&mut self) {
         self.0.notify_waiters();
     }
@@ -45,7 +44,7 @@ pub fn channel<T>(first: T) -> (Sender<T>, Receiver<T>) {
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        Self { values: self.values.clone(), bell: Bell(Arc::clone(&self.bell.0)) }
+        Self { values: self.values.clone(), notifier: Notifier(Arc::clone(&self.notifier.0)) }
     }
 }
 
@@ -65,13 +64,13 @@ impl<T> Sender<T> {
     /// A channel without a receiver as yet.
     #[must_use]
     pub fn new(first: T) -> Self {
-        Self { values: watch::Sender::new(first), bell: Bell(Arc::default()) }
+        Self { values: watch::Sender::new(first), notifier: Notifier(Arc::default()) }
     }
 
     /// A receiver that has seen the present value.
     #[must_use]
     pub fn subscribe(&self) -> Receiver<T> {
-        Receiver { values: self.values.subscribe(), changed: Arc::clone(&self.bell.0) }
+        Receiver { values: self.values.subscribe(), changed: Arc::clone(&self.notifier.0) }
     }
 
     /// The latest value, locked: not to be held over an await.
@@ -85,28 +84,28 @@ impl<T> Sender<T> {
     /// Nobody receives; the value comes back and the channel keeps the one before.
     pub fn send(&self, value: T) -> Result<(), SendError<T>> {
         let sent = self.values.send(value);
-        self.bell.0.notify_waiters();
+        self.notifier.0.notify_waiters();
         sent
     }
 
     /// Puts a value in the place of the latest, whether anybody receives or not.
     pub fn send_replace(&self, value: T) -> T {
         let before = self.values.send_replace(value);
-        self.bell.0.notify_waiters();
+        self.notifier.0.notify_waiters();
         before
     }
 
     /// Changes the value; it counts as sent.
     pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         self.values.send_modify(modify);
-        self.bell.0.notify_waiters();
+        self.notifier.0.notify_waiters();
     }
 
     /// Changes the value; it counts as sent if `modify` says so, which is also what is returned.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = self.values.send_if_modified(modify);
         if modified {
-            self.bell.0.notify_waiters();
+            self.notifier.0.notify_waiters();
         }
         modified
     }

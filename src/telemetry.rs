@@ -1,8 +1,8 @@
-//! Logs and the metrics registry: what a member says about itself.
+//! Logging setup and the metrics registry.
 //!
-//! Guarantees: logs go to standard error, one line an event; `/metrics` is text that Prometheus takes; the
-//! names of all series of ours begin with `quorate_`, those of the process with `process_` as in every Prometheus client.
-//! Leaves out: the series themselves; each room keeps them beside the code that they measure and registers them here.
+//! Logs go to standard error, one line per event. `/metrics` serves text that Prometheus accepts. Series names start
+//! with `quorate_`, or with `process_` for the standard process metrics. Each module defines its own series and
+//! registers them here.
 
 use std::fmt;
 use std::io::IsTerminal;

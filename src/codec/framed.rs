@@ -1,11 +1,11 @@
-//! A frame around one value: magic, format version, body, checksum.
+//! A checksummed, versioned frame around one value.
 //!
 //! ```text
 //! magic (4) | version (1) | body | crc32c of all before it (4, little-endian)
 //! ```
 //!
-//! Guarantees: a flipped bit, a cut end, another kind of file and a newer format are each told apart. Leaves out: the
-//! body, which is the caller's (postcard, as a rule), and streams, which frame their blocks themselves.
+//! A flipped bit, a truncation, a wrong file type and a newer format each give a distinct error. The caller encodes the
+//! body, usually with postcard. Streams frame their own blocks.
 
 /// What a frame adds to its body, in bytes.
 pub const OVERHEAD_BYTES: usize = 9;

@@ -1,9 +1,8 @@
-//! How things are written as bytes: an order-preserving encoding for composite keys ([`ordered`]), a frame with magic,
-//! format version and checksum for everything that stays on a disk or crosses a wire ([`framed`]), and text that people
-//! have saved ([`text`]).
+//! Byte encodings shared by all formats: order-preserving composite keys ([`ordered`]), versioned and checksummed
+//! frames for disk and network ([`framed`]), and text files saved by users ([`text`]).
 //!
-//! Guarantees: what was damaged or comes from a newer format is told apart and never decoded. Leaves out: the contents;
-//! each room that has a format owns its versions.
+//! Corrupt data and newer formats are distinguished, and neither is decoded. Each module that has a format owns its
+//! versions.
 
 pub mod framed;
 pub mod ordered;

@@ -1,10 +1,8 @@
-//! Order-preserving encoding of byte strings inside composite keys.
+//! Order-preserving encoding of byte strings inside composite keys, as in FoundationDB's tuple layer.
 //!
-//! `0x00` becomes `0x00 0xFF` and the string ends with `0x00 0x00`, so that encoded strings sort as the plain ones do and
-//! none is a prefix of another (the scheme of FoundationDB's tuple layer). Integers are big-endian.
-//!
-//! Guarantees: `encode(a) < encode(b)` exactly if `a < b`, whatever follows. Leaves out: types; the caller knows the order
-//! of its parts.
+//! `0x00` becomes `0x00 0xFF`, and the string ends with `0x00 0x00`. Integers are big-endian. No encoded string is a
+//! prefix of another, and `encode(a) < encode(b)` if and only if `a < b`, whatever follows. The encoding has no type
+//! tags.
 
 /// Why bytes are no encoded key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

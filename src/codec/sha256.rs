@@ -1,5 +1,6 @@
-//! SHA-256 of snapshots and archives, which pass through it whole: by ring, since the crate sha2 is far slower on a processor without
-//! instructions for it.
+//! Streaming SHA-256 for snapshots and archives.
+//!
+//! Uses ring, because the sha2 crate is much slower on a CPU without SHA instructions.
 
 use std::io;
 

@@ -1,8 +1,8 @@
-//! Decoding that leaves a long run of bytes where it is, instead of copying it, and tells where it has found such runs.
+//! Zero-copy decoding of large byte strings, which can also report their offsets in the source.
 //!
-//! serde hands no owner along with what it lends, so the bytes that are decoded are kept by the thread meanwhile. Guarantees: what is
-//! decoded is the same either way; a run is shared only where it is nearly all of its source, so that who counts its length has
-//! counted the memory that it holds. Leaves out: encoding.
+//! serde lends slices without their owner, so the source is kept in a thread-local during decoding. The result is the
+//! same as with copying. A slice is shared only if it is nearly the whole source, so its length still accounts for the
+//! memory that it holds.
 
 use std::cell::RefCell;
 
@@ -16,13 +16,13 @@ const SOURCE_BYTES_MIN: usize = 128 * 1024;
 const AROUND_PART: usize = 16;
 
 /// A run of bytes that was decoded, and its offset in the source.
-pub(crate) type Found = (Bytes, usize);
+pub(crate) type LocatedBytes = (Bytes, usize);
 
 struct Source {
     bytes: Bytes,
     /// From which length on runs are told.
-    told_from: usize,
-    found: Vec<Found>,
+    min_len: usize,
+    found: Vec<LocatedBytes>,
 }
 
 thread_local! {
@@ -30,9 +30,9 @@ thread_local! {
 }
 
 /// Lets go of the source, also behind a panic.
-struct Lent;
+struct SourceGuard;
 
-impl Drop for Lent {
+impl Drop for SourceGuard {
     fn drop(&mut self) {
         SOURCE.set(None);
     }
@@ -44,24 +44,24 @@ pub(crate) fn from<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
 }
 
 /// As [`from`], and tells the runs of at least so many bytes.
-pub(crate) fn finding<T>(source: &Bytes, told_from: usize, decode: impl FnOnce() -> T) -> (T, Vec<Found>) {
-    let is_long = source.len() >= SOURCE_BYTES_MIN.min(told_from);
-    SOURCE.set(is_long.then(|| Source { bytes: source.clone(), told_from, found: Vec::new() }));
-    let _lent = Lent;
+pub(crate) fn finding<T>(source: &Bytes, min_len: usize, decode: impl FnOnce() -> T) -> (T, Vec<LocatedBytes>) {
+    let is_long = source.len() >= SOURCE_BYTES_MIN.min(min_len);
+    SOURCE.set(is_long.then(|| Source { bytes: source.clone(), min_len, found: Vec::new() }));
+    let _lent = SourceGuard;
     (decode(), SOURCE.take().map(|source| source.found).unwrap_or_default())
 }
 
 /// For `deserialize_with`, of a field that may be long.
 pub(crate) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     SOURCE.with_borrow_mut(|source| {
-        let Some(Source { bytes: source, told_from, found }) = source else { return Bytes::deserialize(deserializer) };
+        let Some(Source { bytes: source, min_len, found }) = source else { return Bytes::deserialize(deserializer) };
         let run = <&[u8]>::deserialize(deserializer)?;
         if !source.as_ptr_range().contains(&run.as_ptr()) {
             return Ok(Bytes::copy_from_slice(run));
         }
         let is_most = source.len() >= SOURCE_BYTES_MIN && run.len() + run.len() / AROUND_PART >= source.len();
         let bytes = if is_most { source.slice_ref(run) } else { Bytes::copy_from_slice(run) };
-        if run.len() >= *told_from {
+        if run.len() >= *min_len {
             found.push((bytes.clone(), run.as_ptr().addr() - source.as_ptr().addr()));
         }
         Ok(bytes)
@@ -70,12 +70,15 @@ pub(crate) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes,
 
 /// As [`bytes()`], of one that may be absent.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
-    Ok(Option::<Run>::deserialize(deserializer)?.map(|run| run.0))
+    Ok(Option::<BytesVisitor>::deserialize(deserializer)?.map(|run| run.0))
 }
 
 #[derive(Deserialize)]
 #[serde(transparent)]
-struct Run(#[serde(deserialize_with = "bytes")] Bytes);
+struct BytesVisitor(#[serde(deserialize_with = "bytes")] Bytes);
+
+// Former names, kept for compatibility.
+pub(crate) use LocatedBytes as Found;
 
 #[cfg(test)]
 mod tests {
@@ -87,7 +90,8 @@ mod tests {
         for (lengths, shared) in [([LONG, 9], [true, false]), ([LONG, LONG], [false; 2]), ([LONG / 2, 1], [false; 2])] {
             let runs = lengths.map(|length| (0..length).map(|at| at as u8).collect::<Bytes>());
             let source = Bytes::from(postcard::to_stdvec(&runs).unwrap());
-            let decoded = from(&source, || postcard::from_bytes::<[Run; 2]>(&source)).unwrap().map(|run| run.0);
+            let decoded =
+                from(&source, || postcard::from_bytes::<[BytesVisitor; 2]>(&source)).unwrap().map(|run| run.0);
             assert_eq!(decoded, runs);
             assert_eq!(decoded.map(|run| source.as_ptr_range().contains(&run.as_ptr())), shared);
             assert!(source.is_unique());

@@ -1,16 +1,16 @@
-//! Text as editors and shells save it: with a byte order mark, or in UTF-16, as on Windows.
+//! Decodes text as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 as on Windows.
 //!
-//! Guarantees: what a mark says is believed; what is no text is refused with what it looks like, never misread. Leaves out:
-//! old code pages, which nothing tells apart.
+//! A byte order mark is trusted. Other input is rejected with a description, never misread. Legacy code pages are not
+//! supported, because they cannot be detected.
 
 use std::borrow::Cow;
 
 /// The mark in front of UTF-8.
 const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 
-/// Why bytes are no text, in words that stand behind the name of the file.
+/// Why bytes are not valid text. The message is meant to follow a file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoText {
+pub enum TextError {
     /// It begins as UTF-16, and then there is something else.
     #[error("the text starts as UTF-16 but is not valid UTF-16; save it as UTF-8")]
     Utf16Broken,
@@ -23,12 +23,12 @@ pub enum NoText {
 }
 
 /// The form that bytes are in, without a byte order mark.
-enum Form<'a> {
+enum Encoding<'a> {
     Utf8(&'a [u8]),
     Utf16(Vec<u16>, bool),
 }
 
-impl<'a> Form<'a> {
+impl<'a> Encoding<'a> {
     /// By its mark, or by the zeros that UTF-16 has where letters stand: whatever is read here begins with one, a bracket or a space.
     fn of(bytes: &'a [u8]) -> Self {
         let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -48,16 +48,16 @@ impl<'a> Form<'a> {
 /// The text, without a byte order mark.
 ///
 /// # Errors
-/// [`NoText`], with what to do about it.
-pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
-    match Form::of(bytes) {
-        Form::Utf8(text) => str::from_utf8(text).map(Cow::Borrowed).map_err(|error| {
+/// [`TextError`], with what to do about it.
+pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+    match Encoding::of(bytes) {
+        Encoding::Utf8(text) => str::from_utf8(text).map(Cow::Borrowed).map_err(|error| {
             let line = 1 + text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
-            NoText::NotUtf8 { line }
+            TextError::NotUtf8 { line }
         }),
-        Form::Utf16(units, is_whole) => {
+        Encoding::Utf16(units, is_whole) => {
             let text = String::from_utf16(&units).ok().filter(|_| is_whole);
-            text.map(Cow::Owned).ok_or(NoText::Utf16Broken)
+            text.map(Cow::Owned).ok_or(TextError::Utf16Broken)
         }
     }
 }
@@ -65,11 +65,15 @@ pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
 /// The text, with U+FFFD for whatever is none: where that is in a comment, nobody minds.
 #[must_use]
 pub fn read_in_part(bytes: &[u8]) -> Cow<'_, str> {
-    match Form::of(bytes) {
-        Form::Utf8(text) => String::from_utf8_lossy(text),
-        Form::Utf16(units, _) => Cow::Owned(String::from_utf16_lossy(&units)),
+    match Encoding::of(bytes) {
+        Encoding::Utf8(text) => String::from_utf8_lossy(text),
+        Encoding::Utf16(units, _) => Cow::Owned(String::from_utf16_lossy(&units)),
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use TextError as NoText;
 
 #[cfg(test)]
 mod tests {
@@ -92,9 +96,9 @@ mod tests {
 
     #[test]
     fn what_is_no_text_is_told_with_what_it_looks_like() {
-        assert_eq!(read(b"\xFF\xFEa"), Err(NoText::Utf16Broken));
-        assert_eq!(read(b"\xFF\xFE\x00\xD8"), Err(NoText::Utf16Broken));
-        assert_eq!(read(b"one\ntwo \xFC\n"), Err(NoText::NotUtf8 { line: 2 }));
+        assert_eq!(read(b"\xFF\xFEa"), Err(TextError::Utf16Broken));
+        assert_eq!(read(b"\xFF\xFE\x00\xD8"), Err(TextError::Utf16Broken));
+        assert_eq!(read(b"one\ntwo \xFC\n"), Err(TextError::NotUtf8 { line: 2 }));
         assert_eq!(read_in_part(b"one\ntwo \xFC\n"), "one\ntwo \u{fffd}\n");
     }
 }

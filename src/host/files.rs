@@ -1,19 +1,18 @@
-//! How many files this process may have open, and who gets them.
+//! Divides the process's file descriptors between data files and connections.
 //!
-//! A node whose log can't open its next file ends, so connections must not take the last descriptors. What nodes need for
-//! their files is set aside ([`Kept`]), connections are counted ([`Connection`]), and one more is taken only while both fit.
-//! Members get theirs also where clients have taken all of the rest.
+//! A node exits if its log cannot open the next file, so connections must not take the last descriptors. Each node
+//! reserves descriptors for its files ([`ReservedFiles`]). A [`Connection`] is admitted only if it fits beside all
+//! reservations, however many nodes and ports the process has. Members can still connect when clients have used up
+//! their share.
 //!
-//! Guarantees: connections leave what is set aside, however many nodes run in this process and on how many ports they
-//! listen. Nothing is bounded until [`raise_limit`] was called. Leaves out: limits of a node's own, which only take away from
-//! this.
+//! Nothing is limited until [`raise_limit`] has been called. A node's own connection limits apply in addition.
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Whose connection it is.
+/// Whose connection it is: a client's or a member's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Guest {
+pub enum ConnectionKind {
     /// A client's.
     Client,
     /// A client's that only asks how the node does: a part is left for it.
@@ -26,15 +25,15 @@ pub enum Guest {
 pub const RAISE_LIMIT: &str = "Raise the hard limit of open files and start the node again: LimitNOFILE=65536 in a systemd unit, --ulimit nofile=65536 for \
                                a container, 'ulimit -n 65536' in a shell";
 
-/// The part of the room for clients that is left to [`Guest::Spare`], as a divisor.
+/// The part of the room for clients that is left to [`ConnectionKind::Spare`], as a divisor.
 const SPARE_PART: usize = 8;
 
 /// So many of those are taken whatever there is: a node that is full must not look like one that is ill.
 const SPARES_MIN: usize = 4;
 
-/// Who has what of the descriptors.
+/// How the file descriptors are allocated.
 #[derive(Debug)]
-struct Ledger {
+struct FileBudget {
     limit: usize,
     /// Set aside for files.
     files: usize,
@@ -48,33 +47,33 @@ struct Ledger {
     spares: usize,
 }
 
-static PROCESS: Mutex<Ledger> = Mutex::new(Ledger::new(usize::MAX));
+static PROCESS: Mutex<FileBudget> = Mutex::new(FileBudget::new(usize::MAX));
 
-impl Ledger {
+impl FileBudget {
     const fn new(limit: usize) -> Self {
         Self { limit, files: 0, for_members: 0, members: 0, clients: 0, spares: 0 }
     }
 
     /// How many connections of its kind there may be.
-    fn room(&self, guest: Guest) -> usize {
+    fn room(&self, guest: ConnectionKind) -> usize {
         let connections = self.limit.saturating_sub(self.files);
         let clients = connections.saturating_sub(self.for_members.max(self.members));
         match guest {
-            Guest::Client => clients - clients / SPARE_PART,
-            Guest::Spare => SPARES_MIN.max(clients / SPARE_PART),
-            Guest::Member => connections.saturating_sub(self.clients + self.spares),
+            ConnectionKind::Client => clients - clients / SPARE_PART,
+            ConnectionKind::Spare => SPARES_MIN.max(clients / SPARE_PART),
+            ConnectionKind::Member => connections.saturating_sub(self.clients + self.spares),
         }
     }
 
-    fn open(&mut self, guest: Guest) -> &mut usize {
+    fn open(&mut self, guest: ConnectionKind) -> &mut usize {
         match guest {
-            Guest::Client => &mut self.clients,
-            Guest::Spare => &mut self.spares,
-            Guest::Member => &mut self.members,
+            ConnectionKind::Client => &mut self.clients,
+            ConnectionKind::Spare => &mut self.spares,
+            ConnectionKind::Member => &mut self.members,
         }
     }
 
-    fn admit(&mut self, guest: Guest) -> bool {
+    fn admit(&mut self, guest: ConnectionKind) -> bool {
         let room = self.room(guest);
         let open = self.open(guest);
         let fits = *open < room;
@@ -97,18 +96,18 @@ pub fn raise_limit() -> usize {
 
 /// How many connections of clients there may be in this process.
 #[must_use]
-pub fn room_for_clients() -> usize {
-    PROCESS.lock().room(Guest::Client)
+pub fn client_connection_capacity() -> usize {
+    PROCESS.lock().room(ConnectionKind::Client)
 }
 
-/// Descriptors that a node has set aside, until this is dropped.
+/// Descriptors reserved for a node's files, until this is dropped.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct ReservedFiles {
     files: usize,
     members: usize,
 }
 
-impl Kept {
+impl ReservedFiles {
     /// Sets aside so many for files, and so many for connections of members, in place of what was before.
     pub fn set(&mut self, files: usize, members: usize) {
         let mut process = PROCESS.lock();
@@ -118,7 +117,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for ReservedFiles {
     fn drop(&mut self) {
         let mut process = PROCESS.lock();
         process.files -= self.files;
@@ -128,12 +127,12 @@ impl Drop for Kept {
 
 /// An open connection, counted until this is dropped.
 #[derive(Debug)]
-pub struct Connection(Guest);
+pub struct Connection(ConnectionKind);
 
 impl Connection {
     /// Counts a connection that was just taken; `None` if it has to be closed because it takes what is set aside.
     #[must_use]
-    pub fn admit(guest: Guest) -> Option<Self> {
+    pub fn admit(guest: ConnectionKind) -> Option<Self> {
         // Not `then_some`: one that is made in vain would be dropped, and counted off.
         let admitted = PROCESS.lock().admit(guest);
         admitted.then(|| Self(guest))
@@ -146,23 +145,27 @@ impl Drop for Connection {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ConnectionKind as Guest, ReservedFiles as Kept, client_connection_capacity as room_for_clients};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn connections_leave_what_is_set_aside_and_clients_leave_some_to_members() {
-        let mut ledger = Ledger { files: 200, for_members: 16, ..Ledger::new(256) };
+        let mut ledger = FileBudget { files: 200, for_members: 16, ..FileBudget::new(256) };
         // Members that are connected already take nothing from clients.
         let mut taken = |guest, most| (0..most).take_while(|_| ledger.admit(guest)).count();
-        assert_eq!(taken(Guest::Member, 4), 4);
-        assert_eq!(taken(Guest::Client, 1_000), 35);
-        assert_eq!(taken(Guest::Spare, 1_000), 5);
-        assert_eq!(taken(Guest::Member, 1_000), 12);
+        assert_eq!(taken(ConnectionKind::Member, 4), 4);
+        assert_eq!(taken(ConnectionKind::Client, 1_000), 35);
+        assert_eq!(taken(ConnectionKind::Spare, 1_000), 5);
+        assert_eq!(taken(ConnectionKind::Member, 1_000), 12);
         assert_eq!((ledger.clients, ledger.spares, ledger.members), (35, 5, 16));
         // The files of a node may become more than there is room for.
         (ledger.files, ledger.spares) = (300, 0);
-        assert!(!ledger.admit(Guest::Member) && !ledger.admit(Guest::Client));
-        assert!(ledger.admit(Guest::Spare), "it can still be asked how it does");
+        assert!(!ledger.admit(ConnectionKind::Member) && !ledger.admit(ConnectionKind::Client));
+        assert!(ledger.admit(ConnectionKind::Spare), "it can still be asked how it does");
     }
 }

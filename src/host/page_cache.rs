@@ -1,6 +1,6 @@
-//! Hints to the system about the memory in which it keeps files.
+//! Page cache hints for Linux; no-ops on other systems.
 //!
-//! Guarantees: no hint changes what is read, or what is durable; so none can fail. Leaves out: systems other than Linux.
+//! A hint changes neither what is read nor what is durable, so errors are ignored.
 
 use std::fs::File;
 use std::ops::Range;

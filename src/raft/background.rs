@@ -1,7 +1,7 @@
-//! Work that gives way to requests where the processor has too little time for both.
+//! Runs background work on dedicated threads with a lower CPU priority than the serving threads.
 //!
-//! Guarantees: it runs on threads of its own, at a lower priority than those that serve; a panic in it is an error of who
-//! waits for it. Leaves out: limits on the disk, which has no priorities that work everywhere.
+//! A panic is returned to the caller as an error. Disk I/O is not prioritized, because no mechanism for that works
+//! everywhere.
 
 use std::io;
 
@@ -16,7 +16,7 @@ const NICE_MAX: i32 = 19;
 
 /// Lowers the priority of the calling thread, for good. Measured for checkpoints with 64 and 256 writers on two cores, at
 /// 10: p99 down by a fifth, 4 % more writes.
-pub fn stand_back() {
+pub fn lower_thread_priority() {
     // On Linux this is a setting of the calling thread; where it is one of the process, none is better.
     if !cfg!(target_os = "linux") {
         return;
@@ -42,7 +42,7 @@ pub(super) async fn run<T: Send + 'static>(
     // Tokio's own thread waits for it, so that the runtime does not end before the work.
     let waiting = tokio::task::spawn_blocking(move || {
         let thread = thread.spawn(|| {
-            stand_back();
+            lower_thread_priority();
             work()
         })?;
         thread.join().map_err(|_| io::Error::other(format!("{name} panicked; see the message above")))

@@ -1,9 +1,8 @@
-//! Fuller rounds under load, without a timer.
+//! Fills batches of writes and read barriers under load, without a timer.
 //!
-//! A round of writes or of read barriers costs much the same however many it serves. Begun the moment the last one ends, it leaves behind
-//! all whose requests lie in sockets, or who are only just being answered; so the other tasks get a few turns first.
-//!
-//! Guarantees: a lone client never waits; where nothing else is to do, a turn takes a few microseconds. Leaves out: what a round is.
+//! A round costs about the same however many requests it serves. If it started as soon as the last one ended, it would
+//! miss requests that are still in sockets and clients that are just getting their response. So the task yields a few
+//! times first. A single client never waits, and a yield takes a few microseconds on an idle runtime.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ const TURNS_MAX: usize = 8;
 const TIME_MAX: Duration = Duration::from_millis(1);
 
 /// Lets others join the next round, behind one that served so many.
-pub(super) async fn gather(served: usize) {
+pub(super) async fn let_batch_fill(served: usize) {
     let until = clock::now() + TIME_MAX;
     for _ in (0..(served / REQUESTS_PER_TURN).min(TURNS_MAX)).take_while(|_| clock::now() < until) {
         // Tokio looks at the sockets before it comes back here.
@@ -32,7 +31,7 @@ mod tests {
     use super::*;
 
     async fn turns(served: usize, each: Duration) -> usize {
-        let (mut gathering, mut turns) = (std::pin::pin!(gather(served)), 0);
+        let (mut gathering, mut turns) = (std::pin::pin!(let_batch_fill(served)), 0);
         while futures::poll!(&mut gathering).is_pending() {
             tokio::time::advance(each).await;
             turns += 1;

@@ -1,6 +1,6 @@
-//! Raft's own state and the sizes of the stores, read at each scrape.
+//! Metrics that are read at each scrape: Raft's state and the sizes of the stores.
 //!
-//! Guarantees: what is not known is left out, never told as 0. Leaves out: what is counted as it happens (`metrics`).
+//! An unknown value is omitted, never reported as 0.
 
 use std::fmt;
 use std::time::Duration;

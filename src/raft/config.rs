@@ -1,7 +1,7 @@
-//! Settings of the consensus room, and the timers that follow from the network's round-trip time.
+//! Raft settings, and the timers derived from the network's round-trip time.
 //!
-//! Guarantees: timers keep the relations Raft needs (heartbeat « election timeout, election timeout ≥ 10 round trips), and
-//! what openraft must be told for safety is told in one place. Leaves out: where settings come from (`config`).
+//! The heartbeat interval is far below the election timeout, which is at least 10 round trips. All openraft settings
+//! that safety depends on are set here.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -80,7 +80,7 @@ impl Default for Timers {
     }
 }
 
-/// Settings of the consensus room.
+/// Settings of a Raft node.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
     /// The node's directory; `log/`, `state/` and `snapshots/` lie in it.
@@ -147,7 +147,7 @@ impl RaftConfig {
             // it, the leader forgets how far the member was: nothing is committed by what the member had once, what is committed
             // stays so, and what is missing is sent again, which ends the danger. Without it, the leader goes on counting what is
             // not there, and so may commit with less than a quorum, and never sends it again (with assertions, it panics).
-            // Votes that the member has forgotten are gone all the same, so it has to be replaced: `forgetting` tells.
+            // Votes that the member has forgotten are gone all the same, so it has to be replaced: `lost_entries` reports it.
             allow_log_reversion: Some(true),
             // Snapshots are asked for by size of the log (`maintenance`), not by count of entries.
             snapshot_policy: openraft::SnapshotPolicy::Never,

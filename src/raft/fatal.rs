@@ -1,7 +1,6 @@
-//! The end of the road: a local failure after which this process must not go on.
+//! Signals a fatal local failure, after which the process must exit.
 //!
-//! Guarantees: the first reason is kept and reaches whoever waits for it, so that the process ends with one clear message.
-//! Leaves out: ending the process (`cli`).
+//! The first reason is kept and delivered to every waiter, so that `cli` exits with one clear message.
 
 use std::io;
 use std::sync::Arc;

@@ -1,14 +1,13 @@
-//! Moving the leadership on purpose, from the leader's side.
+//! Leadership transfer, on the leader's side.
 //!
-//! openraft does the protocol (Ongaro's thesis §3.10 and §4.2.3): the leader takes no new entries and sends no heartbeats
-//! any more, tells all voters so that their leases end, and the chosen one campaigns at once when it has every entry.
-//! Commands and reads that come meanwhile wait in the proposer and the read barrier, and go to whoever leads next.
+//! openraft runs the protocol (Ongaro's thesis §3.10 and §4.2.3). The leader stops accepting entries and sending
+//! heartbeats, and notifies all voters so that their leases end. The target campaigns as soon as it has every entry.
+//! Meanwhile, writes and reads wait in the proposer and the read barrier, and then go to the next leader.
 //!
-//! openraft does not take it back: if the chosen one fails now, nobody writes until the others elect, an election timeout
-//! later. So whoever calls this has found out before that the target is there and has the log.
+//! A transfer cannot be cancelled. If the target fails, writes stall for an election timeout. The caller (`node`) must
+//! therefore check first that the target is reachable and caught up.
 //!
-//! Guarantees: one transfer at a time; an answer only when the next leader is known to be elected. Leaves out: whether
-//! the target is a sensible one (`node`).
+//! One transfer runs at a time. It succeeds only once the next leader is known to be elected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,9 +21,9 @@ use super::types::TypeConfig;
 use crate::clock::Instant;
 use crate::types::NodeId;
 
-/// Why the leadership was not moved, or is not known to be.
+/// Why a leadership transfer failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MoveError {
+pub enum LeaderTransferError {
     /// This node does not lead; perhaps this one does.
     #[error("this node is not the leader")]
     NotLeader(Option<NodeId>),
@@ -59,7 +58,7 @@ impl TransferMetrics {
 
 /// Moves the leadership away from this node. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct LeaderMover {
+pub(super) struct LeaderTransfer {
     raft: openraft::Raft<TypeConfig, StateStore>,
     leadership: Leadership,
     busy: Arc<AtomicBool>,
@@ -67,21 +66,21 @@ pub(super) struct LeaderMover {
 }
 
 /// The one transfer under way; over when dropped.
-struct Turn<'a>(&'a AtomicBool);
+struct TransferGuard<'a>(&'a AtomicBool);
 
-impl<'a> Turn<'a> {
+impl<'a> TransferGuard<'a> {
     fn take(busy: &'a AtomicBool) -> Option<Self> {
         (!busy.swap(true, Ordering::AcqRel)).then(|| Self(busy))
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }
 }
 
-impl LeaderMover {
+impl LeaderTransfer {
     pub(super) fn new(
         raft: openraft::Raft<TypeConfig, StateStore>,
         leadership: Leadership,
@@ -91,17 +90,17 @@ impl LeaderMover {
     }
 
     /// Has `to` take over, and waits until a leader is elected, no longer than to `deadline`; returns which one it is.
-    pub(super) async fn transfer(&self, to: NodeId, deadline: Instant) -> Result<NodeId, MoveError> {
-        let turn = Turn::take(&self.busy).ok_or(MoveError::Busy)?;
+    pub(super) async fn transfer(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
+        let turn = TransferGuard::take(&self.busy).ok_or(LeaderTransferError::Busy)?;
         let mut changes = self.leadership.subscribe();
         let leader = self.leadership.leader();
         if leader != Leader::Me {
-            return Err(MoveError::NotLeader(leader.id()));
+            return Err(LeaderTransferError::NotLeader(leader.id()));
         }
         let term = self.leadership.term();
         tracing::info!(to = to.get(), term = term.get(), "transferring leadership");
-        self.leadership.hands_over();
-        self.raft.trigger().transfer_leader(to).await.map_err(|_| MoveError::Stopping)?;
+        self.leadership.begin_transfer();
+        self.raft.trigger().transfer_leader(to).await.map_err(|_| LeaderTransferError::Stopping)?;
         let elected = async {
             loop {
                 match self.leadership.leader() {
@@ -118,6 +117,6 @@ impl LeaderMover {
             Ok(id) if id == to => self.metrics.moved.inc(),
             Ok(_) | Err(_) => self.metrics.failed.inc(),
         };
-        elected.map_err(|_| MoveError::Unknown)
+        elected.map_err(|_| LeaderTransferError::Unknown)
     }
 }

@@ -1,11 +1,10 @@
-//! Who leads, as this node knows it.
+//! Tracks the current leader as this node sees it, and makes a leader without a quorum step down.
 //!
-//! openraft's leader that has lost its quorum refuses new entries once its lease is over, but goes on calling itself leader
-//! until it hears of the next one, which may be never. Here it steps down: it counts as no leader, and whoever waits for it
-//! to serve is turned away at once, not at their deadlines.
+//! In openraft, a leader that has lost its quorum rejects new entries once its lease expires, but considers itself
+//! leader until it hears of a successor. Here it counts as no leader, and waiting requests are rejected at once instead
+//! of at their deadlines.
 //!
-//! Guarantees: cheap to ask, and changes can be awaited. Leaves out: proof. Somebody else may lead by now; whoever acts on
-//! an answer must be able to be refused.
+//! The result is a hint, not a proof: another member may be the leader by now.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +41,7 @@ const NEVER: u64 = u64::MAX;
 const LOST_LOOKS: u32 = 2;
 
 /// The time in leases within which somebody is elected behind a hand-over that failed: writes wait for that.
-const HAND_OVER_LEASES: u32 = 3;
+const TRANSFER_LEASES: u32 = 3;
 
 /// Asks openraft's metrics. Cheap to clone.
 #[derive(Clone)]
@@ -71,7 +70,7 @@ impl Leadership {
     }
 
     /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.
-    pub(super) fn hands_over(&self) {
+    pub(super) fn begin_transfer(&self) {
         self.note(&self.handed_ms);
     }
 
@@ -103,7 +102,7 @@ impl Leadership {
             let Some(news) = shutdown.run_until_cancelled(news).await else { return };
             // A change can only end it: it is counted as often as it was looked for.
             let looked = u32::from(news.is_err());
-            let hands_over = self.since(&self.handed_ms).is_some_and(|begun| begun < lease * HAND_OVER_LEASES);
+            let begin_transfer = self.since(&self.handed_ms).is_some_and(|begun| begun < lease * TRANSFER_LEASES);
             let age = match confirmed_age(&raft.borrow_watched()) {
                 // Elected, and nobody has answered since.
                 Some(None) => Some(unconfirmed.get_or_insert_with(clock::now).elapsed()),
@@ -112,7 +111,7 @@ impl Leadership {
                     known.flatten()
                 }
             };
-            let overdue = !hands_over && age.is_some_and(|age| age > lease);
+            let overdue = !begin_transfer && age.is_some_and(|age| age > lease);
             found = if overdue { found + looked } else { 0 };
             let lost = found >= LOST_LOOKS;
             if self.lost.send_if_modified(|before| std::mem::replace(before, lost) != lost) && lost {

@@ -1,9 +1,11 @@
-//! What a node does by itself in the background: snapshots by size of the log, freshness of reads, watching for the end.
+//! Background tasks of a node: triggering snapshots, purging the log, refreshing read freshness, and detecting fatal
+//! errors.
 //!
-//! Guarantees: a snapshot is asked for once the log has outgrown the last one and what is set, so that writing snapshots at most
-//! doubles what is written, or once the state has become much smaller than the last one; the log stays within a small multiple of
-//! that size, and is removed here alone; a node that serves bounded reads refreshes its proof of freshness; what is left of a
-//! transfer that nobody goes on with is removed. Leaves out: how any of it is done, and how much of the log is worth keeping (`retention`).
+//! - A snapshot is triggered when the log exceeds both the configured size and the last snapshot, so snapshots at most
+//!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot.
+//! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
+//! - A node that serves bounded reads keeps refreshing its proof of freshness.
+//! - Files of abandoned snapshot transfers are removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +156,7 @@ impl LogKeeper {
         snapshots.sort_unstable();
         let followers = followers(&self.raft.metrics().borrow_watched(), self.me);
         let by_members = retention::needed(followers.into_iter(), purged);
-        let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.kept_behind()).min();
+        let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
         LogView { purged, snapshots: &snapshots, needed, bytes: self.log.size_on_disk(), due_bytes, usual_due_bytes }
             .removable()
     }

@@ -1,11 +1,11 @@
-//! Changing the members, from the leader's side.
+//! Membership changes, on the leader's side. `node::membership` decides whether a change is safe.
 //!
-//! The whole aim is given: who shall be a member and who shall vote. openraft goes there in one entry where no vote changes,
-//! and otherwise over a joint membership (Ongaro's thesis §4.3), in which both the old and the new voters must agree. A
-//! leader that fails between the two steps leaves a joint membership behind; the same aim given again ends it.
+//! The caller gives the complete target: all members and all voters. If the voters are unchanged, openraft needs one
+//! entry. Otherwise it uses joint consensus (Ongaro's thesis §4.3). A leader that fails between the two steps leaves a
+//! joint membership, and requesting the same target again completes it.
 //!
-//! Guarantees: a change is made to the membership that the caller has seen, or not at all; "made", "not made" and "not
-//! known" are different answers. Leaves out: whether the change is a sensible one (`node::membership`).
+//! A change applies only to the membership that the caller has seen. Success, rejection and an unknown outcome are
+//! distinct results.
 
 use std::collections::{BTreeMap, BTreeSet};
 

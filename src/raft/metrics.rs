@@ -1,7 +1,6 @@
-//! What this room measures of itself: rounds, applies, checkpoints and snapshots.
+//! Metrics of proposals, applies, checkpoints and snapshots.
 //!
-//! Guarantees: recording costs an atomic operation or two. Leaves out: the log store's figures (`log_store`),
-//! what is read at each scrape (`collector`) and the registry (`telemetry`).
+//! Recording costs one or two atomic operations. See also `collector` and `log_store::metrics`.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;

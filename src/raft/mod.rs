@@ -1,8 +1,12 @@
-//! Consensus: openraft and its adapters to our log, state, snapshots and peers. The only room that names openraft.
+//! Consensus: openraft and its adapters to the log, the state machine, snapshots and peers. No other module names
+//! openraft.
 //!
-//! The door is [`RaftNode`]: propose a command, pass a read barrier, read the local state, take a snapshot, see the status.
-//! Guarantees: nothing is acknowledged before a quorum has it on disk; purged ≤ verified snapshot ≤ applied ≤ committed ≤
-//! last log; an outcome nobody knows is never called a failure. Leaves out: clients and their deadlines (`node`, `api`).
+//! [`RaftNode`] is the interface to a running member: propose a command, wait at a read barrier, read the local state,
+//! take a snapshot, get the status.
+//!
+//! - Nothing is acknowledged before a quorum has it on disk.
+//! - purged ≤ verified snapshot ≤ applied ≤ committed ≤ last log entry.
+//! - An unknown outcome is never reported as a failure.
 
 mod background;
 mod batching;
@@ -24,10 +28,10 @@ mod runtime;
 mod store;
 pub mod types;
 
-pub use background::stand_back;
+pub use background::lower_thread_priority;
 pub use config::{RTT_MAX, RaftConfig, Timers};
 pub use fatal::Fatal;
-pub use leader_transfer::MoveError;
+pub use leader_transfer::LeaderTransferError;
 pub use leadership::{Leader, LeadershipChanges};
 pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogRecord, LogStore, LostEnd, MemoryLog};
 pub use membership_change::{ChangeError, Roster};
@@ -38,15 +42,26 @@ pub use read::barrier::BarrierError;
 #[cfg(test)]
 pub(crate) use recover::tests::fixture;
 pub use recover::{
-    Counted, DataSource, Founder, Raise, RecoverError, Recovered, Survey, SurveyedSnapshot, begin_snapshot,
-    first_engine, found, recover, survey,
+    DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
+    begin_snapshot, create_cluster, first_engine, recover, survey,
 };
-pub use replication::lost_entries::Forgetful;
+pub use replication::lost_entries::LostEntries;
 pub use replication::messages::vote_given;
 pub use store::generations::Engines;
 pub use store::membership::MembershipError;
-// Names of before, for programs that use them.
-pub use recover::{RecoverError as RefoundError, Recovered as Refounded, recover as refound};
 pub use store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-pub use store::startup::{StartupError, StartupError as RecoveryError};
+pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    background::lower_thread_priority as stand_back,
+    leader_transfer::LeaderTransferError as MoveError,
+    recover::{
+        EntryCounts as Counted, InitialMember as Founder, RecoverError as RefoundError, Recovered as Refounded,
+        RevisionBump as Raise, create_cluster as found, recover as refound,
+    },
+    replication::lost_entries::LostEntries as Forgetful,
+    store::startup::StartupError as RecoveryError,
+};

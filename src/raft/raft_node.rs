@@ -1,8 +1,8 @@
-//! [`RaftNode`]: what the rest of the house sees of consensus.
+//! [`RaftNode`]: the interface to consensus and the replicated state of a running member.
 //!
-//! Guarantees: opening follows the start-up path (log, snapshots, state, replay) and fails with a reason rather than serving
-//! anything doubtful; every call is bounded by a deadline; stopping ends every task it started. Leaves out: clients,
-//! identity and the forming of a cluster (`node`).
+//! Opening loads the log, the snapshots and the state, and replays the log. It fails with a reason rather than serve
+//! doubtful data. Every call has a deadline. Stopping ends every task that the node started. Identity and bootstrap are
+//! in `node`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use super::collector::RaftCollector;
 use super::config::{RaftConfig, Timers};
 use super::fatal::Fatal;
-use super::leader_transfer::{LeaderMover, MoveError, TransferMetrics};
+use super::leader_transfer::{LeaderTransfer, LeaderTransferError, TransferMetrics};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
 use super::log_store::{LogError, LogStore};
 use super::maintenance::{Maintenance, watch_leadership};
@@ -29,12 +29,14 @@ use super::proposer::clocks::Clocks;
 use super::proposer::{ProposeError, Proposer};
 use super::read::barrier::{BarrierError, ReadBarrier, ReadIndexSource};
 use super::replication::address_book::AddressBook;
-use super::replication::compression::{Packer, PackingMetrics, Unpacker};
-use super::replication::lost_entries::Acknowledged;
+use super::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
+use super::replication::lost_entries::AckTracker;
 use super::replication::network::{NetworkFactory, Peers, Quorum};
 use super::replication::server::PeerServer;
-use super::replication::snapshot_transfer::{LogHolds, Outgoing, Receiver, TransferMetrics as SnapshotTransferMetrics};
-use super::store::generations::EngineHome;
+use super::replication::snapshot_transfer::{
+    LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
+};
+use super::store::generations::Generations;
 use super::store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 use super::store::startup::{StartupError, open_machine};
 use super::store::state_store::{AppliedTo, StateAccess, StateStore};
@@ -123,9 +125,9 @@ struct Inner {
     proposer: Proposer,
     barrier: ReadBarrier,
     leadership: Leadership,
-    mover: LeaderMover,
+    mover: LeaderTransfer,
     server: Arc<PeerServer>,
-    acknowledged: Arc<Acknowledged>,
+    acknowledged: Arc<AckTracker>,
     fatal: Fatal,
     shutdown: CancellationToken,
     tasks: TaskTracker,
@@ -174,7 +176,7 @@ impl RaftNode {
             leadership: leadership.clone(),
             forwarded: forwarded(),
             refusals,
-            unpacker: Unpacker::default(),
+            unpacker: MessageDecompressor::default(),
         });
         collect_figures(&raft, &state, &log, (&leadership, timers), metrics);
         let maintenance = Maintenance {
@@ -194,7 +196,7 @@ impl RaftNode {
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
         tasks.close();
         Ok(Self(Arc::new(Inner {
-            mover: LeaderMover::new(raft.clone(), leadership.clone(), metrics.register(TransferMetrics::register)),
+            mover: LeaderTransfer::new(raft.clone(), leadership.clone(), metrics.register(TransferMetrics::register)),
             raft,
             me,
             log,
@@ -354,8 +356,8 @@ impl RaftNode {
     /// before that `to` is there and has the log.
     ///
     /// # Errors
-    /// [`MoveError`]; only [`MoveError::Unknown`] leaves open who leads.
-    pub async fn transfer_leadership(&self, to: NodeId, deadline: Instant) -> Result<NodeId, MoveError> {
+    /// [`LeaderTransferError`]; only [`LeaderTransferError::Unknown`] leaves open who leads.
+    pub async fn transfer_leadership(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
         self.0.mover.transfer(to, deadline).await
     }
 
@@ -523,7 +525,7 @@ async fn open_state(
     fatal: &Fatal,
 ) -> Result<(StateStore, StateAccess), OpenError> {
     let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
-    let home = EngineHome::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
+    let home = Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
@@ -561,13 +563,13 @@ fn network(
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
-    let packer = Packer::new(metrics.register(PackingMetrics::register));
-    let outgoing = Arc::new(Outgoing::new(config.catchup_bytes_per_second, holds.clone(), moved.clone()));
+    let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
+    let outgoing = Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), moved.clone()));
     let pipelined = config.timers.far() && transport.has_pipes();
     let quorum = Quorum::new(config.timers.election_max);
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
     let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
-    let acknowledged = Arc::new(metrics.register(Acknowledged::register));
+    let acknowledged = Arc::new(metrics.register(AckTracker::register));
     NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged }
 }
 
@@ -688,7 +690,7 @@ impl RaftStatus {
 
 mod auth;
 mod committed;
-mod others;
+mod peers;
 
 pub use committed::CommittedError;
 

@@ -1,8 +1,7 @@
-//! What openraft runs on: Tokio, with the house's own chance (`host`) and watch channel (`watch`), so that a simulation has
-//! every choice of openraft from its seed.
+//! openraft's async runtime: Tokio, with randomness from `host` and watch channels from `latest_value`.
 //!
-//! Guarantees: outside a simulation as Tokio's, whose sleeps, tasks and other channels these are. Leaves out: starting a
-//! runtime in any other way than openraft's own tests do.
+//! In a simulation, every choice of openraft therefore follows from the seed. Outside a simulation it behaves like
+//! openraft's Tokio runtime.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -19,13 +18,13 @@ use crate::latest_value;
 
 /// The runtime of openraft's tasks.
 #[derive(Debug)]
-pub struct HouseRuntime(TokioRuntime);
+pub struct HostRuntime(TokioRuntime);
 
-/// Draws from the machine's chance.
+/// Draws random numbers from `host`.
 #[derive(Debug, Clone, Copy)]
-pub struct Dice;
+pub struct HostRng;
 
-impl rand_core::TryRng for Dice {
+impl rand_core::TryRng for HostRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -45,16 +44,16 @@ impl rand_core::TryRng for Dice {
     }
 }
 
-impl AsyncRuntime for HouseRuntime {
+impl AsyncRuntime for HostRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Dice;
+    type ThreadLocalRng = HostRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = HouseWatch;
+    type Watch = FifoWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -93,8 +92,8 @@ impl AsyncRuntime for HouseRuntime {
     }
 
     #[inline]
-    fn thread_rng() -> Dice {
-        Dice
+    fn thread_rng() -> HostRng {
+        HostRng
     }
 
     fn new(threads: usize) -> Self {
@@ -117,42 +116,42 @@ impl AsyncRuntime for HouseRuntime {
     }
 }
 
-/// The house's watch channel.
+/// The `latest_value` channel, as openraft's watch channel.
 #[derive(Debug)]
-pub struct HouseWatch;
+pub struct FifoWatch;
 
-/// Sends into one.
+/// The sending half of a [`FifoWatch`].
 #[derive(Debug)]
-pub struct HouseSender<T>(latest_value::Sender<T>);
+pub struct FifoSender<T>(latest_value::Sender<T>);
 
-/// Sees what was sent into one.
+/// The receiving half of a [`FifoWatch`].
 #[derive(Debug)]
-pub struct HouseReceiver<T>(latest_value::Receiver<T>);
+pub struct FifoReceiver<T>(latest_value::Receiver<T>);
 
-impl<T> Clone for HouseSender<T> {
+impl<T> Clone for FifoSender<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> Clone for HouseReceiver<T> {
+impl<T> Clone for FifoReceiver<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl Watch for HouseWatch {
-    type Sender<T: OptionalSend + OptionalSync> = HouseSender<T>;
-    type Receiver<T: OptionalSend + OptionalSync> = HouseReceiver<T>;
+impl Watch for FifoWatch {
+    type Sender<T: OptionalSend + OptionalSync> = FifoSender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = FifoReceiver<T>;
     type Ref<'a, T: OptionalSend + 'a> = latest_value::Ref<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Self::Sender<T>, Self::Receiver<T>) {
         let (sender, receiver) = latest_value::channel(init);
-        (HouseSender(sender), HouseReceiver(receiver))
+        (FifoSender(sender), FifoReceiver(receiver))
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<HouseWatch, T> for HouseSender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatch, T> for FifoSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.0.send(value).map_err(|refused| SendError(refused.0))
     }
@@ -168,12 +167,12 @@ impl<T: OptionalSend + OptionalSync> WatchSender<HouseWatch, T> for HouseSender<
         self.0.borrow()
     }
 
-    fn subscribe(&self) -> HouseReceiver<T> {
-        HouseReceiver(self.0.subscribe())
+    fn subscribe(&self) -> FifoReceiver<T> {
+        FifoReceiver(self.0.subscribe())
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchReceiver<HouseWatch, T> for HouseReceiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         self.0.changed().await.map_err(|_| RecvError(()))
     }

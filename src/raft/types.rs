@@ -1,10 +1,8 @@
-//! What openraft is told about our types, and short names for the room.
+//! The type configuration for openraft, and short aliases of its generic types.
 //!
-//! Guarantees: a [`LogPosition`] and a [`LogId`] are the same three numbers, so that converting one into the other and back
-//! loses nothing. That is why the leader id is openraft's default, "adv" (term *and* node stand in every log id): the
-//! standard one keeps only the term of a committed leader, and a position could not name its leader. Its price is that a
-//! term may see more than one elected leader, which openraft orders by (term, node): safe, and elections split less often.
-//! Leaves out: behaviour.
+//! A [`LogPosition`] and a [`LogId`] hold the same three numbers and convert without loss. That needs openraft's
+//! default ("adv") leader id, which puts both term and node in every log id. As a result, one term can have several
+//! elected leaders. openraft orders them by (term, node), which is safe and makes split votes rarer.
 
 use std::fmt;
 
@@ -22,7 +20,7 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = Member,
         Term = Term,
-        AsyncRuntime = super::runtime::HouseRuntime,
+        AsyncRuntime = super::runtime::HostRuntime,
 );
 
 /// A leader: its term and its node.

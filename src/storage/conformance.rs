@@ -1,8 +1,8 @@
-//! What every [`Engine`] must do, as a suite that runs on any of them.
+//! A conformance test suite for any [`Engine`].
 //!
-//! [`check`] is the whole contract; the parts can be called alone. They panic with what was expected and what was found,
-//! so they belong into tests, but they are part of the library: an engine that lives elsewhere is judged by the same suite.
-//! Leaves out: crashes, which need a process to kill or a model of one, and a comparison with a model on random histories.
+//! [`check`] runs the whole suite, and each part can be called alone. Failures panic with the expected and the actual
+//! value. The suite is part of the library, so that external engines can use it. It does not cover crashes or random
+//! histories.
 
 pub mod values;
 

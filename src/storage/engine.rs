@@ -1,4 +1,4 @@
-//! The [`Engine`] trait and the values that cross it.
+//! The [`Engine`] trait, and the types of its arguments and errors.
 
 use std::ops::Bound;
 

@@ -1,10 +1,8 @@
-//! [`MemoryEngine`]: the engine contract in memory, as a model of what a disk may do to us.
+//! [`MemoryEngine`]: an in-memory engine that models durability and faults, for tests and simulations.
 //!
-//! It keeps two states: what readers see, and what would still be there after a power cut. [`MemoryEngine::crash`] moves
-//! from the first to the second, with as many of the unflushed batches as the caller wishes, in the order of their commit.
-//! Commits, flushes and reads can be made to fail at a chosen call. Clones share one state: a test or a simulation keeps
-//! one as "the disk" while the node under test comes and goes with another. Leaves out: anything that outlives the
-//! process, and torn batches, which the contract rules out.
+//! It keeps a visible and a durable state. [`MemoryEngine::crash`] reverts to the durable state, plus as many whole
+//! unflushed batches as the caller chooses, in commit order. A chosen commit, flush or read can be made to fail. Clones
+//! share one state, so a test can keep one as the disk across restarts.
 
 use std::collections::BTreeMap;
 use std::io;

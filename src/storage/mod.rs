@@ -1,13 +1,14 @@
-//! Bytes on disk: ordered key-value engines behind one small trait.
+//! Ordered key-value engines behind one small trait.
 //!
-//! An engine guarantees that a committed batch is atomic, also across a crash; that batches become durable in the order
-//! they were committed, at the latest when [`Engine::flush`] returns; and that a key which exists all through a scan is
-//! seen by it. Long values may stand beside the rows ([`Values`]). It does *not* guarantee that a scan is a snapshot: callers write
-//! immutable, versioned records and filter. Leaves out: what the bytes mean.
+//! - A committed batch is atomic, even across a crash.
+//! - Batches become durable in commit order, at the latest when [`Engine::flush`] returns.
+//! - A scan sees every key that exists throughout the scan. It is *not* a snapshot: callers write immutable, versioned
+//!   records and filter them.
+//!
+//! Large values can be stored separately from the rows ([`Values`]).
 
 pub mod conformance;
 mod encrypted;
-mod endless;
 mod engine;
 mod memory;
 mod section;
@@ -16,6 +17,7 @@ mod spill;
 mod stamps;
 mod value_files;
 mod values;
+mod watchdog;
 
 pub use encrypted::{EncryptedEngine, open};
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};

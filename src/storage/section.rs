@@ -1,7 +1,7 @@
-//! A part of an engine that is used as an engine of its own.
+//! [`Section`]: a key prefix of an engine, used as an engine of its own.
 //!
-//! Guarantees: those of the engine that it is a part of; what stands in it begins with its prefix, and nothing else is seen or changed
-//! through it. Leaves out: keeping others from that prefix.
+//! It has the guarantees of the underlying engine, and reads and writes only keys under its prefix. It does not keep
+//! other users out of that prefix.
 
 use std::ops::{Bound, Deref};
 

@@ -1,43 +1,43 @@
 //! [`SledEngine`]: the engine on one tree of sled 1.0.0-alpha.124.
 //!
-//! Guarantees what [`Engine`] asks for, and that nothing sled does wrong goes unnoticed where it can be noticed: a panic or
-//! an error inside any call breaks the engine for good, and every later call is refused. Opening happens on a thread of its
-//! own with a time limit, because sled panics or spins on some damaged files instead of reporting them. The store is a
-//! rebuildable checkpoint: whoever gets [`Error::Damaged`] moves the directory aside and rebuilds.
+//! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread with a
+//! timeout, because sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`],
+//! the caller discards the directory and rebuilds it.
 //!
-//! What the source of this version makes necessary, and what we do about it:
+//! # Workarounds for this version of sled
 //!
-//! - With `flush_every_ms(None)`, dropping *any* handle flushes, and each iterator owns one: every scan would be an fsync.
-//!   So the timed flush is set to an interval that never comes, and we flush ourselves before closing.
-//! - A flush that fails never marks its epoch as complete: the next flush, also the one inside `drop`, waits for ever, or
-//!   the flusher thread aborts the process. So a broken engine is leaked, never dropped; its lock goes with the process.
-//! - A write batch holds its leaf locks left to right, a merge of an emptied leaf right to left; a writer's epoch guard is
-//!   not pinned against reclamation by a flush. So one lock of ours serializes commits and flushes. Readers do not take it.
-//! - `apply_batch` never merges emptied leaves: they would stay for ever, in memory and on disk. `remove` does. So deletes
-//!   go through `remove` behind the puts. A crash sees all or nothing even so: sled makes everything between two flushes
-//!   durable as one unit, and no flush can come between.
-//! - A leaf that was written is never evicted again, whatever the cache capacity (`max_unflushed_epoch` is never reset):
-//!   with a cache of 16 MiB, 247 MB of sequential writes with flushes held 385 MB, reading the same store back 51 MB. So
-//!   the engine estimates what is pinned, and a flush that passes `pinned_bytes` closes and opens the store; reads wait.
-//! - Nor is a leaf that an iterator has loaded shortly before it was dropped. So `scan` tells the cache of those.
-//! - A bounded forward iterator walks to the end of the tree once its range is used up. So forward scans are left open at
-//!   the end, and we stop at the bound.
-//! - Opening a directory whose metadata has a snapshot but no later log, which a kill inside the opening before leaves
-//!   behind, deletes that snapshot: sled writes the new one under the same number and then removes "the old one". The store
-//!   then lacks most of its leaves, and reads of them spin for ever. So an empty log is put there first; and a log without
-//!   a snapshot, the mark of a store that went through this, is damage.
-//! - A leaf that compresses to exactly 65,529 bytes is cut: room is made for a length of two bytes, but slots of 65,536 have
-//!   one of four, which takes the place of the last byte of the leaf; it can't be read again. So a flush looks whether one
-//!   was written, and users keep leaves below that size.
-//! - Nothing tells an earlier copy of one of sled's files from the file itself: old values are served, or a leaf is looked
-//!   for without end, in a call that no error leaves. So `stamps` beside the files tells what they were, and `endless`
-//!   notices such a call, whatever leads to it.
-//! - sled syncs the files it writes and the two directories below its own, but not its settings file, its own directory
-//!   after creating `metadata`, or the parent. So we sync those after opening.
+//! - With `flush_every_ms(None)`, dropping *any* handle flushes, and each iterator owns one, so every scan would fsync.
+//!   The flush interval is therefore set too long to ever expire, and we flush before closing.
+//! - A failed flush never completes its epoch. The next flush, including the one in `drop`, then waits forever, or the
+//!   flusher thread aborts the process. So a failed engine is leaked, and holds its lock until the process exits.
+//! - A write batch locks leaves left to right, but the merge of an empty leaf locks right to left. A writer's epoch
+//!   guard is not protected against reclamation by a flush. So our own lock serializes commits and flushes. Readers do
+//!   not take it.
+//! - `apply_batch` never merges empty leaves, but `remove` does. So deletes use `remove`, after the puts. The batch
+//!   stays atomic, because sled makes everything between two flushes durable as one unit.
+//! - A written leaf is never evicted, whatever the cache capacity (`max_unflushed_epoch` is never reset). With a 16 MiB
+//!   cache, 247 MB of sequential writes with flushes held 385 MB; reading the same store held 51 MB. So the engine
+//!   estimates the pinned memory, and a flush above `pinned_bytes` reopens the store while reads wait.
+//! - A leaf that an iterator loaded shortly before it was dropped is not evicted either. `scan` reports those to the
+//!   cache.
+//! - A bounded forward iterator walks to the end of the tree once its range is exhausted. So forward scans have no
+//!   upper bound in sled, and we stop at the bound.
+//! - A kill during opening can leave a metadata snapshot without a later log. The next opening writes a new snapshot
+//!   under the same number and then deletes it as the old one. Most leaves are then missing, and reading them spins
+//!   forever. So we create an empty log first, and treat a log without a snapshot as corruption.
+//! - A leaf that compresses to exactly 65,529 bytes becomes unreadable. sled reserves two bytes for its length, but
+//!   65,536-byte slots use four, which overwrites the leaf's last byte. So a flush checks for such a leaf, and callers
+//!   keep leaves smaller.
+//! - sled does not detect an earlier copy of one of its files. It serves old values, or searches for a leaf forever.
+//!   `stamps` detects the copy, and `watchdog` detects the stuck call.
+//! - sled does not sync its settings file, its own directory after creating `metadata`, or the parent directory. We
+//!   sync those after opening.
 //!
-//! Measured on the reference machine while it was busy (±15 %): 245,760 versioned records of 100 to 256 half-random bytes
-//! over 20,000 keys, in sorted batches of 512 with a flush every 16 batches, so that each flush rewrites nearly every leaf.
-//! CPU is per record and includes the flushes; `next` is the first pair of a range, as a point read by range would be.
+//! # Tuning
+//!
+//! Measured on the busy reference machine (±15 %): 245,760 versioned records of 100 to 256 half-random bytes over
+//! 20,000 keys. They were written in sorted batches of 512 with a flush every 16 batches, so each flush rewrites nearly
+//! every leaf. CPU time is per record and includes the flushes. `next` reads the first pair of a range.
 //!
 //! | fan-out, zstd | CPU µs | disk MB | get µs | `next` µs | scan warm / cold ns a record |
 //! |---|---|---|---|---|---|
@@ -50,10 +50,8 @@
 //! | 256, 1 | 21.5 | 63 | 0.8 | 15.9 | 91 / 1870 |
 //! | 1024, 1 | 15.2 | 69 | 0.9 | 39 | 76 / 625 |
 //!
-//! The fan-out hardly moves the cost of writing here; a small one keeps leaves with large values and short range reads
-//! cheap. The fast zstd level takes a fifth off the CPU for half as much disk again, and the disk is the cheaper one.
-//!
-//! Leaves out: transactions and snapshot scans, which sled does not have.
+//! The fan-out hardly affects the cost of writing. A small one keeps leaves with large values and short range reads
+//! cheap. The fast zstd level saves a fifth of the CPU time for 50 % more disk space, which is cheaper.
 
 mod scan;
 
@@ -71,12 +69,12 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
-use super::endless::Calls;
 use super::engine::{self, Batch, Engine, Error, Scan, Write};
 use super::spill::Spill;
 use super::stamps;
 use super::value_files::ValueFiles;
 use super::values::Values;
+use super::watchdog::Watchdog;
 
 /// Records in a leaf at most. Part of the stored format: sled refuses a directory made with another one.
 const LEAF_FANOUT: usize = 64;
@@ -164,14 +162,14 @@ impl Handles {
 
 /// What was flushed since the store was opened.
 #[derive(Debug, Default)]
-struct Flushed {
+struct FlushTotals {
     leaves: u64,
     compressed_bytes: u64,
     /// Of the keys and values that were put: values that repeat themselves take far more memory than disk.
     plain_bytes: u64,
 }
 
-impl Flushed {
+impl FlushTotals {
     fn add(&mut self, stats: &::sled::FlushStats) {
         self.leaves += stats.objects_flushed;
         self.compressed_bytes += stats.write_batch.heap_bytes_written;
@@ -222,11 +220,11 @@ pub struct SledEngine {
     /// Absent only while the store is reopened, and behind a failure to do so. Calls hold it shared, reopening alone.
     handles: RwLock<Option<Handles>>,
     /// Held over a whole commit and a whole flush; the order of commits is the order of this lock.
-    writer: Mutex<Flushed>,
+    writer: Mutex<FlushTotals>,
     /// Why the engine may not be used any more.
     broken: Arc<OnceLock<Failure>>,
     /// The reads and commits that are under way.
-    calls: Calls,
+    calls: Watchdog,
     /// Synced before each flush: what sled makes durable may lead to them.
     values: ValueFiles,
     path: PathBuf,
@@ -252,7 +250,7 @@ impl SledEngine {
         let broken = Arc::new(OnceLock::new());
         let engine = Self {
             handles: RwLock::new(Some(Handles::new(db))),
-            writer: Mutex::new(Flushed::default()),
+            writer: Mutex::new(FlushTotals::default()),
             calls: watch(path, config, &broken)?,
             broken,
             values: ValueFiles::open(path)?,
@@ -389,7 +387,7 @@ fn prepare(path: &Path) -> Result<(), Error> {
 }
 
 /// Notices calls that never come back: the engine is broken then.
-fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> Result<Calls, Error> {
+fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> Result<Watchdog, Error> {
     let (path, limit, tell, broken) = (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
     let found = move || {
         let text = format!("sled is stuck in a call to {}, after {limit:?} of CPU time", path.display());
@@ -397,7 +395,7 @@ fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> R
         let _ = broken.set(Failure::of(&error));
         tell(&path, &error);
     };
-    Calls::watch(limit, found)
+    Watchdog::watch(limit, found)
         .map_err(|source| Error::Io { action: "start the store's watchdog thread".to_owned(), source })
 }
 
@@ -613,7 +611,7 @@ impl Engine for SledEngine {
             && flushed.memory_bytes(self.bytes_below("slabs")?) > limit
         {
             self.reopen()?;
-            *flushed = Flushed::default();
+            *flushed = FlushTotals::default();
             return Ok(());
         }
         self.stamp(if stats.write_batch.truncated_files > 0 { stamps::rest_synced } else { stamps::rest })

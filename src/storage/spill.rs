@@ -1,16 +1,16 @@
-//! [`Spill`]: a cache in a file, for short entries that memory has no room for.
+//! [`Spill`]: a file-backed cache for small entries that do not fit in memory.
 //!
-//! An engine unpacks a whole page to give one row; here an entry costs one read of its own bytes. Entries are appended to a ring, in
-//! which the newest overwrite the oldest, and a table in memory leads from the hash of a key to the place. The file has no name and
-//! ends with the process, so it has no format to keep and nothing to recover.
+//! An engine decompresses a whole page to return one row; here an entry costs one read of its own bytes. Entries are
+//! appended to a ring buffer, and an in-memory table maps key hashes to offsets. The file is anonymous and disappears
+//! with the process, so it needs no stable format and no recovery. It is not encrypted.
 //!
 //! ```text
 //! entry: XXH3 of the rest, seeded with the place (8) | length of the key (2) | of the value (2) | key | value | zeros to a unit
 //! ```
 //!
-//! Guarantees: a key gives what was last put for it and not removed since, or nothing; whatever the disk does wrong is a miss; the
-//! file stays within its capacity and the table within a 32nd of that, and neither exists before the first entry; no call waits for
-//! another one's disk but [`Spill::tend`]. Leaves out: encryption.
+//! - A lookup returns the last value put for the key, or nothing. Any disk error is a miss.
+//! - The file stays within its capacity, and the table within a 32nd of that. Neither exists before the first entry.
+//! - Only [`Spill::maintain`] waits for the disk I/O of other calls.
 
 use std::fmt;
 use std::fs::File;
@@ -225,7 +225,7 @@ impl Spill {
 
     /// Begins anew if little in the file counts, or the disk has failed or is getting full. To be called now and then; blocks on the
     /// disk.
-    pub fn tend(&self) {
+    pub fn maintain(&self) {
         let file = self.ring.lock().file.clone();
         // Not to keep it: sled syncs all file systems when it is opened again, and reads wait for that.
         let has_failed = file.is_some_and(|file| file.sync_data().is_err());
@@ -239,6 +239,12 @@ impl Spill {
             let spent = std::mem::take(&mut *self.ring.lock());
             drop(spent);
         }
+    }
+
+    /// Former name of [`Self::maintain`].
+    #[doc(hidden)]
+    pub fn tend(&self) {
+        self.maintain();
     }
 
     /// The same whatever room the disk has.
@@ -322,10 +328,10 @@ mod tests {
     fn room_comes_back_once_most_keys_are_gone() {
         let (spill, _folder) = spill();
         fill(&spill);
-        spill.tend();
+        spill.maintain();
         assert_eq!(found(&spill), KEYS);
         (50..KEYS).for_each(|key| spill.remove(&key.to_le_bytes()));
-        spill.tend();
+        spill.maintain();
         assert!(file(&spill).is_none());
     }
 
@@ -334,11 +340,11 @@ mod tests {
         let (mut spill, _folder) = spill();
         fill(&spill);
         spill.reserve = |size| size;
-        spill.tend();
+        spill.maintain();
         fill(&spill);
         assert!(file(&spill).is_none());
         let spill = spill.without_reserve();
-        spill.tend();
+        spill.maintain();
         fill(&spill);
         assert_eq!(found(&spill), KEYS);
     }

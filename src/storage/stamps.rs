@@ -1,26 +1,25 @@
-//! What sled's files looked like when they were flushed last, so that an earlier copy of one is not taken for it.
+//! Records the size and modification time of sled's files at each flush, to detect a file reverted to an earlier copy.
 //!
-//! sled knows by a sum that a leaf is whole, but nothing ties a leaf to the metadata that leads to it. In a file of leaves
-//! from an earlier day every leaf is whole and some are out of date: sled serves their old values, or looks for a leaf
-//! without end (docs/upstream/sled-stale-slab.md). The same goes for an earlier or shorter log of its metadata. So a
-//! file of ours, `stamps`, has the size and the modification time of each, as they were behind the last flush.
+//! sled checksums each leaf, but nothing ties a leaf to the metadata that points to it. With an earlier copy of a slab
+//! file, sled serves old values or searches for a leaf forever (docs/upstream/sled-stale-slab.md). An earlier or
+//! shorter metadata log has the same effect.
 //!
 //! ```text
 //! frame "QSTP", version 1: at rest (bool) | slabs: name -> stamp | newest log of metadata: number, stamp | zeros
 //! stamp: bytes | seconds | nanoseconds                             (postcard; a block of 4,096 bytes as a rule)
 //! ```
 //!
-//! Before sled's files change, `stamps` says so, and once they are durable it says what they are; it is synced both times.
-//! A store at rest must be exactly as stamped. One that died within a flush may have files that are newer, by as long as a
-//! flush may take, but none that is gone or older. sled's files change in no other way, but for the metadata log, which an opening
-//! folds into a snapshot of the same number.
+//! The file `stamps` is written and synced before sled's files change, and again once they are durable. A store at rest
+//! must match its stamps exactly. After a crash during a flush, files may be newer by the duration of a flush, but not
+//! older or missing. The only other change is that opening folds the metadata log into a snapshot with the same number.
 //!
-//! Guarantees: an earlier copy of a slab or of the newest metadata log is found before sled opens the store, unless the
-//! store died within a flush *and* the copy was put back, as a new file, within the same minute; a file that was cut, is gone, or
-//! was swapped for another is found, too. A directory that was copied without its modification times counts as damaged, and is
-//! rebuilt. Leaves out: bytes that rot in place (sled's own sums), disks that lose writes and keep the times, earlier copies of
-//! everything (the marker in the store is compared with the log), and stores from before there were stamps: those are taken as they
-//! are.
+//! An earlier, truncated, missing or swapped slab or newest metadata log is detected before sled opens the store. A
+//! directory copied without its modification times also counts as corrupt, and is rebuilt. This check does not detect:
+//!
+//! - a copy put back as a new file within a minute of a crash during a flush;
+//! - bit rot (sled's checksums do), or a disk that loses writes but keeps the times;
+//! - an earlier copy of the whole directory (the applied marker is compared with the log);
+//! - anything in a store that has no stamps yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};

@@ -1,15 +1,15 @@
-//! [`ValueFiles`]: long values in files of the directory of a store.
+//! [`ValueFiles`]: stores large values in files in the store's directory.
 //!
 //! ```text
 //! values/<number>: "QVAL" | version 1 (1) | zeros (3) | values
 //! value: length (4) | owner (12) | CRC-32C of the value (4) | CRC-32C of the head before it (4) | the value
 //! ```
 //!
-//! Numbers are little-endian. Guarantees: a value is written by one call of the system, together with others where there are
-//! some, and read by one; no memory is copied on the way; what differs from what was written is [`Error::Damaged`]. A file is open
-//! only while it is written or was read last, so that a large store takes no more of them than a small one. Each opening begins a new
-//! file: behind what a crash cut off nothing is appended. Leaves out: when the last of it is synced (`sled`), and files that
-//! the log has written (`linked`).
+//! Numbers are little-endian. A value is written with one system call, together with others if possible, and read with
+//! one, without copies in memory. A value that differs from what was written gives [`Error::Damaged`].
+//!
+//! Only the files being written or recently read are open, so a large store needs no more descriptors than a small one.
+//! Each opening starts a new file, so nothing is appended after a torn tail.
 
 mod linked;
 
@@ -45,20 +45,20 @@ type Head = [u8; HEAD];
 /// The long values of one store.
 pub(super) struct ValueFiles {
     directory: PathBuf,
-    writing: Mutex<Writing>,
+    writing: Mutex<WriterState>,
     /// Snapshots and watchers read value after value.
-    last_read: Mutex<Option<Arc<Opened>>>,
+    last_read: Mutex<Option<Arc<OpenFile>>>,
 }
 
 /// A file that is open to be read.
-struct Opened {
+struct OpenFile {
     number: u64,
     file: File,
     /// Where it is linked.
     heads: Option<File>,
 }
 
-impl Opened {
+impl OpenFile {
     /// Reads a head and its value.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(into, offset)?;
@@ -66,10 +66,10 @@ impl Opened {
     }
 }
 
-struct Writing {
+struct WriterState {
     /// The number of the next file.
     next: u64,
-    current: Option<Current>,
+    current: Option<CurrentFile>,
     link: Option<linked::Link>,
     /// What was written to since the last sync.
     unsynced: Vec<Arc<File>>,
@@ -78,7 +78,7 @@ struct Writing {
 }
 
 /// The file that values are appended to.
-struct Current {
+struct CurrentFile {
     number: u64,
     file: Arc<File>,
     end: u64,
@@ -89,7 +89,8 @@ struct Current {
 impl ValueFiles {
     /// Those in the directory of a store, which this process has locked.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
-        let writing = Mutex::new(Writing { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
+        let writing =
+            Mutex::new(WriterState { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
         let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
         linked::remove_strays(&files.directory)
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
@@ -115,13 +116,13 @@ impl ValueFiles {
     }
 
     /// Opens a file to read; `None` if there is none.
-    fn opened(&self, number: u64) -> io::Result<Option<Arc<Opened>>> {
+    fn opened(&self, number: u64) -> io::Result<Option<Arc<OpenFile>>> {
         let mut last = self.last_read.lock();
         if last.as_ref().is_none_or(|last| last.number != number) {
             // First, since they are removed last: a linked file is never taken for another.
             let heads = unless_gone(File::open(linked::heads_of(&self.path(number))))?;
             let Some(file) = unless_gone(File::open(self.path(number)))? else { return Ok(None) };
-            *last = Some(Arc::new(Opened { number, file, heads }));
+            *last = Some(Arc::new(OpenFile { number, file, heads }));
         }
         Ok(last.clone())
     }
@@ -135,12 +136,12 @@ impl ValueFiles {
     }
 
     /// Begins a file whose name is durable on return.
-    fn begin(&self, number: u64) -> io::Result<Current> {
+    fn begin(&self, number: u64) -> io::Result<CurrentFile> {
         self.create_directory()?;
         let mut file = File::create_new(self.path(number))?;
         file.write_all(&PREAMBLE)?;
         File::open(&self.directory)?.sync_all()?;
-        Ok(Current { number, file: Arc::new(file), end: PREAMBLE_BYTES, sync_at: SYNC_EVERY_BYTES })
+        Ok(CurrentFile { number, file: Arc::new(file), end: PREAMBLE_BYTES, sync_at: SYNC_EVERY_BYTES })
     }
 }
 
@@ -151,7 +152,7 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Writing {
+impl WriterState {
     /// A file takes no further value.
     fn close(&mut self, file: u64) {
         self.current.take_if(|current| current.number == file);
@@ -159,7 +160,7 @@ impl Writing {
     }
 
     /// Writes as many of the values as the file takes, and one sync: at least one.
-    fn write(current: &mut Current, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
+    fn write(current: &mut CurrentFile, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
         let begin = current.end;
         for (owner, value) in values {
@@ -228,7 +229,7 @@ impl Values for ValueFiles {
                 synced.map_err(|source| self.error("sync", current.number, source))?;
                 current.sync_at = current.end + SYNC_EVERY_BYTES;
             }
-            let written = Writing::write(&mut current, &values[locations.len()..]);
+            let written = WriterState::write(&mut current, &values[locations.len()..]);
             locations.extend(written.map_err(|source| self.error("write to", current.number, source))?);
             writing.current = Some(current);
         }

@@ -1,8 +1,8 @@
-//! Long values beside the rows of an engine: the [`Values`] trait and what crosses it.
+//! The [`Values`] trait: storage for large values, separate from an engine's rows.
 //!
-//! An engine keeps many rows on a page and writes whole pages, so that a long value would be written again with its
-//! neighbours, and read in pieces. Here each is written once, behind the last one, and read at once; what is removed is
-//! whole files. Leaves out: which values are long, and which of them still count (`state`).
+//! An engine writes whole pages of rows, so a large value would be rewritten with its neighbours and read in pieces.
+//! Here each value is appended once and read at once. Only whole files are removed. `state` decides which values are
+//! large and which are still live.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! The plain text format of Prometheus (0.0.4), for scrapers and checkers that don't know OpenMetrics.
+//! Converts OpenMetrics to the Prometheus text format 0.0.4, for scrapers and checkers that need it.
 //!
-//! Guarantees: every series has the name that Prometheus gives it when it reads the OpenMetrics text. Leaves out: series in
-//! microseconds, which `promtool` refuses; each has a sibling in seconds.
+//! Each series keeps the name that Prometheus gives it when it reads OpenMetrics. Series in microseconds are omitted
+//! because `promtool` rejects them; each has a counterpart in seconds.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,7 @@
-//! The series about the process itself, read from `/proc` whenever they are asked for.
+//! The standard process metrics, read from `/proc` at each scrape.
 //!
-//! Guarantees: the names and meanings of <https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics>;
-//! what the system does not tell (another system than Linux, a hidden `/proc`) is left out, never shown as zero.
-//! Leaves out: the runtime's threads and the allocator.
+//! Names and meanings follow <https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics>. A value
+//! that the system does not provide is omitted, never reported as zero.
 
 use std::fmt;
 use std::fs;

@@ -1,4 +1,4 @@
-//! The exposition as a scraper reads it, and what is logged by default.
+//! Tests of the metrics exposition and of the default log filter.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;

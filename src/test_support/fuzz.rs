@@ -1,8 +1,7 @@
-//! Fuzzing for tests: a parser is given sound examples that were changed by chance. Such tests are called `fuzzed_…`, by which
-//! `scripts/fuzz` finds them.
+//! A mutation fuzzer for tests: feeds a parser random mutations of valid examples, without coverage guidance.
 //!
-//! Guarantees: the same seed makes the same changes; what makes a parser panic is shown; a target that takes none of its examples, or
-//! refuses nothing, fails. Leaves out: guidance by coverage, which takes an instrumented build.
+//! `scripts/fuzz` finds such tests by the prefix `fuzzed_`. The same seed gives the same mutations. An input that
+//! causes a panic is printed. A target fails if it accepts none of its examples or rejects nothing.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -43,20 +42,20 @@ fn setting(name: &str) -> u64 {
 /// `parse` tells whether it has taken the bytes.
 pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut parse: impl FnMut(&[u8]) -> bool) {
     let examples: Vec<Vec<u8>> = examples.into_iter().map(|example| example.as_ref().to_vec()).collect();
-    assert!(examples.iter().any(|example| parse(example)), "no example is taken");
+    assert!(examples.iter().any(|example| parse(example)), "the parser accepts none of the examples");
     let mut random = SmallRng::seed_from_u64(setting("QUORATE_TEST_FUZZ_SEED"));
     let end = Instant::now() + Duration::from_secs(setting("QUORATE_TEST_FUZZ_SECONDS"));
     let (mut inputs, mut taken) = (0, 0);
     while inputs < INPUTS_MIN || Instant::now() < end {
-        let mut input = examples.choose(&mut random).expect("there are some").clone();
-        for _ in 0..*[1, 1, 2, 5].choose(&mut random).expect("there are some") {
-            change(&mut input, examples.choose(&mut random).expect("there are some"), &mut random);
+        let mut input = examples.choose(&mut random).expect("the list is not empty").clone();
+        for _ in 0..*[1, 1, 2, 5].choose(&mut random).expect("the list is not empty") {
+            change(&mut input, examples.choose(&mut random).expect("the list is not empty"), &mut random);
         }
         let parsed = catch_unwind(AssertUnwindSafe(|| parse(&input)));
         taken += u64::from(parsed.unwrap_or_else(|_| panic!("at b\"{}\"", input.escape_ascii())));
         inputs += 1;
     }
-    assert!(taken < inputs, "nothing is refused");
+    assert!(taken < inputs, "the parser rejects no input");
     println!("{inputs} inputs, {taken} taken");
 }
 
@@ -66,7 +65,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
         begin..len.min(begin + random.random_range(1..=16))
     };
     let (here, there) = (span(input.len()), span(other.len()));
-    let (at, edge) = (here.start, EDGES.choose(random).expect("there are some").to_vec());
+    let (at, edge) = (here.start, EDGES.choose(random).expect("the list is not empty").to_vec());
     let (gone, new) = match random.random_range(0..9) {
         0 => (at..at + 1, vec![input.get(at).unwrap_or(&0) ^ (1 << random.random_range(0..8))]),
         1 => (at..at + 1, vec![random.random()]),
@@ -79,7 +78,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
         5 => (here, Vec::new()),
         6 => (at..input.len(), Vec::new()),
         7 => (here, other[there].to_vec()),
-        _ => (at..at, input[here].repeat(*[1, 2, 300].choose(random).expect("there are some"))),
+        _ => (at..at, input[here].repeat(*[1, 2, 300].choose(random).expect("the list is not empty"))),
     };
     input.splice(gone.start..gone.end.min(input.len()), new);
 }

@@ -1,7 +1,7 @@
-//! Old bytes for tests: each format's examples stand in `tests/fixtures/<format>.txt`, one `name hex` a line.
+//! Golden fixtures of encoded formats: `tests/fixtures/<format>.txt` has one `name hex` pair per line.
 //!
-//! Guarantees: an example that is missing, changed or left over fails the test that names it. Leaves out: decoding; whoever
-//! owns the format decodes what [`check`] returns. Files larger than a few lines are fixtures of their own.
+//! A missing, changed or extra example fails the test. The caller decodes the bytes that [`check`] returns. Larger
+//! examples are separate fixture files.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,7 +26,7 @@ pub(crate) fn check<'a>(
         let old = stored.get(name).map(|old| hex(old));
         assert_eq!(old, Some(hex(bytes)), "{name} of {format} has changed: add a format, keep the old fixture");
     }
-    assert_eq!(written.len(), stored.len(), "{format} holds examples that nobody writes");
+    assert_eq!(written.len(), stored.len(), "{format} has examples that no test writes");
     stored
 }
 

@@ -1,8 +1,7 @@
-//! The tables of the manual that are made from the code: what stands in a page of `docs/` between
-//! `<!-- made from the code: … -->` and `<!-- end -->`.
+//! Checks the generated sections of `docs/`, between `<!-- made from the code: … -->` and `<!-- end -->`.
 //!
-//! Guarantees: a page that differs from the code fails the test that made its table, and says how it is written anew; what
-//! stands around the table is left alone. Leaves out: what stands in it; whoever owns the texts makes that.
+//! If a section differs from the code, the test fails and says how to regenerate it. The surrounding text is left
+//! unchanged.
 
 use std::path::Path;
 

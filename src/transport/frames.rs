@@ -1,9 +1,10 @@
-//! Frames on one connection: a length in four bytes, big-endian, then as many bytes.
+//! Length-prefixed frames on one connection: a four-byte big-endian length, then the payload.
 //!
-//! Guarantees: a frame that claims more than [`FRAME_BYTES_MAX`] is an error before anything is allocated for it; what is
-//! allocated for a frame is at most [`FIRST_ROOM_BYTES`] or five times what has come of it, whatever it claims; a frame
-//! is sent in one system call where the socket takes it and is never copied on the way out, but to be encrypted. Reading is cancel-safe,
-//! writing is not: a connection whose write was given up must be dropped. Leaves out: time limits.
+//! A length above [`FRAME_BYTES_MAX`] is rejected before anything is allocated. Whatever length a frame claims, its
+//! buffer is at most [`FIRST_BUFFER_BYTES`] or five times the bytes received. A frame is sent in one system call if the
+//! socket allows, and is copied only for encryption.
+//!
+//! Reading is cancel-safe. Writing is not: after a cancelled write, the connection must be dropped.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -26,7 +27,7 @@ const READ_BYTES: usize = 8 * 1024;
 const HEADER_BYTES: usize = 4;
 
 /// What is allocated for a frame before as much of it has come. A frame up to this size is read without a copy.
-const FIRST_ROOM_BYTES: usize = 256 * 1024;
+const FIRST_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Further room is this many times what has come: each step copies it, and one is enough for a full entry of the log.
 const GROWTH: usize = 4;
@@ -187,9 +188,9 @@ impl Frames {
         let length = u32::from_be_bytes(*header) as usize;
         let missing = (HEADER_BYTES + length).saturating_sub(self.inbox.len());
         // A stranger could claim much and send little on every connection there is.
-        let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_ROOM_BYTES));
-        if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_ROOM_BYTES {
-            if let Some(room) = self.room.as_ref().filter(|_| length > FIRST_ROOM_BYTES) {
+        let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_BUFFER_BYTES));
+        if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_BUFFER_BYTES {
+            if let Some(room) = self.room.as_ref().filter(|_| length > FIRST_BUFFER_BYTES) {
                 let counted = self.held.iter().map(Pass::size).sum();
                 let short = (self.inbox.len() + more).saturating_sub(counted);
                 if short > 0 {
@@ -219,7 +220,7 @@ impl Frames {
 
     /// Whether an idle connection still stands: nothing has come, no end and no reset either. Asks the system, since the
     /// runtime may not have looked yet.
-    pub(super) fn stands(&mut self) -> bool {
+    pub(super) fn is_alive(&mut self) -> bool {
         let mut byte = [MaybeUninit::uninit()];
         let peeked = SockRef::from(self.stream.socket()).peek(&mut byte);
         !self.has_unread()
@@ -244,7 +245,7 @@ mod tests {
         stream.write_all(&[7; 1000]).await.unwrap();
         stream.shutdown().await.unwrap();
         assert_eq!(frames.next().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-        assert!(frames.inbox.capacity() <= 2 * FIRST_ROOM_BYTES, "{}", frames.inbox.capacity());
+        assert!(frames.inbox.capacity() <= 2 * FIRST_BUFFER_BYTES, "{}", frames.inbox.capacity());
     }
 
     #[tokio::test]
@@ -282,7 +283,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut sender, mut receiver) =
             (Frames::new(stream).unwrap(), Frames::new(listener.accept().await.unwrap().0).unwrap());
-        let sizes = [0, 1, 8191, 8192, FIRST_ROOM_BYTES, FIRST_ROOM_BYTES + 1, 0, 5_000_000, 3, FRAME_BYTES_MAX];
+        let sizes = [0, 1, 8191, 8192, FIRST_BUFFER_BYTES, FIRST_BUFFER_BYTES + 1, 0, 5_000_000, 3, FRAME_BYTES_MAX];
         let sending = async {
             for size in sizes {
                 sender.write(&vec![size as u8; size]).await.unwrap();

@@ -1,13 +1,13 @@
-//! How a connection between members begins: each side says who it is in eight bytes.
+//! The handshake that opens a connection between members: eight bytes in each direction.
 //!
 //! ```text
 //! caller:   "QPER" | oldest version | newest version | channel | 0
 //! listener: "QPER" | verdict | version to speak | its oldest version | its newest version
 //! ```
 //!
-//! Guarantees: these layouts hold for all versions to come, so that members of any two versions can tell each other why
-//! they can't talk; what is no hello is found out after eight bytes, with nothing allocated for it. Leaves out: who the
-//! other side is; an address proves nothing.
+//! This layout is fixed for all future versions, so that any two versions can report why they are incompatible. An
+//! invalid handshake is detected after eight bytes, without an allocation. The handshake does not authenticate the
+//! peer.
 
 use super::Channel;
 
@@ -86,7 +86,7 @@ pub(super) fn greet(ours: Versions, channel: Channel) -> [u8; HELLO_BYTES] {
 
 /// The listener's verdict on a hello: the channel that it opens, or the refusal to send back. `None`: this is no hello,
 /// so the other side would not understand an answer.
-pub(super) fn judge(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Result<(Channel, u8), Refusal>> {
+pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Result<(Channel, u8), Refusal>> {
     let [a, b, c, d, oldest, newest, channel, _] = hello;
     if [a, b, c, d] != MAGIC {
         return None;
@@ -113,7 +113,7 @@ pub(super) fn answer(ours: Versions, verdict: Result<u8, Refusal>) -> [u8; ANSWE
 ///
 /// # Errors
 /// Why there is no connection, for people.
-pub(super) fn understand(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result<u8, String> {
+pub(super) fn parse_answer(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result<u8, String> {
     let [a, b, c, d, code, version, oldest, newest] = answer;
     if [a, b, c, d] != MAGIC {
         return Err("this is not the peer port of a member".to_owned());
@@ -165,10 +165,10 @@ mod tests {
             (versions(1, 1), versions(2, 2), None),
             (versions(4, 5), versions(1, 3), None),
         ] {
-            let verdict = judge(listener, greet(caller, Channel::Append)).unwrap();
+            let verdict = negotiate(listener, greet(caller, Channel::Append)).unwrap();
             assert_eq!(verdict.ok().map(|(_, version)| version), agreed, "{caller:?} calls {listener:?}");
             let said = answer(listener, verdict.map(|(_, version)| version));
-            assert_eq!(understand(caller, said).ok(), agreed);
+            assert_eq!(parse_answer(caller, said).ok(), agreed);
         }
     }
 
@@ -186,25 +186,27 @@ mod tests {
 
     #[test]
     fn a_refusal_says_why() {
-        let said = |verdict| understand(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
+        let said = |verdict| parse_answer(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
         let version =
             "it speaks peer protocol versions 2 to 3, this member speaks version 1: upgrade the older of the two";
         assert_eq!(said(Refusal::Version), version);
         assert_eq!(said(Refusal::Busy), "it has reached its connection limit");
         assert_eq!(said(Refusal::Channel), "it does not know this channel");
-        assert!(understand(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("not the peer port of a member"));
+        assert!(parse_answer(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("not the peer port of a member"));
     }
 
     #[test]
     fn what_is_no_hello_gets_no_answer() {
-        assert_eq!(judge(OURS, *b"GET / HT"), None);
-        assert_eq!(judge(OURS, *b"QPER\x01\x01\x63\x00"), Some(Err(Refusal::Channel)));
+        assert_eq!(negotiate(OURS, *b"GET / HT"), None);
+        assert_eq!(negotiate(OURS, *b"QPER\x01\x01\x63\x00"), Some(Err(Refusal::Channel)));
     }
 
     #[test]
     fn fuzzed_hellos_are_judged() {
         crate::codec::fuzz::run([greet(OURS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"], |bytes| {
-            bytes.first_chunk().is_some_and(|heard| judge(OURS, *heard).is_some() | understand(OURS, *heard).is_ok())
+            bytes
+                .first_chunk()
+                .is_some_and(|heard| negotiate(OURS, *heard).is_some() | parse_answer(OURS, *heard).is_ok())
         });
     }
 }

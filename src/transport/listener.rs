@@ -1,10 +1,11 @@
-//! The peer port: takes connections of other members and has their requests answered, one after the other on each.
+//! The peer listener: accepts connections from other members and serves the requests on each in order.
 //!
-//! Guarantees: what does not begin with a valid hello is closed after eight bytes; every wait for the other side has a
-//! limit; connections are limited in total, per remote address and by what this process may have open, and what is over the
-//! limit is told so and closed without a task of its own. After `shutdown` no request is begun and those under way have
-//! [`SHUTDOWN_GRACE`] to end. With TLS the caller is a member by its certificate, and its name goes with each request; without, a
-//! valid hello proves nothing about it. Leaves out: what a member may ask for.
+//! - A connection without a valid handshake is closed after eight bytes. Every wait for the peer has a timeout.
+//! - Connections are limited in total, per remote address and by the file limit. One over the limit gets a rejection
+//!   and is closed, without a task of its own.
+//! - After `shutdown`, no request starts, and running ones have [`SHUTDOWN_GRACE`] to finish.
+//! - With TLS, the certificate authenticates the member, and its name accompanies each request. Without TLS, the caller
+//!   is not authenticated.
 
 use std::io;
 use std::net::SocketAddr;
@@ -137,7 +138,7 @@ impl Shared {
     }
 
     /// One connection from hello to end.
-    async fn converse(&self, stream: TcpStream) -> Result<(), End> {
+    async fn converse(&self, stream: TcpStream) -> Result<(), CloseReason> {
         // One future each for the whole connection: a request costs a poll of them, not a registration.
         let mut stopping = pin!(self.shutdown.cancelled());
         let (mut frames, caller, channel) = tokio::select! {
@@ -163,10 +164,10 @@ impl Shared {
                     Some(caller) => self.handler.handle_of(caller, channel, request),
                     None => self.handler.handle(channel, request),
                 };
-                let answer = answer.await.ok_or(End::NotUnderstood)?;
+                let answer = answer.await.ok_or(CloseReason::NotUnderstood)?;
                 if answer.len() > FRAME_BYTES_MAX {
                     warn!(channel = channel.name(), bytes = answer.len(), "a response is over the frame limit");
-                    return Err(End::AnswerTooLarge);
+                    return Err(CloseReason::AnswerTooLarge);
                 }
                 let write = async { frames.write(&answer).await.map_err(|error| error.source) };
                 within(self.limits.frame_timeout, "the peer to read a response", async { Ok(write.await?) }).await
@@ -174,7 +175,7 @@ impl Shared {
             tokio::select! {
                 biased;
                 done = answered => done?,
-                () = &mut graced => return Err(End::Stopped),
+                () = &mut graced => return Err(CloseReason::Stopped),
             }
             requests.inc();
             patience = self.limits.idle_timeout;
@@ -182,38 +183,38 @@ impl Shared {
     }
 
     /// Finds out who calls, if that can be known, then hears the hello and answers it.
-    async fn meet(&self, stream: TcpStream) -> Result<(Frames, Option<String>, Channel), End> {
+    async fn meet(&self, stream: TcpStream) -> Result<(Frames, Option<String>, Channel), CloseReason> {
         let (stream, caller) = match &self.tls {
-            Some(tls) => tls.accept_member(stream).await.map_err(End::NotTrusted)?,
+            Some(tls) => tls.accept_member(stream).await.map_err(CloseReason::NotTrusted)?,
             None => (stream.into(), None),
         };
         let mut frames = Frames::new(stream)?.within(self.room.clone());
         let is_refused = caller.is_none() && self.tls.as_ref().is_some_and(|tls| !tls.allows_clear());
-        let channel = self.hear_hello(&mut frames, is_refused).await?;
+        let channel = self.read_hello(&mut frames, is_refused).await?;
         Ok((frames, caller, channel))
     }
 
-    async fn hear_hello(&self, frames: &mut Frames, is_refused: bool) -> Result<Channel, End> {
+    async fn read_hello(&self, frames: &mut Frames, is_refused: bool) -> Result<Channel, CloseReason> {
         let heard = frames.read_bare().await?;
-        let Some(verdict) = hello::judge(OURS, heard) else {
+        let Some(verdict) = hello::negotiate(OURS, heard) else {
             if hello::is_http(heard) {
                 // Somebody mixed up the two ports. The answer may be lost in the reset that unread bytes cause.
                 let _ = frames.write_bare(HTTP_ANSWER.as_bytes()).await;
                 frames.part().await;
             }
-            return Err(End::NoHello);
+            return Err(CloseReason::NoHello);
         };
         let verdict = verdict.and_then(|met| if is_refused { Err(Refusal::Clear) } else { Ok(met) });
         frames.write_bare(&hello::answer(OURS, verdict.map(|(_, version)| version))).await?;
         verdict.map(|(channel, _)| channel).map_err(|refusal| {
             let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());
             info!(from, reason = refusal.name(), oldest = heard[4], newest = heard[5], "refused a peer's connection");
-            End::Refused(refusal)
+            CloseReason::Refused(refusal)
         })
     }
 
     /// Waits for a request, then reads it.
-    async fn next_request(&self, frames: &mut Frames, patience: Duration) -> Result<Option<bytes::Bytes>, End> {
+    async fn next_request(&self, frames: &mut Frames, patience: Duration) -> Result<Option<bytes::Bytes>, CloseReason> {
         if !within(patience, "a request", async { Ok(frames.begun().await?) }).await? {
             return Ok(None);
         }
@@ -222,13 +223,17 @@ impl Shared {
 }
 
 /// Bounds a wait for the other side.
-async fn within<T>(limit: Duration, what: &'static str, wait: impl Future<Output = Result<T, End>>) -> Result<T, End> {
-    timeout(limit, wait).await.unwrap_or(Err(End::Late(what)))
+async fn within<T>(
+    limit: Duration,
+    what: &'static str,
+    wait: impl Future<Output = Result<T, CloseReason>>,
+) -> Result<T, CloseReason> {
+    timeout(limit, wait).await.unwrap_or(Err(CloseReason::Late(what)))
 }
 
 /// Why a connection ended before its other side closed it.
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum CloseReason {
     #[error("not a member: no valid handshake")]
     NoHello,
     #[error("the peer can't be trusted: {0}")]
@@ -247,7 +252,7 @@ enum End {
     Io(#[from] io::Error),
 }
 
-impl End {
+impl CloseReason {
     /// The `reason` label for what the other side is to blame for.
     fn counted_as(&self) -> Option<&'static str> {
         match self {

@@ -1,9 +1,8 @@
-//! A transport inside one process: a switchboard whose links can be cut, slowed and made to lose answers.
+//! An in-process transport for tests, whose links can be cut, delayed and made to drop responses.
 //!
-//! Guarantees: the promises of [`super::Transport`] and the errors of [`super::tcp`]; a call whose caller gave up is still
-//! handled to its end, as it is by a real member; nothing here draws a random number or reads a clock other than tokio's,
-//! so on a single-threaded runtime with paused time a run repeats exactly. Leaves out: bytes on a wire (hello, frames,
-//! connection limits), and duplicated requests: a stream never delivers twice.
+//! It has the guarantees of [`super::Transport`] and the errors of [`super::tcp`]. A cancelled call is still handled to
+//! its end, as by a real member. It uses no randomness and only Tokio's clock, so a run on one thread with paused time
+//! is reproducible. Handshakes, frames and connection limits are not modelled. Requests are never duplicated.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -21,17 +20,17 @@ use crate::clock::{self, Instant};
 /// The switchboard. Clones are the same one.
 #[derive(Clone, Default)]
 pub struct Network {
-    board: Arc<Mutex<Switchboard>>,
+    board: Arc<Mutex<NetworkState>>,
 }
 
 #[derive(Default)]
-struct Switchboard {
-    served: BTreeMap<String, Served>,
+struct NetworkState {
+    served: BTreeMap<String, Endpoint>,
     /// By caller and called; a link that is not here is whole.
     links: BTreeMap<(String, String), Link>,
 }
 
-struct Served {
+struct Endpoint {
     handler: Arc<dyn PeerHandler>,
     /// Ends what the handler has under way.
     stopped: CancellationToken,
@@ -61,7 +60,7 @@ impl Network {
     /// Has calls to `address` answered by `handler`, in the place of whoever answered them before.
     pub fn serve(&self, address: &str, handler: Arc<dyn PeerHandler>) {
         self.stop(address);
-        let served = Served { handler, stopped: CancellationToken::new() };
+        let served = Endpoint { handler, stopped: CancellationToken::new() };
         self.board.lock().served.insert(address.to_owned(), served);
     }
 

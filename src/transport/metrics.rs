@@ -1,9 +1,8 @@
-//! What a transport counts: calls, errors, bytes and time per peer and channel on the calling side, connections and
-//! requests on the listening side.
+//! Transport metrics: calls, errors, bytes and latency per peer and channel, and the listener's connections and
+//! requests.
 //!
-//! Guarantees: the label values are bounded: addresses of peers that were called ([`super::tcp::PEERS_MAX`] at a time),
-//! channels, and fixed words. A call touches atomics only; its series are looked up once for a peer. Leaves out: what is
-//! in the messages; `raft/` counts elections and entries.
+//! Label values are bounded: peer addresses (at most [`super::tcp::PEERS_MAX`] at a time), channels and fixed words. A
+//! peer's series are looked up once, so a call only touches atomics.
 
 use std::fmt;
 use std::sync::atomic::AtomicU64;

@@ -1,11 +1,12 @@
-//! Bytes between members: calls with a deadline over persistent connections, one kind of traffic a connection.
+//! RPC between members: calls with a deadline over persistent connections, with separate connections for each kind of
+//! traffic.
 //!
-//! A transport guarantees that an answer belongs to its call, that a call ends by its deadline, and that a heartbeat never
-//! waits behind a snapshot. Leaves out: what the bytes mean, who may call, and retries: those are `raft/`'s.
+//! A response always belongs to its call. A call ends by its deadline. A heartbeat never waits for a snapshot. Message
+//! contents, authorization and retries are up to `raft`.
 //!
-//! [`tcp`] is the real one with [`listener`] as its other end; [`memory`] is a switchboard for tests and simulations. On
-//! the wire a connection is a hello each way, then frames: request, answer, request, answer; a pipe sends requests ahead of
-//! the answers, which the other end works on one by one all the same.
+//! [`tcp`] is the client and [`listener`] the server. [`memory`] replaces both in tests and simulations. A connection
+//! starts with a handshake, followed by request and response frames. A pipe sends requests without waiting for
+//! responses; the listener still handles them one at a time.
 
 mod frames;
 mod hello;

@@ -1,9 +1,8 @@
-//! Requests one behind the other on one TCP connection, without waiting for the answers.
+//! Pipelining: sends requests on one TCP connection without waiting for their responses.
 //!
-//! Over a long way a round trip for each request is what takes the time. The other end needs to know nothing of it: it reads
-//! a request, answers it, and finds the next one waiting. Guarantees: answers belong to the requests in their order; a pipe
-//! that was given up with requests under way closes its connection, one with none gives it back. Leaves out: how many
-//! requests may be under way, which is the caller's to bound, and sending anything a second time.
+//! This saves a round trip per request, and needs no support from the listener. Responses arrive in request order. A
+//! pipe that is dropped with requests in flight closes its connection; an idle one returns it to the pool. The caller
+//! bounds the requests in flight. Nothing is retried.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe};
 use crate::clock::{self, Instant};
 
 /// A request that has no answer yet.
-struct Sent {
+struct InFlightRequest {
     at: Instant,
     bytes: usize,
 }
@@ -31,7 +30,7 @@ pub(super) struct TcpPipe {
     address: String,
     /// Gone once anything went wrong with it.
     frames: Option<Frames>,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<InFlightRequest>,
     epoch: Instant,
     _slot: OwnedSemaphorePermit,
 }
@@ -71,7 +70,7 @@ impl TcpPipe {
             Err(_elapsed) => return Err(self.break_off("timed out sending the request")),
         }
         self.frames = Some(frames);
-        self.sent.push_back(Sent { at, bytes: request.len() });
+        self.sent.push_back(InFlightRequest { at, bytes: request.len() });
         Ok(())
     }
 
@@ -86,7 +85,7 @@ impl TcpPipe {
             Ok(Err(error)) => return Err(self.break_off(error)),
             Err(_elapsed) => return Err(self.break_off("the deadline passed")),
         };
-        if let Some(Sent { at, bytes }) = self.sent.pop_front() {
+        if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {
             let ended = clock::now();
             let took: Duration = ended - at;
             self.peer.answered(self.channel, took, ended - self.epoch);

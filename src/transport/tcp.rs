@@ -1,14 +1,15 @@
-//! Calls to other members over persistent TCP connections.
+//! The RPC client for other members, over pooled TCP connections.
 //!
-//! Each peer has connections of its own for each [`Channel`]. A call takes one out of the pool, or opens one, and puts it
-//! back only after its answer has come whole; so a call that was given up, by its deadline or by dropping its future,
-//! takes its connection with it, and no later call can read its answer. Opening one takes two round trips, so where a call
-//! has no time for them, the next one goes on with what it has begun: else short calls would never get to a far peer.
+//! Each peer has up to [`CONNECTIONS_PER_CHANNEL_MAX`] connections per [`Channel`]. A call returns its connection to
+//! the pool only after the whole response has arrived. A call that times out or is dropped closes its connection, so no
+//! later call can read its response.
 //!
-//! Guarantees: [`CallError::Unreachable`] means that not one byte of the request was handed to the system;
-//! once a byte was, the outcome is an answer or [`CallError::NoAnswer`], and nothing is sent a second time. Connections
-//! per peer and channel are at most [`CONNECTIONS_PER_CHANNEL_MAX`]. With TLS the peer is a member by its certificate, and the one
-//! that is expected at its address. Leaves out: retries.
+//! Connecting takes two round trips. If a call times out before that, the next call continues the attempt. Otherwise
+//! calls with short deadlines could never reach a distant peer.
+//!
+//! [`CallError::Unreachable`] means that no byte of the request was sent. After the first byte, the result is a
+//! response or [`CallError::NoAnswer`]. Nothing is retried. With TLS, the peer's certificate must name the member
+//! expected at that address.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -392,7 +393,7 @@ async fn open(
         let answer = frames.read_bare().await.map_err(|error| {
             format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
         })?;
-        hello::understand(OURS, answer)?;
+        hello::parse_answer(OURS, answer)?;
         Ok(frames)
     });
     opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {limit:?}")))
@@ -486,7 +487,7 @@ impl Lane {
                 idle.clear();
                 return None;
             }
-            if frames.stands() {
+            if frames.is_alive() {
                 return Some(frames);
             }
         }

@@ -1,4 +1,4 @@
-//! What every transport must do, run on each of them; what only one has stands in its own file.
+//! The test suite that every transport must pass. Transport-specific tests are in the submodules.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,19 +1,20 @@
-//! How entries, votes and log ids stand in the chunk files of raft-log.
+//! Encoding of entries, votes and log ids in raft-log's chunk files.
 //!
 //! ```text
 //! log id     term (8) | leader (8) | index (8)
 //! vote       format (1) | its complement (1) | term (8) | node (8) | granted by a quorum (1)
 //! payload    format (1) | kind (1) | length (4) | crc32c of the six bytes before (4) | body
 //! ```
-//! In an encrypted directory the body is encrypted. Integers are big-endian.
 //!
-//! raft-log frames each record with a type (4) and a CRC-32 (8), but knows no lengths: how long an
-//! entry is stands only in its payload. Hence the checksum of its own over the head of the payload: without it one
-//! flipped bit in a length would look like a record that was cut off by a crash, and all that follows would be dropped.
-//! The head stays as it is in every future format, so that an old program can name a newer one.
+//! Integers are big-endian. In an encrypted directory the body is encrypted. Encoding copies a batch without parsing
+//! it.
 //!
-//! Guarantees: a decoded payload is what was encoded, or an error that says which of damage and newer format it is;
-//! encoding copies the bytes of a batch and does not look into them. Leaves out: where records stand in files (raft-log).
+//! raft-log frames each record with a type (4) and a CRC-32 (8), but no length. The length is only in the payload
+//! header, which therefore has its own checksum. Without it, a flipped bit in a length would look like a torn tail, and
+//! all later records would be dropped.
+//!
+//! The header is the same in every future format, so that an old program can distinguish a newer format from
+//! corruption.
 
 use std::io::{self, Read, Write};
 

@@ -1,13 +1,12 @@
-//! Up to where the log was known to be on the disk: a small file beside the chunks, without which nobody could tell a log that
-//! has lost its end (a chunk cut at a record, or gone as a whole) from one that never had it.
+//! The end mark: a small file next to the chunks that records how much of the log was fsynced.
 //!
-//! A node with such a log would vote and lead without what it has acknowledged; and a leader that had heard the acknowledgement
-//! would never bring it up again. The mark is written over in place whenever a sync has ended, and is not synced itself: it only
-//! ever tells of bytes that are on the disk already, so an older mark, or none, is true as well and merely tells less. So a mark
-//! that can't be read or written is told and passed over: a node with a whole log must not fail for a hint.
+//! It detects a log that has lost its end, by truncation at a record boundary or by a missing chunk. A node with such a
+//! log would vote and lead without entries that it had acknowledged, and the leader would never resend them.
 //!
-//! Guarantees: the mark never exceeds what was synced. Leaves out: what is lost together with the mark, and a whole directory
-//! that was set back to an earlier copy.
+//! The mark is overwritten after each fsync of the log, and is not fsynced itself. It never exceeds what was synced, so
+//! an older or missing mark is still correct. A failure to read or write it is logged and ignored.
+//!
+//! It cannot detect a loss that includes the mark, or a whole directory that was reverted to an earlier copy.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,8 +1,7 @@
-//! What happens when the writer of the log is done with a piece: who waits is told, or the node is told that its disk has
-//! failed.
+//! Completion callbacks of the log writer: they notify the waiter, and report a disk failure to the node.
 //!
-//! Guarantees: each [`Flushed`] tells its waiter exactly once, also if the writer stopped and dropped it unseen; the first
-//! failure is kept for [`Fatal`] and never replaced. Leaves out: ending the process, which is up to who watches.
+//! Each [`Flushed`] notifies its waiter exactly once, even if the writer stopped and dropped it. The first failure is
+//! kept in [`Fatal`].
 
 use std::io;
 use std::sync::Arc;
@@ -77,10 +76,10 @@ impl Flushed {
 
     /// Tells that the piece was refused before the writer saw it.
     pub(super) fn refuse(mut self, error: &io::Error) {
-        self.tell(Err(io::Error::new(error.kind(), error.to_string())));
+        self.notify(Err(io::Error::new(error.kind(), error.to_string())));
     }
 
-    fn tell(&mut self, result: io::Result<()>) {
+    fn notify(&mut self, result: io::Result<()>) {
         let Some(waiter) = self.waiter.take() else { return };
         if result.is_ok() {
             self.context.origins.reach(self.end);
@@ -111,13 +110,13 @@ impl Flushed {
 
 impl raft_log::Callback for Flushed {
     fn send(mut self, result: io::Result<()>) {
-        self.tell(result);
+        self.notify(result);
     }
 }
 
 impl Drop for Flushed {
     fn drop(&mut self) {
         // A writer that failed drops what is still in its queue without a word.
-        self.tell(Err(io::Error::other("the log writer has stopped")));
+        self.notify(Err(io::Error::other("the log writer has stopped")));
     }
 }

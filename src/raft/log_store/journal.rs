@@ -1,8 +1,7 @@
-//! What the log is kept in: raft-log's chunk files, or memory in a simulation.
+//! The log's backend: raft-log's chunk files, or memory in a simulation.
 //!
-//! Guarantees: both do and refuse the same, as raft-log defines it; which one it is costs a branch. What raft-log takes for the
-//! end of the log where it is none (see [`LogMarks::last`]) is not seen outside. Leaves out: locks, waiting and openraft
-//! (`wal`, `storage`).
+//! Both accept and reject the same operations, as raft-log defines them. Where raft-log reports a wrong end of the log
+//! (see [`LogMarks::last`]), this module corrects it. Locking and waiting are in `wal`.
 
 use std::io;
 
@@ -12,7 +11,7 @@ use raft_log::{RaftLog, Segment};
 use super::codec::{WalPayload, WalTypes, WalVote};
 use super::flush::Flushed;
 use super::memory::MemoryLog;
-use super::origins::Appended;
+use super::origins::AppendedEntry;
 use super::wal::next_index;
 use crate::raft::types::Vote;
 use crate::types::LogPosition;
@@ -43,9 +42,9 @@ pub(super) struct OpenChunk {
     pub(super) start: u64,
 }
 
-/// What is counted below the log store.
+/// Counters of the log's backend.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct JournalFigures {
+pub(super) struct JournalStats {
     pub(super) writes: u64,
     pub(super) syncs: u64,
     pub(super) written_bytes: u64,
@@ -95,7 +94,7 @@ impl Journal {
         &mut self,
         entries: Vec<(LogPosition, WalPayload)>,
         mut chunk: u64,
-        tell: impl Fn(Appended),
+        tell: impl Fn(AppendedEntry),
     ) -> io::Result<u64> {
         let kept = self.kept_marks();
         if kept.ends_in_what_is_gone() {
@@ -110,7 +109,7 @@ impl Journal {
                 for (position, payload) in entries {
                     let body_bytes = payload.len();
                     let last = log.append([(position, payload)])?;
-                    tell(Appended { position, body_bytes, offset, chunk });
+                    tell(AppendedEntry { position, body_bytes, offset, chunk });
                     chunk = if last.offset == offset { chunk } else { last.offset };
                     offset = end(&last);
                 }
@@ -182,11 +181,11 @@ impl Journal {
         }
     }
 
-    pub(super) fn figures(&self) -> JournalFigures {
+    pub(super) fn figures(&self) -> JournalStats {
         match self {
             Self::Disk(log) => {
                 let stat = log.stat();
-                JournalFigures {
+                JournalStats {
                     writes: stat.flush_metrics.batch_count,
                     syncs: stat.flush_metrics.sync_batch_count,
                     written_bytes: stat.flush_metrics.write_bytes,

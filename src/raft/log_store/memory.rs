@@ -1,13 +1,11 @@
-//! [`MemoryLog`]: the log in memory, as a model of what a disk may do to it.
+//! [`MemoryLog`]: an in-memory log that models durability, for simulations.
 //!
-//! It keeps what readers see, what would be left behind a power cut, and the records between the two. What is handed to the
-//! writer waits until the simulation has it done ([`MemoryLog::complete`]), or fails it. A crash leaves what was synced and,
-//! of what was handed over behind it, as many whole records as the caller wishes: a record that was cut is discarded when
-//! the log is opened, as raft-log's torn tail is. Clones share one log: a simulation keeps one as "the disk" while the node
-//! under test comes and goes with another.
+//! It keeps the visible state, the durable state, and the records between the two. A write stays pending until the
+//! simulation completes it ([`MemoryLog::complete`]) or fails it; pending writes are not bounded. A crash keeps what
+//! was synced, plus as many whole pending records as the caller chooses. Clones share one log, so a simulation can keep
+//! one as the disk across restarts.
 //!
-//! Guarantees: accepts and refuses what raft-log does. Leaves out: files, chunks, damage to what was synced, and a limit to
-//! the orders that wait for a writer whom nobody drives.
+//! It accepts and rejects the same operations as raft-log. Chunks and corruption of synced data are not modelled.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -19,7 +17,7 @@ use raft_log::Callback as _;
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
 use super::flush::Flushed;
-use super::journal::{JournalFigures, LogMarks};
+use super::journal::{JournalStats, LogMarks};
 use super::wal::next_index;
 use crate::raft::types::{Entry, Vote};
 use crate::types::LogPosition;
@@ -61,7 +59,7 @@ struct Image {
 }
 
 /// What was handed to the writer at once.
-struct Order {
+struct PendingWrite {
     records: usize,
     sync: bool,
     told: Option<Flushed>,
@@ -78,10 +76,10 @@ struct Medium {
     tail: VecDeque<Record>,
     /// How many records of the tail were written, but not synced.
     written: usize,
-    orders: VecDeque<Order>,
+    orders: VecDeque<PendingWrite>,
     failed: Option<String>,
     watched: Option<Vec<LogRecord>>,
-    figures: JournalFigures,
+    figures: JournalStats,
 }
 
 impl fmt::Debug for MemoryLog {
@@ -277,7 +275,7 @@ impl MemoryLog {
             let mut medium = self.0.lock();
             medium.usable()?;
             let records = medium.tail.len() - medium.handed();
-            medium.orders.push_back(Order { records, sync, told });
+            medium.orders.push_back(PendingWrite { records, sync, told });
             medium.held
         };
         if !held {
@@ -301,10 +299,10 @@ impl MemoryLog {
         Ok(())
     }
 
-    pub(super) fn figures(&self) -> JournalFigures {
+    pub(super) fn figures(&self) -> JournalStats {
         let medium = self.0.lock();
         let cached_entries = medium.visible.entries.len() as u64;
-        JournalFigures { cached_entries, cached_bytes: medium.visible.bytes, ..medium.figures }
+        JournalStats { cached_entries, cached_bytes: medium.visible.bytes, ..medium.figures }
     }
 
     pub(super) fn size(&self) -> u64 {

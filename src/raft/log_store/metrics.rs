@@ -1,7 +1,6 @@
-//! What the log store measures.
+//! Metrics of the log store.
 //!
-//! Guarantees: counting costs an atomic addition; what raft-log counts itself (writes, fsyncs) is read when somebody asks.
-//! Leaves out: the registry.
+//! Recording costs one atomic addition. raft-log's own counters (writes, fsyncs) are read at each scrape.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

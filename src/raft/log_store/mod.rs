@@ -1,44 +1,44 @@
-//! The Raft log on disk: entries, vote, committed mark and purge mark, in the chunk files of raft-log.
+//! The Raft log on disk: entries, vote, committed mark and purge mark, in raft-log's chunk files.
 //!
-//! ## What is durable when
+//! # Durability
 //!
-//! * **Entries**: openraft is told that they are flushed (`IOFlushed`) when fdatasync has returned, and not before; an
-//!   entry counts for a quorum only then. One thread writes, and one fdatasync serves all that has queued up meanwhile.
-//! * **Vote**: on disk before `save_vote` returns.
-//! * **Truncation and purge**: records in the same stream, so they are never out of order with what surrounds them. A
-//!   purged chunk is unlinked when the record that purged it is on disk.
-//! * **Committed mark**: nothing waits for it. Its record rides on the next append, in the same write and the same
-//!   fdatasync; where none follows, it is written within two [`COMMITTED_TICK`]s and synced after [`COMMITTED_QUIET`]. So
-//!   it survives a killed process but for the last few milliseconds, and a power cut but for the last 200 ms.
+//! - **Entries** are reported as flushed (`IOFlushed`) only after fdatasync has returned, and count for a quorum only
+//!   then. One thread writes, and one fdatasync covers everything that has queued up.
+//! - **The vote** is on disk before `save_vote` returns.
+//! - **Truncation and purge** are records in the same stream, so they are never reordered. A purged chunk is unlinked
+//!   once its purge record is on disk.
+//! - **The committed mark** is written with the next append, and nothing waits for it. Without an append, it is written
+//!   within two [`COMMITTED_TICK`]s and synced after [`COMMITTED_QUIET`]. A killed process loses at most a few
+//!   milliseconds of it, and a power loss at most 200 ms.
 //!
-//! ## Why the mark may lag, and what keeps reads from going backwards
+//! # Why the committed mark may lag
 //!
-//! The mark only says up to where a restarted node may apply *by itself*; no acknowledgement hangs on it, because an
-//! acknowledged entry is on the disks of a quorum whether marked or not. After a restart:
+//! The mark only says how far a restarted node may apply on its own. No acknowledgement depends on it, because an
+//! acknowledged entry is on the disks of a quorum anyway. After a restart:
 //!
-//! * **Linearizable reads** go through ReadIndex: the leader answers only from its own term's blank entry on, which is
-//!   committed after every entry that any earlier leader had committed; and the reading node waits until it has applied
-//!   the index it was given. A late mark makes it wait longer, never read less. (This needs `enable_leader_restore` off:
-//!   a restarted leader must win an election again.)
-//! * **Bounded reads** prove their age with a read index this process has fetched and applied; a fresh process has none.
-//! * **Stale reads** promise no order, not even on one node across its restarts: they are for what serves without a
-//!   quorum, and a restarted node without one can't know what it had applied. The mark could not promise it either,
-//!   durable or not: openraft applies a committed entry on a follower before that follower has flushed it, so a power cut
-//!   can take the entry itself. Who must not go backwards names a least revision.
+//! - **Linearizable reads** use ReadIndex. The leader responds only once the blank entry of its term is committed,
+//!   which follows all entries that earlier leaders committed. The reading node waits until it has applied that index.
+//!   A late mark makes it wait longer, never read older data. This needs `enable_leader_restore` off, so that a
+//!   restarted leader must win an election again.
+//! - **Bounded reads** prove their age with a read index that this process has fetched and applied. A new process has
+//!   none.
+//! - **Stale reads** have no ordering guarantee, not even on one node across restarts. A durable mark could not give
+//!   one: openraft applies a committed entry on a follower before that follower has flushed it, so a power loss can
+//!   lose the entry itself. A client that must not go backwards sets a minimum revision.
 //!
-//! A mark that waited for its own fdatasync would double the disk's share in each write and change none of the three.
+//! A separate fdatasync for the mark would double the disk cost of a write and improve none of the three.
 //!
-//! ## When the disk fails
+//! # Disk failures
 //!
-//! The writer stops at the first failed write or fdatasync; all that waits is told so, openraft stops, and
-//! [`LogStore::fatal`] carries the cause to whoever ends the process (DESIGN D16). What may be repaired when the log is
-//! opened, and what must not be, stands in `scan`.
+//! The writer stops at the first failed write or fdatasync. All waiters get the error, openraft stops, and
+//! [`LogStore::fatal`] reports the cause so that the process exits. `scan` describes what is repaired when the log is
+//! opened.
 //!
-//! Leaves out: snapshots, and telling a wiped directory from a new one ([`LogStore::created`] says that there was no log;
-//! the identity file knows whether there should be).
+//! The log cannot distinguish a wiped directory from a new one. [`LogStore::created`] reports that there was no log,
+//! and the identity file says whether there should be one.
 
+mod auth_entries;
 mod codec;
-mod enabling;
 mod end_mark;
 mod flush;
 mod journal;
@@ -73,7 +73,7 @@ use crate::encryption;
 use crate::latest_value;
 use crate::raft::types::Entry;
 use crate::types::{LogIndex, LogPosition, Term};
-use enabling::EnablingEntries;
+use auth_entries::AuthEntries;
 use end_mark::EndMark;
 use flush::FlushContext;
 use journal::Journal;
@@ -231,7 +231,7 @@ impl LogError {
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
-    enabling: EnablingEntries,
+    enabling: AuthEntries,
 }
 
 impl fmt::Debug for LogStore {
@@ -318,7 +318,7 @@ impl LogStore {
             context: Arc::new(context),
             archived: Mutex::new(Some(0)),
         };
-        Ok((Self { inner: Arc::new(inner), enabling: EnablingEntries::default() }, lost))
+        Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default() }, lost))
     }
 
     /// Whether there was no log in the directory. A node with an identity that knows better must not start.
@@ -375,14 +375,20 @@ impl LogStore {
         self.inner.wal.read().log.marks().purged
     }
 
-    /// Has the entries behind index `archived` kept for the archive, as long as there is room (`raft::retention`); `None` if
+    /// Has the entries behind index `archived` kept for the archive, as long as there is room (`raft::store::retention`); `None` if
     /// nothing waits to be archived. Until this is told for the first time all are kept: nobody knows better yet.
-    pub fn keep_behind(&self, archived: Option<u64>) {
+    pub fn retain_after(&self, archived: Option<u64>) {
         *self.inner.archived.lock() = archived;
     }
 
+    /// Former name of [`Self::retain_after`].
+    #[doc(hidden)]
+    pub fn keep_behind(&self, archived: Option<u64>) {
+        self.retain_after(archived);
+    }
+
     /// Up to which index the archive does not need the log any more; `None` if it needs nothing.
-    pub(super) fn kept_behind(&self) -> Option<u64> {
+    pub(super) fn retained_after(&self) -> Option<u64> {
         *self.inner.archived.lock()
     }
 

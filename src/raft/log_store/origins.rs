@@ -1,7 +1,8 @@
-//! Where in the chunk files the entries stand that are about to be applied, so that the state need not copy their long values.
+//! Remembers where unapplied entries are in the chunk files, so that the state store can link large values instead of
+//! copying them.
 //!
-//! Guarantees: an origin is told only for the very entry that this process has appended there; memory is bounded. Leaves out: what
-//! was found at the start, and logs that are encrypted or in memory: their values are copied.
+//! An origin is returned only for the exact entry that this process appended. Memory is bounded. Entries found at
+//! startup, and encrypted or in-memory logs, have no origins; their values are copied.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use crate::types::LogPosition;
 const ENTRIES_MAX: usize = 65_536;
 
 /// An entry that was appended. Offsets are in the stream of all chunks.
-pub(super) struct Appended {
+pub(super) struct AppendedEntry {
     pub(super) position: LogPosition,
     pub(super) body_bytes: usize,
     pub(super) offset: u64,
@@ -32,11 +33,11 @@ pub(super) struct Appended {
 pub(in crate::raft) struct Origins {
     dir: PathBuf,
     synced: Arc<AtomicU64>,
-    noted: Mutex<Noted>,
+    noted: Mutex<OriginQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Noted {
+struct OriginQueue {
     newest: Option<Arc<Chunk>>,
     /// By rising index.
     entries: VecDeque<(LogPosition, Origin)>,
@@ -47,11 +48,11 @@ impl Origins {
         Self { dir: dir.to_owned(), synced: Arc::default(), noted: Mutex::default() }
     }
 
-    pub(super) fn note(&self, Appended { position, body_bytes, offset, chunk: start }: Appended) {
+    pub(super) fn note(&self, AppendedEntry { position, body_bytes, offset, chunk: start }: AppendedEntry) {
         if body_bytes < LINKED_BYTES_MIN {
             return;
         }
-        let Noted { newest, entries } = &mut *self.noted.lock();
+        let OriginQueue { newest, entries } = &mut *self.noted.lock();
         newest.take_if(|chunk| chunk.start != start);
         let chunk = newest.get_or_insert_with(|| {
             let path = self.dir.join(chunked_wal::Config::chunk_file_name(ChunkId(start)));

@@ -1,36 +1,44 @@
-//! What is checked, and repaired, in the chunk files before raft-log opens them.
+//! Checks the chunk files, and repairs a torn tail, before raft-log opens them.
 //!
-//! A crash may leave the end of the newest chunk unfinished: a record cut short, or zeros where a length had reached the
-//! disk before its data. Such a tail was never acknowledged, since acknowledging waits for fdatasync, and is cut off.
+//! # Torn tails
 //!
-//! The blocks of what was not synced reach the disk in any order, so later ones may be there, with valid records, and the first
-//! not. What tells is the sector in which the log ended before: it still is as it was then, with zeros from the end of a record
-//! on. Had any sync ended since, it would hold what follows; so nothing behind it was ever acknowledged. A sector that was lost
-//! after it was synced is zero from its beginning, and what went before it ends in the middle of a record, or right there.
+//! A crash can leave the end of the newest chunk unfinished: a truncated record, or zeros where the file length reached
+//! the disk before the data. Such a tail was never acknowledged, because acknowledgements wait for fdatasync. It is
+//! truncated.
 //!
-//! Anything else is damage to what may have been acknowledged and is left alone for a person to look at: a bad record with
-//! valid ones behind it, a bad record that is complete and does not end in zeros, a bad record in an older chunk, a hole
-//! between chunks. A node that dropped it would vote, and lead, with a log it has promised not to lose (DESIGN
-//! invariant 11; Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). In doubt it is
-//! damage: the price is one node to be replaced.
+//! Unsynced blocks reach the disk in any order, so later blocks may hold valid records while the first is missing. The
+//! sector in which the log previously ended shows this case: it still has zeros from the end of a record on. Any later
+//! fsync would have filled it, so nothing after it was acknowledged. By contrast, a sector lost after an fsync is zero
+//! from its start, and the preceding data ends in the middle of a record or exactly there.
 //!
-//! raft-log alone would also refuse most of this, but it takes any early end of file for a torn tail, refuses a tail that
-//! is half zeros, and removes the newest chunk if its first record is incomplete, even if it is the only one.
+//! # Corruption
 //!
-//! The newest chunk is also fsynced and read from the disk, past the page cache: what a killed process had written but not
-//! synced would otherwise be counted as durable from here on, and after a failed fsync the cache may hold what the disk
-//! does not (Rebello et al., "Can Applications Recover from fsync Failures?", ATC '20).
+//! Anything else may affect acknowledged entries, and is left untouched for an operator:
 //!
-//! No log can see by itself that its end is missing at the boundary of a record, or that its last chunks are gone: that is
-//! noticed by a mark that says how far it once was on the disk (`end_mark`). A tail that looks torn but lies before the mark is
-//! damage as well.
+//! - a bad record followed by valid ones;
+//! - a complete bad record that does not end in zeros;
+//! - a bad record in an older chunk, or a gap between chunks;
+//! - a tail that looks torn, or is missing, before the end mark (`end_mark`).
 //!
-//! Who founds a cluster anew may have nothing better than such a log ([`Expected::Rest`]): what is left of it is sound, record by
-//! record. It is opened for reading then. A record that is bad counts as part of the lost end if no valid one follows and the
-//! mark lies behind it: the mark goes on refusing the log to whoever would vote with it once the record is out of the way.
+//! A node that dropped such data would vote and lead without entries that it had promised to keep (Alagappan et al.,
+//! "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). A doubtful case counts as corruption, which costs
+//! one replaced node. An end that is lost together with its mark is not detected.
 //!
-//! Guarantees: no valid record and nothing in front of one is ever changed; what is cut off of a log whose end is lost is kept in
-//! a file beside it. Leaves out: an end that is missing together with its mark.
+//! raft-log's own checks are not enough. It treats any early end of file as a torn tail, and rejects a tail that is
+//! half zeros. It also removes the newest chunk if its first record is incomplete, even if that is the only chunk.
+//!
+//! The newest chunk is fsynced and then read from the disk, bypassing the page cache. Otherwise unsynced writes of a
+//! killed process would count as durable. After a failed fsync, the cache may also hold data that the disk does not
+//! (Rebello et al., "Can Applications Recover from fsync Failures?", ATC '20).
+//!
+//! # Recovery from quorum loss
+//!
+//! Recovery may have only a log that has lost its end ([`Expected::Rest`]). Its remaining records are valid, so it is
+//! opened for reading. A bad record counts as part of the lost end if no valid record follows and the end mark is after
+//! it. The mark then still prevents a node from voting with this log. The truncated bytes are saved in a file next to
+//! the log.
+//!
+//! A valid record, and anything before one, is never changed.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -111,7 +119,7 @@ pub struct LostEnd {
 }
 
 /// What the chunks hold.
-pub(super) struct Found {
+pub(super) struct ScannedChunks {
     /// Up to where the log is on the disk now; `None` if there is none: the leavings of one that was never finished are none.
     pub(super) end: Option<u64>,
     /// What is missing behind it; only if just the rest was expected.
@@ -119,14 +127,14 @@ pub(super) struct Found {
 }
 
 /// What a crash left unfinished at the end of a chunk.
-struct Unfinished {
+struct TornTail {
     file: File,
     path: PathBuf,
     kept_bytes: u64,
     dropped: Vec<u8>,
 }
 
-impl Unfinished {
+impl TornTail {
     /// Saves what will be cut off: it may be a piece of what was acknowledged.
     fn keep(&self) -> Result<(), LogError> {
         let path = self.path.with_extension(KEPT_EXTENSION);
@@ -149,7 +157,7 @@ impl Unfinished {
 
 /// Checks the end of the log and cuts off what a crash left unfinished, once it is sure that the log is not refused. The caller
 /// holds the lock of the directory. `synced` is up to where the log was once known to be on the disk.
-pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result<Found, LogError> {
+pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result<ScannedChunks, LogError> {
     let mut chunks = list(dir)?;
     if chunks.is_empty() && synced > 0 {
         return Err(Fault::Damaged(gone(synced)).at(dir, 0));
@@ -179,7 +187,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
         }
         let dropped = bytes.split_off(usize::try_from(valid_bytes).unwrap_or(usize::MAX).min(bytes.len()));
         if !dropped.is_empty() {
-            unfinished.push(Unfinished { file, path, kept_bytes: valid_bytes, dropped });
+            unfinished.push(TornTail { file, path, kept_bytes: valid_bytes, dropped });
         }
         if valid_bytes > 0 {
             end = Some(reaches);
@@ -193,12 +201,12 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
     }
     let sync_dir = || File::open(dir).and_then(|dir| dir.sync_all()).map_err(LogError::io("sync", dir));
     if lost.is_some() {
-        unfinished.iter().try_for_each(Unfinished::keep)?;
+        unfinished.iter().try_for_each(TornTail::keep)?;
         sync_dir()?;
     }
-    unfinished.iter().try_for_each(Unfinished::cut_off)?;
+    unfinished.iter().try_for_each(TornTail::cut_off)?;
     sync_dir()?;
-    Ok(Found { end, lost })
+    Ok(ScannedChunks { end, lost })
 }
 
 /// What is gone of the end of a chunk, if anything, of which `missing` bytes more were once on the disk. An error if its fault is
@@ -311,14 +319,16 @@ fn scan(bytes: &[u8]) -> Scan {
     while valid < bytes.len() {
         match decode(&bytes[valid..]) {
             Ok(len) => valid += len,
-            Err(error) => return Scan { valid_bytes: valid as u64, fault: Some(judge(bytes, valid, &error)) },
+            Err(error) => {
+                return Scan { valid_bytes: valid as u64, fault: Some(classify_bad_record(bytes, valid, &error)) };
+            }
         }
     }
     Scan { valid_bytes: valid as u64, fault: None }
 }
 
 /// Decides what a bad record at `end`, behind the valid ones of a file, means.
-fn judge(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
+fn classify_bad_record(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
     let rest = &bytes[end..];
     if let Some(CodecError::Newer(format)) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
         return Fault::Newer(*format);

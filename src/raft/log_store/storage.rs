@@ -1,8 +1,7 @@
-//! openraft's view of the log: `RaftLogReader` and `RaftLogStorage`.
+//! Implements openraft's `RaftLogReader` and `RaftLogStorage` on top of `wal`.
 //!
-//! Guarantees: openraft's contract (the doc comments of both traits in 0.10.0-alpha.37): entries are readable when `append`
-//! returns and flushed when its callback fires, votes are durable on return, writes keep their order. Leaves out: how
-//! (`wal`).
+//! It follows the contract of both traits in 0.10.0-alpha.37. Entries are readable when `append` returns, and flushed
+//! when its callback fires. Votes are durable on return. Writes keep their order.
 
 use std::fmt::Debug;
 use std::io;

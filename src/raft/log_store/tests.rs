@@ -1,8 +1,7 @@
-//! The log store against openraft's suite, across reopening, and under load; damage, kills and old bytes have files of
-//! their own.
+//! Tests of the log store: openraft's suite, reopening, and load.
 
+mod corruption;
 mod crash;
-mod damage;
 mod fixture;
 mod machine;
 mod memory;
@@ -284,11 +283,11 @@ async fn until_it_is_told_what_is_archived_all_is_kept_and_after_each_start_agai
     let dir = TempDir::new().unwrap();
     for _ in 0..2 {
         let store = open(dir.path());
-        assert_eq!(store.kept_behind(), Some(0));
-        store.keep_behind(Some(7));
-        assert_eq!(store.kept_behind(), Some(7));
-        store.keep_behind(None);
-        assert_eq!(store.kept_behind(), None);
+        assert_eq!(store.retained_after(), Some(0));
+        store.retain_after(Some(7));
+        assert_eq!(store.retained_after(), Some(7));
+        store.retain_after(None);
+        assert_eq!(store.retained_after(), None);
     }
 }
 

@@ -1,13 +1,11 @@
-//! The log behind its lock: what is done at once, what goes to a thread that may block, and the committed mark that
-//! follows when nothing else does.
+//! Locking and scheduling of log operations, and the delayed write of the committed mark.
 //!
-//! raft-log's calls are synchronous but rarely touch the disk: a write fills a buffer that its own thread brings to disk,
-//! a read is served from memory. Two of them do touch it: the write that fills a chunk creates the next file and syncs the
-//! directory, and a read of old entries. These two go to Tokio's blocking pool, and so does whatever meets them at the
-//! lock, so that the thread that runs the node (D18) never waits for a disk. The exception is a full queue to the writer
-//! ([`super::QUEUE_BYTES_MAX`]): then there is nothing better to do than to wait.
+//! raft-log's calls are synchronous but rarely touch the disk: a write fills a buffer for its writer thread, and a read
+//! is served from memory. Two calls do block: a write that fills a chunk, which creates the next file and syncs the
+//! directory, and a read of old entries. These run on Tokio's blocking pool, as does any call that finds the lock held.
+//! The serving thread therefore waits for the disk only when the writer's queue is full ([`super::QUEUE_BYTES_MAX`]).
 //!
-//! Guarantees: writes reach the disk in the order of the calls. Leaves out: openraft's traits (`storage`).
+//! Writes reach the disk in the order of the calls.
 
 use std::io;
 use std::ops::Range;

@@ -1,13 +1,11 @@
-//! The members' clocks, and the time that commands are stamped with.
+//! Tracks the members' wall clocks, and chooses the timestamp of commands.
 //!
-//! A leader stamps what it proposes by its own clock. If that is wrong, a restore to a time goes wrong for as long as it was
-//! off. So each member knows what the others' clocks show, and as leader keeps its stamps near what most of them say, its own
-//! included. Of two that differ nobody can tell which is right; then the leader's counts.
+//! A leader with a wrong clock would break point-in-time recovery for that period. So the leader keeps its timestamps
+//! within [`APART_MAX_MS`] of the median of all known clocks, including its own. If there are only two, the leader's
+//! clock wins.
 //!
-//! Guarantees: a stamp waits for nobody, and no clock makes a write fail; a stamp is within [`APART_MAX_MS`] of what the clocks
-//! in the middle show; a member whose clock is not known changes nothing. The log may go back in time where a wrong clock was
-//! set right: to repeat the last stamp instead would spoil the times of all that comes until then. Leaves out: asking the
-//! members (`node`), and what is made of times (`backup`).
+//! Stamping never waits, and no clock makes a write fail. Timestamps in the log can go backwards when a wrong clock is
+//! corrected. Repeating the last timestamp instead would make all timestamps wrong until the clock caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,15 +1,16 @@
-//! From waiting commands to log entries: merges whatever waits into one entry, with few entries in flight.
+//! Batches waiting commands into log entries (group commit).
 //!
-//! A commit round costs much the same however many commands it carries, so while rounds are on their way the next one
-//! fills (group commit). On the leader a round is a Raft entry; on a follower it is one forwarded call.
+//! A commit round costs about the same however many commands it carries, so the next round fills while others are in
+//! flight. On the leader, a round is one Raft entry. On a follower, it is one forwarded call.
 //!
-//! A round ends when its outcome is known or its last caller has stopped waiting. When the leadership moves, a round that
-//! is still on its way to the old leader is left to itself (its outcome may yet come), so that it holds up nobody who could
-//! be served by the new one.
+//! A round ends when its outcome is known or its last caller has stopped waiting. After a leader change, a round in
+//! flight to the old leader may still complete, but no longer delays new rounds.
 //!
-//! Guarantees: a command is answered "not proposed" only if it was not and never will be; forwarded commands take one hop;
-//! a command that waits is dropped when its caller stops waiting; what waits is bounded in number and in bytes. Leaves out:
-//! deadlines longer than the caller's, and repeating anything whose outcome is unknown.
+//! - "Not proposed" is returned only for a command that was not and never will be proposed.
+//! - A command whose outcome is unknown is never retried.
+//! - A forwarded command takes one hop.
+//! - A queued command is dropped when its caller stops waiting.
+//! - The queue is bounded in count and in bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};

@@ -1,15 +1,14 @@
-//! When rounds begin: everything that waits goes into the next one, and few are in flight at once.
+//! Decides when the next round of commands starts.
 //!
-//! One round at a time leaves disk and network idle in turn; many small ones cost a commit round of CPU each, which reads
-//! then lack. So a further round begins beside those in flight only once it would be as full as the last, and if that is
-//! not few commands. Measured with 64 clients on two cores: puts +25 % over one round at a time; 9 reads for each put −20 %
-//! without the least size, and nothing with it.
+//! One round at a time leaves the disk and the network idle in turn. Many small rounds use CPU that reads need. So a
+//! further round starts only once it is as full as the last one and has a minimum size. With 64 clients on two cores,
+//! puts are 25 % faster than with one round at a time. Without the minimum size, a load of 9 reads per put is 20 %
+//! slower; with it, there is no loss.
 //!
-//! Far from each other it is the way that takes the time, and the end of a round is a round trip away. There a further round
-//! also begins once the last began a part of a round trip ago, however few commands it has ([`Pace`]).
+//! On a high-latency network, a further round also starts a fraction of a round trip after the last one, whatever its
+//! size ([`RoundLimits`]).
 //!
-//! Guarantees: a group whose caller has stopped waiting is not proposed any more. Leaves out: how a round is sent
-//! (`sender`).
+//! Commands whose caller has stopped waiting are not proposed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::sender::{RoundSender, refuse, refuse_forwarded};
 use super::{Group, ProposeError};
 use crate::clock::{self, Instant};
-use crate::raft::batching::gather;
+use crate::raft::batching::let_batch_fill;
 use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
@@ -71,7 +70,7 @@ const ENTRY_COMMANDS_MAX: usize = 1_024;
 /// An entry is not filled beyond this many bytes; a single larger command still gets its own.
 const ENTRY_BYTES_TARGET: usize = 1024 * 1024;
 
-/// An entry is not filled beyond commands that may be answered with this many bytes, by `payload::reply_weight`: half of
+/// An entry is not filled beyond commands that may be answered with this many bytes, by `sizes::reply_weight`: half of
 /// what one message of the leader to a follower carries back.
 const ENTRY_REPLY_BYTES_TARGET: usize = FRAME_BYTES_MAX / 2;
 
@@ -87,31 +86,31 @@ enum Destination {
 
 /// How many rounds may be in flight, and after which pause a further one needs not be full.
 #[derive(Debug, Clone, Copy)]
-struct Pace {
+struct RoundLimits {
     rounds_max: usize,
     pause: Option<Duration>,
 }
 
 /// What holds for rounds into this node's own log, and for those to a leader.
 #[derive(Debug, Clone, Copy)]
-struct Paces {
-    own: Pace,
-    forwarded: Pace,
+struct LimitTable {
+    own: RoundLimits,
+    forwarded: RoundLimits,
     /// The most rounds that are left to themselves.
     left_max: usize,
 }
 
-impl Paces {
+impl LimitTable {
     /// For members that are as far from each other as these timers are made for.
     fn of(timers: Timers) -> Self {
         if !timers.far() {
-            let near = |rounds_max| Pace { rounds_max, pause: None };
+            let near = |rounds_max| RoundLimits { rounds_max, pause: None };
             let (own, forwarded) = (near(OWN_ROUNDS_MAX), near(FORWARDED_ROUNDS_MAX));
             return Self { own, forwarded, left_max: LEFT_ROUNDS_MAX };
         }
-        let own = Pace { rounds_max: FAR_ROUNDS_MAX, pause: Some(timers.rtt / FAR_ROUNDS) };
+        let own = RoundLimits { rounds_max: FAR_ROUNDS_MAX, pause: Some(timers.rtt / FAR_ROUNDS) };
         let pause = Some(timers.rtt * 2 / FAR_FORWARDED_ROUNDS);
-        let forwarded = Pace { rounds_max: FAR_FORWARDED_ROUNDS as usize, pause };
+        let forwarded = RoundLimits { rounds_max: FAR_FORWARDED_ROUNDS as usize, pause };
         // All of two reigns: what is bounded here is memory, which the bytes that wait are bounded in, too.
         Self { own, forwarded, left_max: 2 * own.rounds_max }
     }
@@ -122,7 +121,7 @@ type Round = BoxFuture<'static, (u64, Vec<Group>)>;
 
 /// Rounds on their way.
 struct InFlight {
-    paces: Paces,
+    limit_table: LimitTable,
     flush: FlushTime,
     rounds: FuturesUnordered<Round>,
     /// Where rounds go now.
@@ -140,7 +139,7 @@ struct InFlight {
 impl InFlight {
     fn new(timers: Timers, flush: FlushTime) -> Self {
         let (rounds, last_began) = (FuturesUnordered::new(), clock::now());
-        Self { paces: Paces::of(timers), flush, rounds, to: None, reign: 0, current: 0, last: 0, last_began }
+        Self { limit_table: LimitTable::of(timers), flush, rounds, to: None, reign: 0, current: 0, last: 0, last_began }
     }
 
     /// Rounds go there from now on.
@@ -152,29 +151,29 @@ impl InFlight {
     }
 
     /// How rounds follow each other, and the least commands in a further one.
-    fn pace(&self) -> (Pace, usize) {
+    fn limits(&self) -> (RoundLimits, usize) {
         match self.to {
             Some(Destination::Own) => {
-                let pause = self.paces.own.pause.map(|pause| pause.max(self.flush.get() * FAR_FLUSHES));
-                (Pace { pause, ..self.paces.own }, OWN_FURTHER_MIN)
+                let pause = self.limit_table.own.pause.map(|pause| pause.max(self.flush.get() * FAR_FLUSHES));
+                (RoundLimits { pause, ..self.limit_table.own }, OWN_FURTHER_MIN)
             }
-            Some(Destination::Other(_)) => (self.paces.forwarded, FORWARDED_FURTHER_MIN),
-            None => (Pace { rounds_max: 1, pause: None }, 1),
+            Some(Destination::Other(_)) => (self.limit_table.forwarded, FORWARDED_FURTHER_MIN),
+            None => (RoundLimits { rounds_max: 1, pause: None }, 1),
         }
     }
 
     /// Whether another round may begin, if so many commands wait for it.
     fn has_room(&self, waiting: usize) -> bool {
-        let (pace, least) = self.pace();
+        let (limits, least) = self.limits();
         let left = self.rounds.len() - self.current;
         let full = self.current == 0 || waiting >= self.last.max(least);
-        let rested = || pace.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
-        self.current < pace.rounds_max && left <= self.paces.left_max && (full || rested())
+        let rested = || limits.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
+        self.current < limits.rounds_max && left <= self.limit_table.left_max && (full || rested())
     }
 
     /// When another round may begin although it is not full; `None` if not before one ends.
     fn rests_until(&self) -> Option<Instant> {
-        let pause = self.pace().0.pause.filter(|_| self.awaits_more())?;
+        let pause = self.limits().0.pause.filter(|_| self.awaits_more())?;
         Some(self.last_began + pause)
     }
 
@@ -327,7 +326,7 @@ impl ProposerLoop {
                 biased;
                 again = self.in_flight.end() => {
                     self.try_again(again);
-                    gather(self.in_flight.last).await;
+                    let_batch_fill(self.in_flight.last).await;
                 }
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,

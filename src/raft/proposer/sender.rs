@@ -1,7 +1,6 @@
-//! Sends one round: as an entry into this node's log, or as one call to the leader.
+//! Sends one round of commands: as an entry into the local log, or as one call to the leader.
 //!
-//! Guarantees: every group of a round is answered, or handed back because it surely was not proposed. Leaves out: when
-//! rounds begin, and what becomes of what is handed back (`rounds`).
+//! Every group of commands gets a result, or is returned to `rounds` because it was certainly not proposed.
 
 use std::time::Duration;
 

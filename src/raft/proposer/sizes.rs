@@ -1,7 +1,7 @@
-//! How large commands and their answers are, so that entries and messages stay bounded.
+//! Size estimates of commands and their results, which keep entries and messages bounded.
 //!
-//! Guarantees: nothing is counted for less than it takes, but for answers still to come, which can only be guessed; what they
-//! really come to is bounded by [`carried_back`]. Leaves out: what is done with the numbers (`proposer`, `server`).
+//! A command is never underestimated. Future results can only be guessed, so [`outcomes_that_fit`] bounds their actual
+//! size.
 
 use crate::state::{
     Command, OpReply, Operation, Outcome, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply, TXN_REPLY_BYTES_MAX, Txn,
@@ -14,7 +14,7 @@ use crate::types::Selector;
 const PART_OVERHEAD_BYTES: usize = 80;
 
 /// What a get of one value is expected to answer, in bytes: well above most values. What larger ones come to is only known
-/// later, and bounded by [`carried_back`].
+/// later, and bounded by [`outcomes_that_fit`].
 const GET_REPLY_BYTES: usize = 256 * 1024;
 
 /// What a range counts for, in bytes: its answer, and the time it keeps the state machine busy, for a delete too.
@@ -86,7 +86,7 @@ fn branch_weight(txn: &Txn) -> usize {
 
 /// What of the outcomes goes back to a follower, in order: as many as one message carries, in `bytes_max` bytes. Those of
 /// the largest answers stay behind, so that they cost as few others as possible their answer.
-pub(in crate::raft) fn carried_back(outcomes: Vec<Outcome>, bytes_max: usize) -> Vec<Option<Outcome>> {
+pub(in crate::raft) fn outcomes_that_fit(outcomes: Vec<Outcome>, bytes_max: usize) -> Vec<Option<Outcome>> {
     let sizes: Vec<usize> = outcomes.iter().map(outcome_bytes).collect();
     let mut total: usize = sizes.iter().sum();
     let mut outcomes: Vec<Option<Outcome>> = outcomes.into_iter().map(Some).collect();
@@ -232,7 +232,7 @@ mod tests {
         let outcomes =
             vec![answer(10), answer(5_000), answer(20), answer(9_000), Err(Rejection::Malformed("x".repeat(50)))];
         for (bytes_max, kept) in [(20_000, [0, 1, 2, 3, 4].as_slice()), (10_000, &[0, 1, 2, 4]), (2_000, &[0, 2, 4])] {
-            let carried = carried_back(outcomes.clone(), bytes_max);
+            let carried = outcomes_that_fit(outcomes.clone(), bytes_max);
             assert_eq!(carried.len(), outcomes.len());
             for (at, (carried, outcome)) in carried.iter().zip(&outcomes).enumerate() {
                 assert_eq!(carried.as_ref(), kept.contains(&at).then_some(outcome), "{at} in {bytes_max}");

@@ -1,8 +1,7 @@
-//! Reading back what was committed, for the archive, and keeping the log until it is archived.
+//! Reads committed entries for the archive, and retains the log until it is archived.
 //!
-//! Guarantees: entries come in order, without a gap, and only those that are applied here, so that none of them is ever
-//! taken back; a log that does not continue what the caller has is an error, never passed over. Leaves out: where they go
-//! (`backup`), and for how long the log is worth keeping (`retention`).
+//! Entries are returned in order and without gaps, and only once they are applied locally. If the log does not continue
+//! from the caller's position, that is an error.
 
 use openraft::EntryPayload;
 
@@ -79,8 +78,15 @@ impl RaftNode {
 
     /// The last entry that was removed from the log.
     #[must_use]
-    pub fn log_begins_behind(&self) -> Option<LogPosition> {
+    pub fn log_starts_after(&self) -> Option<LogPosition> {
         self.0.log.purged()
+    }
+
+    /// Former name of [`Self::log_starts_after`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn log_begins_behind(&self) -> Option<LogPosition> {
+        self.log_starts_after()
     }
 
     /// Bytes of entries that were written to the log in this life.
@@ -91,8 +97,14 @@ impl RaftNode {
 
     /// Has the log behind this index kept for the archive, up to a bound; `None` if nothing is to be archived. A node that
     /// was not told yet keeps all, up to that bound.
+    pub fn retain_log_after(&self, archived: Option<LogIndex>) {
+        self.0.log.retain_after(archived.map(LogIndex::get));
+    }
+
+    /// Former name of [`Self::retain_log_after`].
+    #[doc(hidden)]
     pub fn keep_log_behind(&self, archived: Option<LogIndex>) {
-        self.0.log.keep_behind(archived.map(LogIndex::get));
+        self.retain_log_after(archived);
     }
 }
 

@@ -1,12 +1,12 @@
-//! Several consensus nodes in one process over a switchboard whose links the tests cut, slow and hold.
+//! Test cluster of several Raft nodes in one process, with links that tests can cut, delay and hold.
 //!
-//! Property: whatever happens to links and leaders, a command is answered truthfully within its deadline, a read sees what
-//! was acknowledged before it, a follower that is too far behind is brought up by a snapshot, and nothing stays stuck.
-//! Method: real time, real stores in temporary directories, memory transport with a gate before each member.
+//! The tests check that a command gets a truthful result within its deadline, that a read sees earlier acknowledged
+//! writes, that a lagging follower catches up from a snapshot, and that nothing hangs. They use real time, real stores
+//! and the in-memory transport.
 
 mod committed;
+mod delayed_responses;
 mod elections;
-mod held_back;
 mod idle;
 mod proposing;
 mod quorum;
@@ -230,7 +230,7 @@ impl Cluster {
             me: NodeId::new(me),
             book: AddressBook::default(),
             zone: address(me).into(),
-            packer: Packer::default(),
+            packer: MessageCompressor::default(),
             clocks: Clocks::default(),
         }
     }
@@ -244,7 +244,7 @@ impl Cluster {
         drop(LogStore::open(&config.data_dir.join("log"), config.log.clone()).unwrap());
         let node = RaftNode::open(&config, identity, &Metrics::new(), Fatal::default()).await.unwrap();
         // Nothing is archived here.
-        node.keep_log_behind(None);
+        node.retain_log_after(None);
         let gate = Gate {
             inner: node.handler(),
             held: latest_value::Sender::new(None),

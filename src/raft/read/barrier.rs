@@ -1,15 +1,18 @@
-//! Read barriers: up to which entry a linearizable read must be applied, proven by a quorum after the read began.
+//! Read barriers: the log index that a node must apply before it serves a linearizable read.
 //!
-//! The ReadIndex protocol (Ongaro's thesis §6.4): the leader notes its commit index, confirms with a quorum that it still
-//! leads, and the reader waits until it has applied that far. Barriers coalesce: while one round is on its way, everybody
-//! who arrives waits for the next one, which starts after all of them did. Where members are far from each other, the next one
-//! starts a part of a round trip later, before the last has ended. A follower asks the leader and reads locally; the
-//! confirmation it gathers itself, so that both take one round trip (`standing`), or leaves to the leader. A leader asks
-//! openraft, or where members are far from each other the members themselves.
+//! This is ReadIndex (Ongaro's thesis §6.4). The leader notes its commit index and confirms its leadership with a
+//! quorum. The reader then waits until it has applied that index.
 //!
-//! Staleness is proven without comparing clocks: data applied up to a read index is at least as new as the moment the
-//! request for it was *sent*, on this node's own monotonic clock. Guarantees: a barrier was sent after it was asked for.
-//! Leaves out: leases; reads never rely on clocks agreeing.
+//! Reads share barriers. A read that arrives during a round waits for the next one, so its round always starts after
+//! the read did. On a high-latency network, the next round starts a fraction of a round trip later, before the last has
+//! ended.
+//!
+//! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
+//! trip (`confirmation`), or leaves that to the leader. A leader asks openraft, or on a high-latency network the
+//! members directly.
+//!
+//! Staleness is bounded without comparing clocks. Data applied up to a read index is at least as new as the moment when
+//! the request for it was *sent*, on this node's monotonic clock. There are no read leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::confirmation::Witnesses;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::batching::gather;
+use crate::raft::batching::let_batch_fill;
 use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
@@ -230,7 +233,7 @@ impl ReadIndexSource {
                 ReadIndexRefusal::NoQuorum => BarrierError::NoQuorum,
             }),
             Leader::Other(id, member) => {
-                if let Some(index) = self.witnessed(id, Some(&member), Witnesses::Needed).await? {
+                if let Some(index) = self.confirm_leadership(id, Some(&member), Witnesses::Needed).await? {
                     return Ok(index);
                 }
                 let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -292,7 +295,7 @@ impl BarrierLoop {
                     () = tokio::time::sleep_until(next_at), if rests => {}
                     first = self.waiting.recv(), if !rests && rounds.len() < rounds_max => {
                         let Some(first) = first else { return };
-                        gather(served).await;
+                        let_batch_fill(served).await;
                         let mut readers = vec![first];
                         while let Ok(reader) = self.waiting.try_recv() {
                             readers.push(reader);

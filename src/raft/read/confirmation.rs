@@ -1,20 +1,20 @@
-//! Read indexes of followers in one round trip: the follower itself gathers the proof that the leader still leads.
+//! Leadership confirmation for ReadIndex, collected by the follower so that its reads take one round trip.
 //!
-//! A leader that is asked for a read index asks a quorum whether it still leads, so that its answer comes two round trips
-//! after the question. But the follower can ask for both at once: the leader how far it has committed, and as many voters as
-//! make a quorum whom they follow. Its own word is one of them, so that with three voters the leader alone is asked.
+//! If the leader confirmed its leadership itself, a follower's read would take two round trips. Instead, the follower
+//! asks the leader for its commit index and, in parallel, a quorum of voters for their votes. Its own vote counts, so
+//! with three voters it asks only the leader.
 //!
-//! Why that is enough (Raft's own reason, Ongaro's thesis §6.4, with the question sent by another): let the read begin at t.
-//! Each voter of a quorum has said, from a look at its vote later than t, that it had voted for nobody after this leader.
-//! Whoever leads next needs a vote of one of them, which that voter can only have given after its look. So nobody else had
-//! won an election by t, and all that was acknowledged by then is in what this leader, at a look later than t, called
-//! committed; an entry of its own among it says that it knows the commits of its predecessors. The quorum is counted in the
-//! members that the leader goes by at that look, as it would count itself.
+//! This is safe for the reason in Ongaro's thesis §6.4. Let the read begin at time t:
 //!
-//! A leader whose members are far away proves its own reads in the same way, and has no other one.
+//! 1. After t, each voter of a quorum reported that it had voted for no later leader.
+//! 2. A later leader needs a vote from one of them, so no other member had won an election by t.
+//! 3. Every write acknowledged by t is therefore covered by the commit index that the leader reported after t.
 //!
-//! Guarantees: what can't be proven in this way is left to the leader, which asks until it is or its time is over; never
-//! guessed. Leaves out: readers that wait (`read_barrier`).
+//! That index must include an entry of the leader's own, which shows that it knows its predecessors' commits. The
+//! quorum is counted in the membership that the leader used at that moment.
+//!
+//! If this fails, the follower leaves the confirmation to the leader, which retries until its deadline. On a
+//! high-latency network, a leader confirms its own reads only in this way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use openraft::error::Fatal;
 
 use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
 use crate::clock;
-use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response, Standing};
+use crate::raft::replication::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
 use crate::raft::replication::network::{PeerError, unexpected};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
@@ -52,18 +52,18 @@ const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 /// Where this node stands, between the call and its return: asked of Raft's own task, because what is published for others
 /// to read may be older than the call.
-pub(in crate::raft) async fn standing(
+pub(in crate::raft) async fn leadership_status(
     raft: &openraft::Raft<TypeConfig, StateStore>,
-) -> Result<(Standing, Arc<StoredMembership>), Fatal<TypeConfig>> {
+) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
     raft.with_raft_state(|state: &RaftState<TypeConfig>| {
         let membership = state.membership_state.effective();
-        let standing = Standing {
+        let status = LeadershipStatus {
             vote: *state.vote_ref(),
             leads: state.server_state.is_leader(),
             committed: state.local_committed().copied(),
             membership: *membership.log_id(),
         };
-        (standing, membership.clone())
+        (status, membership.clone())
     })
     .await
 }
@@ -74,7 +74,7 @@ impl ReadIndexSource {
         let asking = async {
             let mut whom = Witnesses::Needed;
             loop {
-                match self.witnessed(self.peers.me, None, whom).await {
+                match self.confirm_leadership(self.peers.me, None, whom).await {
                     Ok(Some(index)) => return Ok(index),
                     Ok(None) => {}
                     Err(_) => return Err(ReadIndexRefusal::NotLeader(self.leadership.leader().id())),
@@ -88,13 +88,13 @@ impl ReadIndexSource {
 
     /// A read index of the leader that a quorum has confirmed to this node; `None` where that can't be had in this way.
     /// Without a member the leader is this node.
-    pub(in crate::raft) async fn witnessed(
+    pub(in crate::raft) async fn confirm_leadership(
         &self,
         leader: NodeId,
         member: Option<&Member>,
         whom: Witnesses,
     ) -> Result<Option<LogIndex>, BarrierError> {
-        let Ok((own, membership)) = standing(&self.raft).await else { return Err(BarrierError::Stopping) };
+        let Ok((own, membership)) = leadership_status(&self.raft).await else { return Err(BarrierError::Stopping) };
         let me = self.peers.me;
         let configs = membership.membership().get_joint_config();
         let is_quorum = |confirmed: &BTreeSet<NodeId>| {
@@ -102,12 +102,12 @@ impl ReadIndexSource {
         };
         let witnesses = self.witnesses(leader, &membership, whom, is_quorum);
         let mut others: FuturesUnordered<_> =
-            witnesses.iter().map(|(id, member)| async move { (*id, self.standing_of(*id, member).await) }).collect();
+            witnesses.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();
         let began = clock::now();
         let mut heard = vec![(me, own.vote.leader_id)];
         let mut leaders_answer = std::pin::pin!(async {
             match member {
-                Some(member) => self.standing_of(leader, member).await,
+                Some(member) => self.status_of(leader, member).await,
                 None => Ok(own),
             }
         });
@@ -115,12 +115,12 @@ impl ReadIndexSource {
             tokio::select! {
                 biased;
                 answer = &mut leaders_answer => break answer,
-                Some((id, Ok(standing))) = others.next() => heard.push((id, standing.vote.leader_id)),
+                Some((id, Ok(status))) = others.next() => heard.push((id, status.vote.leader_id)),
             }
         };
         let of_leader = match of_leader {
             // Who has voted for a newer one knows better.
-            Ok(standing) if standing.leads && standing.vote.leader_id >= own.vote.leader_id => standing,
+            Ok(status) if status.leads && status.vote.leader_id >= own.vote.leader_id => status,
             // An older program, perhaps.
             Err(PeerError::Refused(_)) => return Ok(None),
             Ok(_) | Err(_) => return Err(BarrierError::NoLeader),
@@ -138,7 +138,7 @@ impl ReadIndexSource {
         };
         while !is_quorum(&confirmed) {
             match tokio::time::timeout_at(began + patience, others.next()).await {
-                Ok(Some((id, Ok(standing)))) if standing.vote.leader_id == reign => confirmed.insert(id),
+                Ok(Some((id, Ok(status)))) if status.vote.leader_id == reign => confirmed.insert(id),
                 Ok(Some(_)) => false,
                 Ok(None) | Err(_) => return Ok(None),
             };
@@ -179,10 +179,10 @@ impl ReadIndexSource {
         others
     }
 
-    async fn standing_of(&self, id: NodeId, member: &Member) -> Result<Standing, PeerError> {
-        let answer = self.peers.call(id, member, Channel::Heartbeat, &Request::Standing, self.timeout());
+    async fn status_of(&self, id: NodeId, member: &Member) -> Result<LeadershipStatus, PeerError> {
+        let answer = self.peers.call(id, member, Channel::Heartbeat, &Request::LeadershipStatus, self.timeout());
         match answer.await? {
-            Response::Standing(standing) => Ok(standing),
+            Response::LeadershipStatus(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }

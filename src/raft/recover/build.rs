@@ -1,10 +1,11 @@
-//! Makes log, snapshot and engine of the new cluster's only member.
+//! Builds the log, the snapshot and the state store of the recovered cluster's only member.
 //!
-//! The engine in which the state is built is the one that the member begins with, and the snapshot grows beside it: what is
-//! loaded is taken over as it is, and what is applied is added at the end, while the engine takes it, too. Guarantees: on
-//! return everything is on disk, the snapshot was read back, and the engine says that it is at the snapshot's last entry
-//! (otherwise the member's start would not use it); after an error the folder is of no use.
-//! Leaves out: choosing the folder, and bringing it into its place (`node::recover`).
+//! The state is built in the engine that the member will start with. The snapshot is written at the same time: loaded
+//! records are copied, and applied records are appended.
+//!
+//! On success, everything is on disk and the snapshot has been verified. The engine's applied marker equals the
+//! snapshot's last entry, or startup would not use the engine. After an error, the directory is unusable.
+//! `node::recover` moves it into place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -14,11 +15,11 @@ use std::thread;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::source::{Opened, blocking, unreadable};
-use super::{Founder, Raise, RecoverError, Recovered, Survey};
+use super::source::{OpenSource, blocking, unreadable};
+use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
-use crate::raft::store::generations::EngineHome;
+use crate::raft::store::generations::Generations;
 use crate::raft::store::membership::{decode_membership, encode_membership};
 use crate::raft::store::snapshot_store::file_name;
 use crate::raft::store::startup::load_from;
@@ -48,12 +49,12 @@ const ENGINE_CACHE_BYTES: usize = 64 * 1024 * 1024;
 /// [`RecoverError`]. The source is as it was.
 pub async fn recover(
     survey: &Survey,
-    founder: &Founder,
+    founder: &InitialMember,
     skipped: u64,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let source = Opened::open(&survey.source, config.clone()).await?;
+    let source = OpenSource::open(&survey.source, config.clone()).await?;
     if source.last != survey.last {
         return Err(RecoverError::Changed);
     }
@@ -61,7 +62,7 @@ pub async fn recover(
     source.each_entry(|entry| replay(&mut machine, entry)).await?;
     drop(source);
     let position = LogPosition { term: survey.term.next(), leader: founder.id, index: survey.last.index.next() };
-    establish(machine, draft, position, founder, Raise::By(skipped), into, config).await
+    establish(machine, draft, position, founder, RevisionBump::By(skipped), into, config).await
 }
 
 /// Where the engine of a member must be built that is made in the folder `into`: in there. The folder around it is made.
@@ -71,7 +72,7 @@ pub async fn recover(
 pub fn first_engine(into: &Path) -> Result<PathBuf, RecoverError> {
     let folder = into.join(ENGINES);
     fs::create_dir(&folder).map_err(RecoverError::io("create", &folder))?;
-    Ok(EngineHome::first_in(&folder))
+    Ok(Generations::first_in(&folder))
 }
 
 /// Begins the snapshot of a member that is made in the folder `into`: for the records that the state begins with.
@@ -94,11 +95,11 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 ///
 /// # Errors
 /// [`RecoverError`].
-pub async fn found(
+pub async fn create_cluster(
     machine: StateMachine,
     draft: Draft,
-    founder: &Founder,
-    raise: Raise,
+    founder: &InitialMember,
+    raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
@@ -112,8 +113,8 @@ async fn establish(
     mut machine: StateMachine,
     draft: Draft,
     position: LogPosition,
-    founder: &Founder,
-    raise: Raise,
+    founder: &InitialMember,
+    raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
@@ -155,8 +156,8 @@ fn joined<T>(thread: thread::Result<T>) -> T {
 }
 
 /// The state that the source begins with, and the snapshot that has its records.
-async fn begin(source: &Opened, into: &Path) -> Result<(StateMachine, Draft), RecoverError> {
-    let (home, mut draft) = (EngineHome::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
+async fn begin(source: &OpenSource, into: &Path) -> Result<(StateMachine, Draft), RecoverError> {
+    let (home, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
         let config = StateConfig::default();
@@ -196,7 +197,7 @@ fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> 
 }
 
 /// Who founds the cluster from a copy of the old one's data stands where the member of its name stood, unless told otherwise.
-fn with_old_place(founder: &Founder, machine: &StateMachine) -> Founder {
+fn with_old_place(founder: &InitialMember, machine: &StateMachine) -> InitialMember {
     let mut founder = founder.clone();
     // One that can't be read tells nothing, and is replaced anyway.
     let old = decode_membership(&machine.applied().membership).unwrap_or_default();
@@ -209,17 +210,17 @@ fn with_old_place(founder: &Founder, machine: &StateMachine) -> Founder {
 }
 
 /// The membership of one voter, set by the entry at `position`.
-fn alone(founder: &Founder, position: LogPosition) -> Result<StoredMembership, RecoverError> {
+fn alone(founder: &InitialMember, position: LogPosition) -> Result<StoredMembership, RecoverError> {
     let nodes = BTreeMap::from([(founder.id, founder.member.clone())]);
     let membership = Membership::new(vec![BTreeSet::from([founder.id])], nodes)
         .map_err(|error| unreadable(position.index.get(), &error))?;
     Ok(StoredMembership::new(Some(position.into()), membership))
 }
 
-fn later(revision: Revision, raise: Raise) -> Result<Revision, RecoverError> {
+fn later(revision: Revision, raise: RevisionBump) -> Result<Revision, RecoverError> {
     let later = match raise {
-        Raise::By(skipped) => revision.get().checked_add(skipped),
-        Raise::To(later) => Some(later.max(revision).get()),
+        RevisionBump::By(skipped) => revision.get().checked_add(skipped),
+        RevisionBump::To(later) => Some(later.max(revision).get()),
     };
     let allowed = later.filter(|later| *later <= JSON_INTEGER_MAX);
     allowed.map(Revision::new).ok_or_else(|| {

@@ -1,27 +1,25 @@
-//! Founding a cluster anew out of what one member has, once the quorum of the old one is lost for good.
+//! Recovery from permanent quorum loss: creates a new single-member cluster from the data of one member.
 //!
-//! It works on the truth alone: the log and the snapshot files of a stopped member, or one snapshot file. The state engine
-//! is a checkpoint of these and is not looked at. [`survey`] reads and counts; [`recover`] makes log, snapshot and engine of
-//! the new cluster's only member, in a folder of its own:
+//! The input is the log and the snapshot files of a stopped member, or one snapshot file. The state store is only a
+//! checkpoint and is ignored. [`survey`] inspects the input. [`recover`] builds the new member's log, snapshot and
+//! state store in a separate directory:
 //!
-//! * **Every entry of the log is applied**, also those behind the committed mark: the mark lags, and an entry that is on
-//!   this disk may have been acknowledged. So writes may come to be whose callers were never told that they were done;
-//!   none that this member has goes missing.
-//! * **One entry more**, which stands in no log, sets the membership: the new member alone. Its term is above all that this
-//!   member has voted in, its index right behind the last one, so that indexes never go back. The snapshot ends with it and
-//!   the log begins behind it; the vote is the member's own of that term, not granted by anybody.
-//! * **Revisions are left out**: those that the lost entries may have had, so that no revision means two things. Watches
-//!   and compare-and-set of clients that have seen more than this member can't be fooled then. As history must not have a
-//!   hole, it is given up below the new revision (etcd's `--bump-revision --mark-compacted`).
-//! * **The cluster id is another one.** Messages, snapshots and identities of the old cluster are refused by it.
+//! - **Every log entry is applied**, even after the committed mark. The mark lags, so any entry on this disk may have
+//!   been acknowledged. Writes that were never acknowledged can therefore take effect, but none that this member has is
+//!   lost.
+//! - **One extra entry**, which is in no log, makes the new member the only member. Its term is above any that the old
+//!   member voted in, and its index follows the last one. The snapshot ends with it, and the new log starts after it.
+//!   The stored vote is the member's own, not yet granted, in that term.
+//! - **Revisions are skipped**, to cover those that lost entries may have used. A revision thus never has two meanings
+//!   for watches and compare-and-set. History must not have a gap, so it is compacted below the new revision (etcd's
+//!   `--bump-revision --mark-compacted`).
+//! - **The cluster id changes**, so that messages, snapshots and identities of the old cluster are rejected.
 //!
-//! A state that was rebuilt from the off-site archive is made into a cluster in the same way ([`found`]).
+//! [`create_cluster`] does the same for a state that was restored from the off-site archive.
 //!
-//! The log may have lost its end: it is read up to there, and the survey tells.
-//!
-//! Guarantees: the source stays as it is, but for what every start does to a log (a tail that a crash left unfinished is
-//! cut off; of a log whose end is lost it is put into a file beside it); what was made is complete, read back and synced on return.
-//! Leaves out: the identity and the exchange of the old for the new (`node::recover`), and whether it is wise (`cli`).
+//! If the log has lost its end, it is read up to there, and the survey reports the loss. The source is not modified,
+//! except that a torn tail is truncated as at any start, and the remains of a lost end are moved to a file next to the
+//! log. The result is verified and synced on return. `node::recover` writes the identity and swaps the directories.
 
 mod build;
 mod source;
@@ -39,7 +37,7 @@ use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
-pub use build::{begin_snapshot, first_engine, found, recover};
+pub use build::{begin_snapshot, create_cluster, first_engine, recover};
 pub use source::survey;
 
 /// Where the data comes from.
@@ -56,7 +54,7 @@ pub enum DataSource {
     File(PathBuf),
 }
 
-/// What there is to found a cluster anew from.
+/// Summary of the data from which a cluster can be recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survey {
     /// Where it lies.
@@ -75,9 +73,9 @@ pub struct Survey {
     /// The greatest term that was seen here.
     pub term: Term,
     /// What the log holds behind the snapshot.
-    pub logged: Counted,
+    pub logged: EntryCounts,
     /// What of that is behind the committed mark.
-    pub doubtful: Counted,
+    pub doubtful: EntryCounts,
     /// When the last command in the log was proposed, on the clock of the leader of that time; `None` if there is none
     /// behind the snapshot.
     pub last_command_at: Option<WallTime>,
@@ -107,9 +105,9 @@ pub struct SurveyedSnapshot {
     pub created_at: WallTime,
 }
 
-/// How much of the log.
+/// Number of entries and commands in a part of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct EntryCounts {
     /// Entries, those without commands among them.
     pub entries: u64,
     /// Commands of clients.
@@ -118,7 +116,7 @@ pub struct Counted {
 
 /// The only member of the new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Founder {
+pub struct InitialMember {
     /// The new cluster; never the old one.
     pub cluster: ClusterId,
     /// Its id.
@@ -127,16 +125,16 @@ pub struct Founder {
     pub member: Member,
 }
 
-/// From which revision on the new cluster counts.
+/// The revision from which the new cluster continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Raise {
+pub enum RevisionBump {
     /// So many above what the data has; with 0 history stays.
     By(u64),
     /// From this one, if the data has not passed it.
     To(Revision),
 }
 
-/// What was made.
+/// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
     /// The last entry of the new snapshot, which set the membership.
@@ -153,7 +151,7 @@ pub struct Recovered {
     pub hash: u128,
 }
 
-/// Why there is nothing to found a cluster from, or it can't be made.
+/// Why a cluster can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The log can't be opened or read, or the new one not be written.

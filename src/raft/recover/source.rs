@@ -1,14 +1,14 @@
-//! What a cluster is founded anew from: opened, checked and counted.
+//! Opens, verifies and counts the input of a recovery.
 //!
-//! Guarantees: the snapshot that is begun with was read to its end; the entries behind it continue it without a gap or a
-//! conflict, as they must when a node starts. Leaves out: applying them (`build`).
+//! The starting snapshot is read to its end. The entries after it must continue it without a gap or a conflict, as at a
+//! normal start.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use openraft::EntryPayload;
 
-use super::{Counted, DataSource, RecoverError, Survey, SurveyedSnapshot};
+use super::{DataSource, EntryCounts, RecoverError, Survey, SurveyedSnapshot};
 use crate::raft::log_store::{LogConfig, LogStore, LostEnd, READ_BYTES_MAX};
 use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
 use crate::raft::types::{Entry, Membership};
@@ -16,7 +16,7 @@ use crate::state::snapshot::{self, SnapshotError};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, WallTime};
 
 /// A source that is open.
-pub(super) struct Opened {
+pub(super) struct OpenSource {
     /// What is begun with.
     pub(super) snapshot: Option<SnapshotHandle>,
     pub(super) log: Option<LogStore>,
@@ -33,7 +33,7 @@ pub(super) struct Opened {
 /// # Errors
 /// [`RecoverError`].
 pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
-    let opened = Opened::open(&source, config).await?;
+    let opened = OpenSource::open(&source, config).await?;
     let mut committed = opened.snapshot.as_ref().and_then(|file| file.meta().position);
     let mut term = opened.last.term;
     if let Some(log) = &opened.log {
@@ -89,8 +89,8 @@ fn listed(membership: &Membership) -> Vec<(NodeId, Member, bool)> {
 #[derive(Default)]
 struct Tally {
     committed: Option<LogPosition>,
-    logged: Counted,
-    doubtful: Counted,
+    logged: EntryCounts,
+    doubtful: EntryCounts,
     last_command_at: Option<WallTime>,
     membership: Option<Membership>,
 }
@@ -108,7 +108,7 @@ impl Tally {
                 self.last_command_at = decoded.last().map(|command| command.proposed_at).or(self.last_command_at);
             }
         }
-        let one = Counted { entries: 1, commands };
+        let one = EntryCounts { entries: 1, commands };
         self.logged.add(one);
         if Some(position) > self.committed {
             self.doubtful.add(one);
@@ -117,7 +117,7 @@ impl Tally {
     }
 }
 
-impl Counted {
+impl EntryCounts {
     fn add(&mut self, more: Self) {
         self.entries += more.entries;
         self.commands += more.commands;
@@ -128,7 +128,7 @@ pub(super) fn unreadable(index: u64, error: &dyn std::fmt::Display) -> RecoverEr
     RecoverError::Entry { index, reason: format!("can't be read: {error}") }
 }
 
-impl Opened {
+impl OpenSource {
     pub(super) async fn open(source: &DataSource, config: LogConfig) -> Result<Self, RecoverError> {
         match source.clone() {
             DataSource::File(path) => {

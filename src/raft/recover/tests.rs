@@ -1,4 +1,4 @@
-//! What a stopped member has left, and the cluster that is founded from it: counted, opened, read and written.
+//! Tests of recovery: surveying a stopped member's data, then opening, reading and writing the new cluster.
 
 pub(crate) mod fixture;
 
@@ -24,8 +24,8 @@ const NEW: ClusterId = ClusterId::new(8);
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Nobody has said where it stands, but the old cluster knew.
-fn founder() -> Founder {
-    Founder { cluster: NEW, id: NodeId::new(3), member: Member { zone: String::new(), ..member(3) } }
+fn founder() -> InitialMember {
+    InitialMember { cluster: NEW, id: NodeId::new(3), member: Member { zone: String::new(), ..member(3) } }
 }
 
 async fn left(left: Left) -> TempDir {
@@ -108,8 +108,8 @@ async fn a_survey_tells_in_numbers_what_there_is() {
     assert_eq!((snapshot.position, snapshot.revision.get()), (log_id(10).into(), 10));
     assert_eq!((found.committed, found.last), (Some(log_id(17).into()), log_id(20).into()));
     assert_eq!(found.term, VOTED);
-    assert_eq!(found.logged, Counted { entries: 10, commands: 10 });
-    assert_eq!(found.doubtful, Counted { entries: 3, commands: 3 });
+    assert_eq!(found.logged, EntryCounts { entries: 10, commands: 10 });
+    assert_eq!(found.doubtful, EntryCounts { entries: 3, commands: 3 });
     assert_eq!(found.last_command_at, Some(WallTime::new(20_000)));
     assert_eq!(found.members, (1..=3).map(|id| (NodeId::new(id), member(id), true)).collect::<Vec<_>>());
 }
@@ -168,7 +168,7 @@ async fn a_snapshot_file_alone_is_enough() {
     let file = snapshot(dir.path(), OLD, 9, 3).path().to_owned();
     let found_there = survey(DataSource::File(file.clone()), LogConfig::default()).await.unwrap();
     assert_eq!((found_there.cluster, found_there.last, found_there.term), (OLD, log_id(9).into(), TERM));
-    assert_eq!((found_there.logged, found_there.last_command_at), (Counted::default(), None));
+    assert_eq!((found_there.logged, found_there.last_command_at), (EntryCounts::default(), None));
     let (into, made) = found(&found_there, 1_000).await;
     assert_eq!((made.position.term, made.position.index.get()), (TERM.next(), 10));
     serves(into.path(), &made, 9).await;
@@ -221,7 +221,7 @@ async fn a_snapshot_ahead_of_the_log_is_what_counts() {
     let dir = left(Left { last: 12, committed: 12, ..Left::default() }).await;
     snapshot(&dir.path().join("snapshots"), OLD, 15, 3);
     let survey = look(dir.path()).await.unwrap();
-    assert_eq!((survey.last, survey.logged), (log_id(15).into(), Counted::default()));
+    assert_eq!((survey.last, survey.logged), (log_id(15).into(), EntryCounts::default()));
     let (into, made) = found(&survey, 0).await;
     assert_eq!(made.position.index.get(), 16);
     serves(into.path(), &made, 15).await;

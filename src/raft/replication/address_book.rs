@@ -1,10 +1,8 @@
-//! Where the members are, as the newest membership has it.
+//! The members' peer addresses and zones, from the newest membership.
 //!
-//! openraft makes a client for each member once and keeps it when the member's address or data centre changes.
-//!
-//! Guarantees: an address or a data centre is in force as soon as the entry that sets it is in this node's log; a member that
-//! was found elsewhere is called there, until there is such an entry. Leaves out: connections (`transport`), and looking for
-//! members (`node`).
+//! openraft creates one client per member and keeps it when the address or zone changes, so clients look both up here.
+//! A change takes effect as soon as its entry is in the local log. Until then, a member that was found at a new address
+//! is called there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,23 +19,23 @@ use crate::types::{Member, NodeId};
 /// Peer addresses and data centres by member. Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct AddressBook {
-    places: Arc<RwLock<BTreeMap<NodeId, Place>>>,
-    found: Arc<RwLock<BTreeMap<NodeId, Found>>>,
+    locations: Arc<RwLock<BTreeMap<NodeId, MemberLocation>>>,
+    found: Arc<RwLock<BTreeMap<NodeId, AddressOverride>>>,
     /// The highest id that has had a vote since this node was started. Learners don't count: the entry that adds one may be taken
     /// back, and come again with the same id.
     newest_voter: Arc<AtomicU64>,
 }
 
-/// Where a member was found that is not where the membership has it.
-struct Found {
+/// An address at which a member was found, and the outdated one in the membership.
+struct AddressOverride {
     /// What the membership had then.
     known: String,
     peer_addr: String,
 }
 
-/// Where a member is.
+/// A member's name, peer address and zone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::raft) struct Place {
+pub(in crate::raft) struct MemberLocation {
     pub(in crate::raft) name: String,
     pub(in crate::raft) peer_addr: String,
     /// Empty if none was named.
@@ -47,7 +45,7 @@ pub(in crate::raft) struct Place {
 impl AddressBook {
     /// Where a member is reached; `None` for one that is not known.
     pub(in crate::raft) fn address(&self, id: NodeId) -> Option<String> {
-        let known = self.places.read().get(&id).map(|place| place.peer_addr.clone())?;
+        let known = self.locations.read().get(&id).map(|location| location.peer_addr.clone())?;
         let found = self.found.read();
         let found = found.get(&id).filter(|found| found.known == known).map(|found| found.peer_addr.clone());
         Some(found.unwrap_or(known))
@@ -55,8 +53,8 @@ impl AddressBook {
 
     /// A member answers at this address, and not where the membership has it.
     pub(in crate::raft) fn found_at(&self, id: NodeId, peer_addr: &str) {
-        let Some(known) = self.places.read().get(&id).map(|place| place.peer_addr.clone()) else { return };
-        let found = Found { known, peer_addr: peer_addr.to_owned() };
+        let Some(known) = self.locations.read().get(&id).map(|location| location.peer_addr.clone()) else { return };
+        let found = AddressOverride { known, peer_addr: peer_addr.to_owned() };
         if self.address(id).as_deref() != Some(peer_addr) {
             tracing::info!(member = id.get(), instead_of = found.known, peer_addr, "found a member at a new address");
             self.found.write().insert(id, found);
@@ -70,8 +68,9 @@ impl AddressBook {
         (one, one_zone): (NodeId, &str),
         (other, other_zone): (NodeId, &str),
     ) -> bool {
-        let places = self.places.read();
-        let zone = |id, otherwise| places.get(&id).map_or(otherwise, |place: &Place| place.zone.as_str());
+        let locations = self.locations.read();
+        let zone =
+            |id, otherwise| locations.get(&id).map_or(otherwise, |location: &MemberLocation| location.zone.as_str());
         let (one, other) = (zone(one, one_zone), zone(other, other_zone));
         !one.is_empty() && !other.is_empty() && one != other
     }
@@ -79,26 +78,31 @@ impl AddressBook {
     /// Why messages that say to be from member `id` can't be believed of a caller with this name in its certificate. With
     /// `may_be_new` one that is newer than the membership that is known here is: it may be the leader that tells of it. A
     /// first member is never new, nor is one that was known to vote: they were removed.
-    pub(in crate::raft) fn doubt(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
-        let places = self.places.read();
+    pub(in crate::raft) fn identity_mismatch(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
+        let locations = self.locations.read();
         let may_be_new = may_be_new && id.get() > FIRST_IDS.max(self.newest_voter.load(Ordering::Relaxed));
-        match places.get(&id) {
-            Some(place) if place.name == caller => None,
-            Some(place) => Some(format!("member {id} is {}, but the certificate belongs to {caller}", place.name)),
-            None if places.last_key_value().is_none_or(|(newest, _)| may_be_new && id > *newest) => None,
+        match locations.get(&id) {
+            Some(location) if location.name == caller => None,
+            Some(location) => {
+                Some(format!("member {id} is {}, but the certificate belongs to {caller}", location.name))
+            }
+            None if locations.last_key_value().is_none_or(|(newest, _)| may_be_new && id > *newest) => None,
             None => Some(format!("{caller} claims to be member {id}, but this node knows no such member")),
         }
     }
 
     /// Who must answer where: names by address.
     pub(in crate::raft) fn expected(&self) -> HashMap<String, String> {
-        let (places, found) = (self.places.read(), self.found.read());
+        let (locations, found) = (self.locations.read(), self.found.read());
         // While two members take each other's address, one may be known at that of the other, which is known there still.
-        let is_alone = |place: &&Place| places.values().filter(|other| other.peer_addr == place.peer_addr).count() == 1;
-        let known = places.values().filter(is_alone).map(|place| (place.peer_addr.clone(), place.name.clone()));
+        let is_alone = |location: &&MemberLocation| {
+            locations.values().filter(|other| other.peer_addr == location.peer_addr).count() == 1
+        };
+        let known =
+            locations.values().filter(is_alone).map(|location| (location.peer_addr.clone(), location.name.clone()));
         let found = found.iter().filter_map(|(id, found)| {
-            let place = places.get(id).filter(|place| place.peer_addr == found.known)?;
-            Some((found.peer_addr.clone(), place.name.clone()))
+            let location = locations.get(id).filter(|location| location.peer_addr == found.known)?;
+            Some((found.peer_addr.clone(), location.name.clone()))
         });
         // Whoever was found at an address is there, and not the one that the membership has there.
         known.chain(found).collect()
@@ -116,10 +120,10 @@ impl AddressBook {
             let roster = leadership.roster();
             self.newest_voter.fetch_max(roster.voters.last().map_or(0, |id| id.get()), Ordering::Relaxed);
             let members = roster.members.into_iter();
-            let place = |(id, member): (_, Member)| {
-                (id, Place { name: member.name, peer_addr: member.peer_addr, zone: member.zone })
+            let location = |(id, member): (_, Member)| {
+                (id, MemberLocation { name: member.name, peer_addr: member.peer_addr, zone: member.zone })
             };
-            if self.set(members.map(place).collect()) {
+            if self.set(members.map(location).collect()) {
                 transport.expect(self.expected());
             }
             if shutdown.run_until_cancelled(changes.changed()).await.is_none() {
@@ -129,10 +133,10 @@ impl AddressBook {
     }
 
     /// Whether it was another one before.
-    pub(in crate::raft) fn set(&self, new: BTreeMap<NodeId, Place>) -> bool {
-        let changes = *self.places.read() != new;
+    pub(in crate::raft) fn set(&self, new: BTreeMap<NodeId, MemberLocation>) -> bool {
+        let changes = *self.locations.read() != new;
         if changes {
-            *self.places.write() = new;
+            *self.locations.write() = new;
         }
         changes
     }
@@ -145,11 +149,14 @@ mod tests {
     #[test]
     fn only_members_and_newer_ones_are_believed() {
         let (book, id) = (AddressBook::default(), NodeId::new);
-        assert_eq!(book.doubt(id(3), "n3", false), None, "nobody is known yet");
-        let place = |name: &str| Place { name: name.into(), ..Place::default() };
-        book.set(BTreeMap::from([(id(1), place("n1")), (id(1_007), place("n4"))]));
-        assert_eq!((book.doubt(id(1), "n1", false), book.doubt(id(1_009), "n5", true)), (None, None));
-        let why = |member, caller, may_be_new| book.doubt(id(member), caller, may_be_new).unwrap();
+        assert_eq!(book.identity_mismatch(id(3), "n3", false), None, "nobody is known yet");
+        let location = |name: &str| MemberLocation { name: name.into(), ..MemberLocation::default() };
+        book.set(BTreeMap::from([(id(1), location("n1")), (id(1_007), location("n4"))]));
+        assert_eq!(
+            (book.identity_mismatch(id(1), "n1", false), book.identity_mismatch(id(1_009), "n5", true)),
+            (None, None)
+        );
+        let why = |member, caller, may_be_new| book.identity_mismatch(id(member), caller, may_be_new).unwrap();
         assert_eq!(why(1, "n4", true), "member 1 is n1, but the certificate belongs to n4");
         assert_eq!(why(2, "n2", true), "n2 claims to be member 2, but this node knows no such member");
         assert_eq!(why(1_009, "n5", false), "n5 claims to be member 1009, but this node knows no such member");
@@ -159,7 +166,7 @@ mod tests {
     fn a_member_is_called_where_it_was_found_until_the_membership_has_it_elsewhere() {
         let (book, id) = (AddressBook::default(), NodeId::new(2));
         let set = |address: &str| {
-            book.set(BTreeMap::from([(id, Place { peer_addr: address.into(), ..Place::default() })]));
+            book.set(BTreeMap::from([(id, MemberLocation { peer_addr: address.into(), ..MemberLocation::default() })]));
         };
         book.found_at(id, "b:1");
         assert_eq!(book.address(id), None, "nobody knows it");
@@ -174,16 +181,19 @@ mod tests {
     #[test]
     fn whoever_was_found_at_an_address_is_expected_there() {
         let (book, id) = (AddressBook::default(), NodeId::new);
-        let place =
-            |name: &str, address: &str| Place { name: name.into(), peer_addr: address.into(), ..Place::default() };
-        book.set(BTreeMap::from([(id(1), place("n1", "a:1")), (id(2), place("n2", "b:1"))]));
+        let location = |name: &str, address: &str| MemberLocation {
+            name: name.into(),
+            peer_addr: address.into(),
+            ..MemberLocation::default()
+        };
+        book.set(BTreeMap::from([(id(1), location("n1", "a:1")), (id(2), location("n2", "b:1"))]));
         let expected =
             |pairs: [(&str, &str); 2]| HashMap::from(pairs.map(|(at, name)| (at.to_owned(), name.to_owned())));
         assert_eq!(book.expected(), expected([("a:1", "n1"), ("b:1", "n2")]));
         book.found_at(id(1), "b:1");
         book.found_at(id(2), "a:1");
         assert_eq!(book.expected(), expected([("a:1", "n2"), ("b:1", "n1")]));
-        book.set(BTreeMap::from([(id(1), place("n1", "c:1")), (id(2), place("n2", "c:1"))]));
+        book.set(BTreeMap::from([(id(1), location("n1", "c:1")), (id(2), location("n2", "c:1"))]));
         assert_eq!(book.expected(), HashMap::new(), "either may be there");
     }
 }

@@ -1,11 +1,11 @@
-//! Appends without entries, which only tell a member what is committed: left out where the next entries will tell it.
+//! Coalesces commit notices: empty appends that only carry the commit index.
 //!
-//! openraft sends one behind each round, and the next round waits for its answer: half of all calls of a busy leader. While rounds
-//! follow each other closely, such a notice waits for the next append, which then goes in its place.
+//! openraft sends one after each round, and the next round waits for its response. These are half of all calls of a
+//! busy leader. While rounds follow each other closely, a notice is delayed, and the next append replaces it.
 //!
-//! Guarantees: entries never wait; nor does a notice behind a pause, or one that a member needs for a read; no other waits longer than
-//! [`WAIT`] and a tick of the timer. What is handed on is always the last that openraft made, so that an answer never counts for a later
-//! request than its own. Leaves out: members that are far away, where nothing waits for an answer (`pipeline`).
+//! Entries are never delayed. Nor is a notice that follows an idle period, or one that a member needs for a read. Other
+//! notices wait at most [`WAIT`] plus one timer tick. The request that is sent is always openraft's latest, so a
+//! response never counts for a later request than its own. Pipelined members (`pipeline`) do not use this.
 
 use std::time::Duration;
 
@@ -35,17 +35,17 @@ impl CommitNotices {
     }
 
     /// The appends to one member, without the notices that others make needless.
-    pub(in crate::raft) fn thin_out<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
+    pub(in crate::raft) fn coalesce<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
         let thinning =
-            Thinning { appends: appends.fuse(), awaited: self.0.subscribe(), told: 0, noticed: None, close: 0 };
+            Coalescer { appends: appends.fuse(), awaited: self.0.subscribe(), told: 0, noticed: None, close: 0 };
         stream::unfold(thinning, |mut thinning| async move { Some((thinning.next().await?, thinning)) }).boxed()
     }
 }
 
-struct Thinning<S> {
+struct Coalescer<S> {
     appends: stream::Fuse<S>,
     awaited: latest_value::Receiver<u64>,
     /// The last entry that the member was told to be committed.
@@ -56,7 +56,7 @@ struct Thinning<S> {
     close: u32,
 }
 
-impl<S: Stream<Item = Append> + Unpin> Thinning<S> {
+impl<S: Stream<Item = Append> + Unpin> Coalescer<S> {
     async fn next(&mut self) -> Option<Append> {
         let mut append = self.appends.next().await?;
         while append.entries.is_empty() {
@@ -101,7 +101,7 @@ mod tests {
         /// Behind rounds that followed each other at once, none of whose notices waited; one of entry 100 does.
         fn busy() -> Self {
             let (notices, (made, appends)) = (CommitNotices::default(), unbounded());
-            let mut link = Self { sent: notices.thin_out(appends), notices, made };
+            let mut link = Self { sent: notices.coalesce(appends), notices, made };
             for (committed, entries) in (1..=u64::from(CLOSE_ROUNDS)).flat_map(|round| [(round, 0), (round, 1)]) {
                 assert_eq!(link.make(committed, entries), Some((committed, entries)));
             }

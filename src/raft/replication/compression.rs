@@ -1,12 +1,13 @@
-//! Messages made smaller for the way to another data centre.
+//! Compresses messages to members in other zones.
 //!
-//! Guarantees: a message is packed only where that makes it smaller, and comes out as it went in; large ones are packed and
-//! unpacked off the threads that serve; what unpacking takes in memory is bounded by what the message says before
-//! anything is allocated, that by [`FRAME_BYTES_MAX`], and all that is unpacked at a time by [`UNPACKED_BYTES_MAX`]. A message
-//! that is not packed passes without a wait or a copy. Leaves out: which messages are worth it (`network`).
+//! A message is compressed only if that makes it smaller. Other messages pass without a wait or a copy. Large messages
+//! are processed off the serving threads.
 //!
-//! What it brings for records of JSON, of about 230 bytes with random numbers and names in them, and costs (zstd 1.5.4 and
-//! its own benchmark, one core of a busy machine of two):
+//! A message declares its decompressed size before anything is allocated. That size is limited by [`FRAME_BYTES_MAX`],
+//! and all concurrent decompressions by [`UNPACKED_BYTES_MAX`].
+//!
+//! Measured with the benchmark of zstd 1.5.4, on one core of a busy two-core machine, for JSON records of about 230
+//! bytes with random numbers and names:
 //!
 //! | commands | bytes | smaller by | packing | unpacking |
 //! |---|---|---|---|---|
@@ -54,15 +55,15 @@ const SPARE_MAX: usize = 4;
 /// The size of the message as it was, behind the head of a packed one, little-endian.
 const SIZE_BYTES: usize = 4;
 
-/// What packing brings and costs.
+/// Savings and CPU time of compression.
 #[derive(Debug, Clone, Default)]
-pub(in crate::raft) struct PackingMetrics {
+pub(in crate::raft) struct CompressionMetrics {
     plain: Counter,
     packed: Counter,
     seconds: Counter<f64, AtomicU64>,
 }
 
-impl PackingMetrics {
+impl CompressionMetrics {
     /// New figures, shown by `registry`.
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
@@ -78,13 +79,13 @@ impl PackingMetrics {
 
 /// Packs messages. Clones share what they keep.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct Packer {
+pub(in crate::raft) struct MessageCompressor {
     spare: Arc<Mutex<Vec<Compressor<'static>>>>,
-    metrics: PackingMetrics,
+    metrics: CompressionMetrics,
 }
 
-impl Packer {
-    pub(in crate::raft) fn new(metrics: PackingMetrics) -> Self {
+impl MessageCompressor {
+    pub(in crate::raft) fn new(metrics: CompressionMetrics) -> Self {
         Self { spare: Arc::default(), metrics }
     }
 
@@ -132,30 +133,30 @@ impl Packer {
 
 /// Unpacks messages. Clones share the room.
 #[derive(Clone)]
-pub(in crate::raft) struct Unpacker {
+pub(in crate::raft) struct MessageDecompressor {
     room: Arc<Semaphore>,
 }
 
-impl Default for Unpacker {
+impl Default for MessageDecompressor {
     fn default() -> Self {
         Self { room: Arc::new(Semaphore::new(UNPACKED_BYTES_MAX)) }
     }
 }
 
 /// A message as it was before it was packed. The room it takes is free once this is dropped.
-pub(in crate::raft) struct Unpacked {
+pub(in crate::raft) struct Decompressed {
     pub(in crate::raft) message: Bytes,
     _room: Option<OwnedSemaphorePermit>,
 }
 
-impl Unpacker {
+impl MessageDecompressor {
     /// The message as it was before it was packed, if it was.
     ///
     /// # Errors
     /// [`MessageError::Malformed`] if it was packed and can't be unpacked.
-    pub(in crate::raft) async fn unpack(&self, message: Bytes) -> Result<Unpacked, MessageError> {
+    pub(in crate::raft) async fn unpack(&self, message: Bytes) -> Result<Decompressed, MessageError> {
         if form(&message) != Some(Form::Zstd) {
-            return Ok(Unpacked { message, _room: None });
+            return Ok(Decompressed { message, _room: None });
         }
         let malformed = |what: String| MessageError::Malformed(format!("can't be decompressed: {what}"));
         let size = message.get(HEAD_BYTES..).and_then(|rest| rest.first_chunk::<SIZE_BYTES>());
@@ -173,7 +174,7 @@ impl Unpacker {
             host::blocking(work).await.unwrap_or_else(|error| Err(error.into()))
         };
         let message = done.map_err(|error| malformed(error.to_string()))?;
-        Ok(Unpacked { message, _room: Some(room) })
+        Ok(Decompressed { message, _room: Some(room) })
     }
 }
 
@@ -203,9 +204,9 @@ mod tests {
     }
 
     async fn round_trip(plain: &Bytes) -> (usize, Bytes) {
-        let packed = Packer::default().pack(plain.clone()).await;
+        let packed = MessageCompressor::default().pack(plain.clone()).await;
         let len = packed.len();
-        (len, Unpacker::default().unpack(packed).await.unwrap().message)
+        (len, MessageDecompressor::default().unpack(packed).await.unwrap().message)
     }
 
     #[tokio::test]
@@ -232,13 +233,13 @@ mod tests {
         );
         let (sent, back) = round_trip(&noise).await;
         assert_eq!((sent, &back), (noise.len(), &noise));
-        let twice = Packer::default();
+        let twice = MessageCompressor::default();
         let packed = twice.pack(text(50_000)).await;
         assert_eq!(twice.pack(packed.clone()).await, packed, "once is enough");
     }
 
     async fn refusal(message: Bytes) -> String {
-        Unpacker::default().unpack(message).await.err().expect("it is refused").to_string()
+        MessageDecompressor::default().unpack(message).await.err().expect("it is refused").to_string()
     }
 
     fn packed_as(size: u32, frame: &[u8]) -> Bytes {
@@ -258,8 +259,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_unpacked_at_a_time_is_bounded() {
-        let unpacker = Unpacker::default();
-        let large = Packer::default().pack(text(FRAME_BYTES_MAX - HEAD_BYTES)).await;
+        let unpacker = MessageDecompressor::default();
+        let large = MessageCompressor::default().pack(text(FRAME_BYTES_MAX - HEAD_BYTES)).await;
         let first = unpacker.unpack(large.clone()).await.unwrap();
         let second = unpacker.unpack(large.clone()).await.unwrap();
         let mut third = Box::pin(unpacker.unpack(large));
@@ -274,7 +275,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let _ = runtime.block_on(Unpacker::default().unpack(packed_as(64, &bytes)));
+            let _ = runtime.block_on(MessageDecompressor::default().unpack(packed_as(64, &bytes)));
         }
     }
 

@@ -1,11 +1,12 @@
-//! Members that have forgotten what they had acknowledged: their disk lied, or was set back to an earlier copy.
+//! Detects members that have lost acknowledged entries, because their disk ignored an fsync or was reverted to an
+//! earlier copy.
 //!
-//! A member that finds out itself does not start (`log_store::end_mark`). Of one that can't, the leader learns when it says of
-//! an entry that it does not have it, although it had acknowledged it, or one behind it, before it was asked. openraft then
-//! sends again what is missing (`allow_log_reversion`) and only whispers; but somebody has to look at that disk.
+//! A member that detects this itself does not start (`log_store::end_mark`). Otherwise the leader notices when the
+//! member lacks an entry that it had already acknowledged. openraft resends the entries (`allow_log_reversion`) and
+//! barely logs it, but an operator must check that disk.
 //!
-//! Guarantees: nobody is told of wrongly: only what was acknowledged to this leader in this term, before the question was sent,
-//! counts; each is told once. Leaves out: what was acknowledged to earlier leaders, which nobody notes, and acting on it.
+//! There are no false reports: only acknowledgements to this leader, in this term and before the append was sent,
+//! count. Each member is logged once.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +19,9 @@ use crate::clock;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::types::{LogIndex, NodeId, WallTime};
 
-/// A member that has forgotten something.
+/// A member that has lost entries which it had acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Forgetful {
+pub struct LostEntries {
     /// Which member.
     pub id: NodeId,
     /// The last entry that it had acknowledged.
@@ -31,18 +32,18 @@ pub struct Forgetful {
     pub since: WallTime,
 }
 
-/// What each member has acknowledged to this leader, and who has forgotten some of it.
+/// What each member has acknowledged to this leader, and which members have lost some of it.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Acknowledged {
+pub(in crate::raft) struct AckTracker {
     /// To whom, and up to where.
     upto: Mutex<BTreeMap<NodeId, (Vote, LogId)>>,
-    forgetful: Mutex<BTreeMap<NodeId, Forgetful>>,
+    lost_entries: Mutex<BTreeMap<NodeId, LostEntries>>,
     found: Counter,
 }
 
 /// An append that is about to be sent.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::raft) struct Question {
+pub(in crate::raft) struct PendingAppend {
     to: NodeId,
     vote: Vote,
     prev: Option<LogId>,
@@ -51,7 +52,7 @@ pub(in crate::raft) struct Question {
     known: Option<LogId>,
 }
 
-impl Acknowledged {
+impl AckTracker {
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let this = Self::default();
         let help = "Times a member was found to have lost entries that it had acknowledged to this node";
@@ -60,14 +61,20 @@ impl Acknowledged {
     }
 
     /// To be called before it is sent: `last` is the last entry that it carries, or `prev` if it carries none.
-    pub(in crate::raft) fn ask(&self, to: NodeId, vote: Vote, prev: Option<LogId>, last: Option<LogId>) -> Question {
+    pub(in crate::raft) fn ask(
+        &self,
+        to: NodeId,
+        vote: Vote,
+        prev: Option<LogId>,
+        last: Option<LogId>,
+    ) -> PendingAppend {
         let known = self.upto.lock().get(&to).filter(|(of, _)| *of == vote).map(|(_, upto)| *upto);
-        Question { to, vote, prev, last, known }
+        PendingAppend { to, vote, prev, last, known }
     }
 
     /// What the member has answered.
-    pub(in crate::raft) fn answered(&self, question: &Question, answer: &AppendEntriesResponse<TypeConfig>) {
-        let Question { to, vote, prev, last, known } = *question;
+    pub(in crate::raft) fn answered(&self, question: &PendingAppend, answer: &AppendEntriesResponse<TypeConfig>) {
+        let PendingAppend { to, vote, prev, last, known } = *question;
         let has = match answer {
             AppendEntriesResponse::Success => last,
             AppendEntriesResponse::PartialSuccess(upto) => *upto,
@@ -107,14 +114,14 @@ impl Acknowledged {
             "a member has lost entries that it had acknowledged; resending them, but its disk is unreliable: \
              replace the member"
         );
-        let mut forgetful = self.forgetful.lock();
-        let since = forgetful.get(&id).map_or_else(clock::wall, |before| before.since);
-        forgetful.insert(id, Forgetful { id, acknowledged, missing, since });
+        let mut lost_entries = self.lost_entries.lock();
+        let since = lost_entries.get(&id).map_or_else(clock::wall, |before| before.since);
+        lost_entries.insert(id, LostEntries { id, acknowledged, missing, since });
     }
 
     /// Those that were noticed in this life of this node.
-    pub(in crate::raft) fn forgetful(&self) -> Vec<Forgetful> {
-        self.forgetful.lock().values().copied().collect()
+    pub(in crate::raft) fn lost_entries(&self) -> Vec<LostEntries> {
+        self.lost_entries.lock().values().copied().collect()
     }
 }
 
@@ -136,23 +143,23 @@ mod tests {
 
     #[test]
     fn what_was_acknowledged_before_the_question_and_is_gone_is_told_once() {
-        let acknowledged = Acknowledged::default();
+        let acknowledged = AckTracker::default();
         let ask = |term, prev, last| acknowledged.ask(OTHER, vote(term), id(prev), id(last));
         let conflict = AppendEntriesResponse::Conflict;
         acknowledged.answered(&ask(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.forgetful(), [], "the end of its log is searched for");
+        assert_eq!(acknowledged.lost_entries(), [], "the end of its log is searched for");
         let early = ask(1, 7, 7);
         acknowledged.answered(&ask(1, 5, 8), &AppendEntriesResponse::Success);
         acknowledged.answered(&early, &conflict);
-        assert_eq!(acknowledged.forgetful(), [], "it did not have it when this was asked");
+        assert_eq!(acknowledged.lost_entries(), [], "it did not have it when this was asked");
         acknowledged.answered(&ask(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.forgetful(), [], "behind what it has acknowledged");
+        assert_eq!(acknowledged.lost_entries(), [], "behind what it has acknowledged");
         acknowledged.answered(&ask(2, 8, 8), &conflict);
-        assert_eq!(acknowledged.forgetful(), [], "another leader may have removed it in between");
+        assert_eq!(acknowledged.lost_entries(), [], "another leader may have removed it in between");
         let (first, second) = (ask(1, 8, 8), ask(1, 8, 9));
         acknowledged.answered(&first, &conflict);
         acknowledged.answered(&second, &conflict);
-        let told = acknowledged.forgetful();
+        let told = acknowledged.lost_entries();
         assert_eq!((told.len(), told[0].id, told[0].acknowledged.get(), told[0].missing.get()), (1, OTHER, 8, 8));
         assert_eq!(acknowledged.found.get(), 1);
         acknowledged.answered(&ask(1, 3, 3), &conflict);
@@ -161,7 +168,7 @@ mod tests {
 
     #[test]
     fn part_of_an_append_counts_as_far_as_it_was_taken() {
-        let acknowledged = Acknowledged::default();
+        let acknowledged = AckTracker::default();
         let ask = |prev, last| acknowledged.ask(OTHER, vote(1), id(prev), id(last));
         acknowledged.answered(&ask(2, 9), &AppendEntriesResponse::PartialSuccess(id(4)));
         acknowledged.answered(&ask(5, 9), &AppendEntriesResponse::Conflict);

@@ -1,11 +1,11 @@
-//! What members say to each other: an envelope that names cluster, sender and addressee, and one request or response.
+//! Raft messages between members: an envelope with cluster, sender and recipient, plus one request or response.
 //!
 //! ```text
 //! version (1) | form (1) | postcard of Envelope { cluster, from, to } and the body
 //! ```
 //!
-//! Guarantees: a message of another cluster, for another node, or of another format is refused by name and never acted on.
-//! Leaves out: connections and deadlines (`transport`), the packed form (`packing`), and what a request does (`server`).
+//! A message from another cluster, for another node, or in another format is rejected with a specific error and has no
+//! effect.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
@@ -98,7 +98,7 @@ pub(in crate::raft) enum Request {
         timeout_ms: u64,
     },
     /// Ask a member whom it follows, to prove that nobody else leads.
-    Standing,
+    LeadershipStatus,
 }
 
 /// What a snapshot transfer is about.
@@ -150,13 +150,13 @@ pub(in crate::raft) enum Response {
     Forward(Result<Vec<Option<Outcome>>, ForwardRefusal>),
     /// The addressee could not act on the message.
     Refused(String),
-    /// To [`Request::Standing`].
-    Standing(Standing),
+    /// To [`Request::LeadershipStatus`].
+    LeadershipStatus(LeadershipStatus),
 }
 
-/// Where a member stood at one moment, between the request and its answer.
+/// A member's vote and commit index at one moment between the request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::raft) struct Standing {
+pub(in crate::raft) struct LeadershipStatus {
     /// Whom it has voted for or follows.
     pub(in crate::raft) vote: Vote,
     /// Whether it is that leader itself.
@@ -425,7 +425,7 @@ mod tests {
             ("snapshot_end", Request::SnapshotEnd(offer)),
             ("read_index", Request::ReadIndex { timeout_ms: 5 }),
             ("forward", Request::Forward { commands: Bytes::from("commands"), timeout_ms: 300 }),
-            ("ask_standing", Request::Standing),
+            ("ask_standing", Request::LeadershipStatus),
         ]
     }
 
@@ -434,8 +434,8 @@ mod tests {
         let granted = VoteResponse { vote: vote(), vote_granted: true, last_log_id: Some(log_id(9)) };
         let outcome = Err(Rejection::ReplyTooLarge { limit_bytes: 8 });
         let other = Some(NodeId::new(2));
-        let standing =
-            Standing { vote: vote(), leads: true, committed: Some(log_id(300)), membership: Some(log_id(8)) };
+        let status =
+            LeadershipStatus { vote: vote(), leads: true, committed: Some(log_id(300)), membership: Some(log_id(8)) };
         vec![
             ("appended", Response::Append(AppendEntriesResponse::Success)),
             ("appended_in_part", Response::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(9))))),
@@ -454,7 +454,7 @@ mod tests {
             ("forward_not_proposed", Response::Forward(Err(ForwardRefusal::NotProposed("why".into())))),
             ("forward_unknown", Response::Forward(Err(ForwardRefusal::Unknown("why".into())))),
             ("refused", Response::Refused("why".into())),
-            ("standing", Response::Standing(standing)),
+            ("standing", Response::LeadershipStatus(status)),
         ]
     }
 

@@ -1,9 +1,8 @@
-//! openraft's calls to other members, over a [`Transport`].
+//! The RPC client with which openraft calls other members, over a [`Transport`].
 //!
-//! Guarantees: heartbeats, appends, votes and snapshots use channels of their own; a peer that can't be reached is reported
-//! as such, so that openraft backs off; pre-vote is really asked, never assumed; entries and forwarded commands are packed on
-//! their way to another zone, and only there. Leaves out: what the peer does (`server`) and how a snapshot is cut into parts
-//! (`snapshot_transfer`).
+//! Heartbeats, appends, votes and snapshots use separate channels. An unreachable peer is reported as such, so that
+//! openraft backs off. Pre-votes are really sent, never assumed. Entries and forwarded commands are compressed only
+//! between zones.
 
 use std::borrow::Cow;
 use std::future::Future;
@@ -25,12 +24,12 @@ use openraft::{AnyError, RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::address_book::AddressBook;
 use super::commit_notices::CommitNotices;
-use super::compression::Packer;
-use super::lost_entries::Acknowledged;
+use super::compression::MessageCompressor;
+use super::lost_entries::AckTracker;
 use super::messages::{Envelope, Request, Response, decode_response, encode_request};
 use super::pipeline;
-use super::rejections::Refusals;
-use super::snapshot_transfer::{self, Outgoing};
+use super::rejections::Rejections;
+use super::snapshot_transfer::{self, OutgoingTransfers};
 use crate::clock::{self, Instant};
 use crate::raft::leadership::overdue;
 use crate::raft::proposer::clocks::Clocks;
@@ -52,7 +51,7 @@ const HELD_BACK_LEASES: u32 = 4;
 const SENT_LEASES: u32 = 4;
 
 /// The time that so many bytes take on the slowest way that is made for.
-pub(in crate::raft) fn time_on_the_way(bytes: usize) -> Duration {
+pub(in crate::raft) fn transmission_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_SECOND_MIN)
 }
 
@@ -66,7 +65,7 @@ pub(in crate::raft) struct Peers {
     pub(in crate::raft) book: AddressBook,
     /// The data centre of this node, until the membership tells; empty if none was named.
     pub(in crate::raft) zone: Arc<str>,
-    pub(in crate::raft) packer: Packer,
+    pub(in crate::raft) packer: MessageCompressor,
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) notices: CommitNotices,
 }
@@ -84,10 +83,10 @@ impl Peers {
         let deadline = clock::now() + timeout;
         let bytes = self.encode(to, member, request).await?;
         let deadline = match request {
-            Request::Append(_) => deadline + time_on_the_way(bytes.len()),
+            Request::Append(_) => deadline + transmission_time(bytes.len()),
             _ => deadline,
         };
-        understand(&self.transport.call(&member.peer_addr, channel, bytes, deadline).await?)
+        parse_response(&self.transport.call(&member.peer_addr, channel, bytes, deadline).await?)
     }
 
     /// The bytes of a request to a member, packed where that is worth it.
@@ -105,7 +104,7 @@ impl Peers {
 }
 
 /// What a member answers.
-pub(in crate::raft) fn understand(answer: &[u8]) -> Result<Response, PeerError> {
+pub(in crate::raft) fn parse_response(answer: &[u8]) -> Result<Response, PeerError> {
     match decode_response(answer).map_err(|error| PeerError::NotUnderstood(error.to_string()))? {
         Response::Refused(reason) => Err(PeerError::Refused(reason)),
         response => Ok(response),
@@ -151,12 +150,12 @@ impl From<PeerError> for RPCError<TypeConfig> {
 /// Makes the clients openraft calls members with.
 pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) outgoing: Arc<Outgoing>,
+    pub(in crate::raft) outgoing: Arc<OutgoingTransfers>,
     /// Whether appends are sent ahead of the answers to those before.
     pub(in crate::raft) pipelined: bool,
     pub(in crate::raft) quorum: Quorum,
-    pub(in crate::raft) refusals: Arc<Refusals>,
-    pub(in crate::raft) acknowledged: Arc<Acknowledged>,
+    pub(in crate::raft) refusals: Arc<Rejections>,
+    pub(in crate::raft) acknowledged: Arc<AckTracker>,
 }
 
 /// Whether a quorum answers this leader. Clones share it.
@@ -219,13 +218,13 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// Calls to one member.
 pub(in crate::raft) struct PeerClient {
     peers: Peers,
-    refusals: Arc<Refusals>,
-    pub(in crate::raft) acknowledged: Arc<Acknowledged>,
+    refusals: Arc<Rejections>,
+    pub(in crate::raft) acknowledged: Arc<AckTracker>,
     target: NodeId,
     /// As it was when this client was made.
     member: Member,
     channel: Channel,
-    outgoing: Arc<Outgoing>,
+    outgoing: Arc<OutgoingTransfers>,
     pipelined: bool,
     quorum: Quorum,
 }
@@ -346,7 +345,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Box::pin(std::future::ready(Ok(pipeline::append(self, input, &option))));
         }
         if self.channel == Channel::Append {
-            let input = self.peers.notices.thin_out(input);
+            let input = self.peers.notices.coalesce(input);
             return stream_append_sequential(self, input, option);
         }
         stream_append_sequential(self, input, option)
@@ -429,7 +428,7 @@ mod tests {
 
     fn peers(answer: Bytes, zone: &str) -> (Peers, Arc<Answers>) {
         let transport = Arc::new(Answers { answer, asked: Mutex::default() });
-        let packer = Packer::default();
+        let packer = MessageCompressor::default();
         let (cluster, me) = (ClusterId::new(1), NodeId::new(1));
         let (book, clocks) = (AddressBook::default(), Clocks::default());
         (

@@ -1,13 +1,11 @@
-//! Appends to one member ahead of the answers to those before, for members that are far away.
+//! Pipelined appends to a member on a high-latency link.
 //!
-//! openraft's own way waits for each answer before it sends the next append. Between data centres that makes every entry
-//! wait for up to a round trip before its own begins, if only behind the news of what is committed. Here what is sent next
-//! does not wait.
+//! By default openraft waits for each response before it sends the next append, which delays an entry by up to a round
+//! trip. Here appends are sent without waiting. Nearby members do not use this, because larger batches gain more there.
 //!
-//! Guarantees: one connection, so that appends arrive in their order; answers in the order of requests; at most
-//! [`APPENDS_MAX`] under way, and none beyond [`BYTES_MAX`]; the first error ends the stream, and openraft begins another
-//! one from what is known to have arrived. Leaves out: members that are near, where merging more entries into an append is
-//! worth more.
+//! Appends use one connection, so requests and responses stay in order. At most [`APPENDS_MAX`] are in flight, and no
+//! further one is sent above [`BYTES_MAX`]. The first error ends the stream, and openraft starts a new one from the
+//! last acknowledged entry.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,9 +16,9 @@ use openraft::error::RPCError;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
-use super::lost_entries::Question;
+use super::lost_entries::PendingAppend;
 use super::messages::{Request, Response};
-use super::network::{PeerClient, PeerError, last_of, time_on_the_way, understand, unexpected};
+use super::network::{PeerClient, PeerError, last_of, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
 use crate::raft::types::{LogId, TypeConfig};
 use crate::transport::{FRAME_BYTES_MAX, Pipe};
@@ -36,12 +34,12 @@ const BYTES_MAX: usize = FRAME_BYTES_MAX;
 pub(in crate::raft) type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// An append under way: what it follows, what its last entry is, and when it was sent.
-struct Sent {
+struct InFlightAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
     at: Instant,
     bytes: usize,
-    question: Question,
+    question: PendingAppend,
 }
 
 /// Sends what comes from `input`, and tells the answers.
@@ -68,20 +66,20 @@ struct Pipeline<'s, S> {
     input: S,
     input_ended: bool,
     pipe: Option<Box<dyn Pipe>>,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<InFlightAppend>,
     /// When the last answer came.
     answered: Instant,
 }
 
 /// An answer, and whether the stream ends with it.
-type Answered = (StreamAppendResult<TypeConfig>, bool);
+type AppendResult = (StreamAppendResult<TypeConfig>, bool);
 
 impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     /// The next answer; `None` once everything was sent and answered.
-    async fn next(&mut self) -> Result<Option<Answered>, PeerError> {
+    async fn next(&mut self) -> Result<Option<AppendResult>, PeerError> {
         loop {
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
@@ -107,7 +105,7 @@ where
     /// more than its time for each.
     fn due(&self) -> Option<Instant> {
         let front = self.sent.front()?;
-        Some(front.at.max(self.answered) + self.timeout + time_on_the_way(front.bytes))
+        Some(front.at.max(self.answered) + self.timeout + transmission_time(front.bytes))
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
@@ -123,24 +121,24 @@ where
         let request = self.client.encode(&request).await?;
         let bytes = request.len();
         // All that is before it may have to leave first.
-        pipe.send(request, at + self.timeout + time_on_the_way(self.bytes_under_way() + bytes)).await?;
+        pipe.send(request, at + self.timeout + transmission_time(self.bytes_under_way() + bytes)).await?;
         self.pipe = Some(pipe);
         if self.due().is_some_and(|due| due <= clock::now()) {
             // Nobody has listened since, and an end that takes more is alive.
             self.answered = clock::now();
         }
-        self.sent.push_back(Sent { prev, last, at, bytes, question });
+        self.sent.push_back(InFlightAppend { prev, last, at, bytes, question });
         Ok(())
     }
 
     /// Makes of an answer what openraft takes.
-    fn take(&mut self, answer: &[u8]) -> Result<Option<Answered>, PeerError> {
-        let response = match understand(answer)? {
+    fn take(&mut self, answer: &[u8]) -> Result<Option<AppendResult>, PeerError> {
+        let response = match parse_response(answer)? {
             Response::Append(response) => response,
             other => return Err(unexpected(&other)),
         };
         self.answered = clock::now();
-        let Some(Sent { prev, last, question, .. }) = self.sent.pop_front() else { return Ok(None) };
+        let Some(InFlightAppend { prev, last, question, .. }) = self.sent.pop_front() else { return Ok(None) };
         self.client.acknowledged.answered(&question, &response);
         if self.sent.is_empty() {
             // Back to the others that idle, where those that idle too long are not used again.
@@ -173,11 +171,11 @@ mod tests {
 
     use super::*;
     use crate::raft::proposer::clocks::Clocks;
-    use crate::raft::replication::address_book::{AddressBook, Place};
-    use crate::raft::replication::compression::{Packer, Unpacker};
+    use crate::raft::replication::address_book::{AddressBook, MemberLocation};
+    use crate::raft::replication::compression::{MessageCompressor, MessageDecompressor};
     use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
     use crate::raft::replication::network::{NetworkFactory, Peers, Quorum};
-    use crate::raft::replication::snapshot_transfer::{LogHolds, Outgoing, TransferMetrics};
+    use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::state::Batch;
     use crate::transport::{BoxFuture, CallError, Channel, Transport};
@@ -258,9 +256,9 @@ mod tests {
     /// Sends them to the other end, which stands in another zone if it is `far`; what is told of each.
     async fn send(end: &End, far: bool, requests: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<Option<LogId>> {
         let (book, transport) = (AddressBook::default(), Arc::new(end.clone()));
-        let place = |zone: &str| Place { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
+        let place = |zone: &str| MemberLocation { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
         book.set(BTreeMap::from([(ME, place("dc1")), (OTHER, place(if far { "dc2" } else { "dc1" }))]));
-        let (packer, clocks) = (Packer::default(), Clocks::default());
+        let (packer, clocks) = (MessageCompressor::default(), Clocks::default());
         let peers = Peers {
             transport,
             cluster: CLUSTER,
@@ -271,7 +269,7 @@ mod tests {
             clocks,
             notices: Default::default(),
         };
-        let outgoing = Arc::new(Outgoing::new(1, LogHolds::default(), TransferMetrics::default()));
+        let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let quorum = Quorum::new(TIMEOUT);
         let (refusals, acknowledged) = (Arc::default(), Arc::default());
         let mut network = NetworkFactory { peers, outgoing, pipelined: true, quorum, refusals, acknowledged };
@@ -291,7 +289,7 @@ mod tests {
         assert_eq!(came.len(), requests.len());
         for (((message, _), sent), expected) in came.into_iter().zip(requests).zip(forms) {
             assert_eq!(form(&message), Some(expected), "{} bytes", message.len());
-            let unpacked = Unpacker::default().unpack(message).await.unwrap().message;
+            let unpacked = MessageDecompressor::default().unpack(message).await.unwrap().message;
             let (_, came) = decode_request(&unpacked, CLUSTER, OTHER).unwrap();
             assert_eq!(format!("{came:?}"), format!("{:?}", Request::Append(sent)));
         }
@@ -303,7 +301,7 @@ mod tests {
         send(&end, false, appends(&[100, large])).await;
         let given: Vec<Duration> = end.came.lock().iter().map(|(_, given)| *given).collect();
         assert!(given[0] >= TIMEOUT && given[0] < TIMEOUT * 2, "{given:?}");
-        assert!(given[1] >= TIMEOUT + time_on_the_way(large) && given[1] < Duration::from_secs(60), "{given:?}");
+        assert!(given[1] >= TIMEOUT + transmission_time(large) && given[1] < Duration::from_secs(60), "{given:?}");
     }
 
     /// While an append leaves slowly nobody listens for the answers to those before it.

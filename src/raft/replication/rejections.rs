@@ -1,9 +1,8 @@
-//! Messages that members refuse: told to the operator of the one and of the other, each seldom.
+//! Logs and remembers rejected peer messages, on the sender and on the receiver.
 //!
-//! A node whose cluster was founded anew without it calls members that are of another cluster now. openraft takes a refusal
-//! for a peer that is out of reach, and tries again for ever; so what they say is kept here.
-//!
-//! Guarantees: the same refusal is one line in [`PAUSE`]; memory for one refusal a member. Leaves out: acting on it.
+//! After a recovery, a leftover node of the old cluster calls members that now have another cluster id. openraft treats
+//! a rejection as an unreachable peer and retries forever, so the reason is kept here, one per member. The same
+//! rejection is logged once per [`PAUSE`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +18,20 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 /// What other members say when they refuse this node's messages, and what this node refuses.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Refusals {
-    latest: Mutex<BTreeMap<NodeId, Refusal>>,
+pub(in crate::raft) struct Rejections {
+    latest: Mutex<BTreeMap<NodeId, RejectionRecord>>,
     /// When it was told last that a message of another cluster has come.
     stranger_told: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
-struct Refusal {
+struct RejectionRecord {
     reason: String,
     at: Instant,
     told: Instant,
 }
 
-impl Refusals {
+impl Rejections {
     /// A member has refused a message of this node.
     pub(in crate::raft) fn note(&self, by: NodeId, address: &str, reason: &str) {
         self.note_at(clock::now(), by, address, reason);
@@ -45,7 +44,7 @@ impl Refusals {
             tracing::warn!(member = by.get(), address, reason, "a member rejects this node's messages");
             now
         });
-        latest.insert(by, Refusal { reason: reason.to_owned(), at: now, told });
+        latest.insert(by, RejectionRecord { reason: reason.to_owned(), at: now, told });
     }
 
     /// The latest refusal, if there was one of late.
@@ -61,7 +60,7 @@ impl Refusals {
     }
 
     /// A message of another cluster has come, and was refused.
-    pub(in crate::raft) fn note_stranger(&self, error: &dyn std::fmt::Display) {
+    pub(in crate::raft) fn note_foreign_cluster(&self, error: &dyn std::fmt::Display) {
         let mut told = self.stranger_told.lock();
         if told.is_none_or(|told| told.elapsed() >= PAUSE) {
             *told = Some(clock::now());
@@ -76,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_known_for_a_while_and_the_latest_counts() {
-        let (refusals, start) = (Refusals::default(), clock::now());
+        let (refusals, start) = (Rejections::default(), clock::now());
         assert_eq!(refusals.lately(), None);
         refusals.note_at(start, NodeId::new(2), "h2:1", "no");
         refusals.note_at(start + PAUSE / 2, NodeId::new(3), "h3:1", "never");
@@ -86,7 +85,7 @@ mod tests {
 
     #[test]
     fn the_same_refusal_is_told_once_in_a_while() {
-        let (refusals, start) = (Refusals::default(), clock::now());
+        let (refusals, start) = (Rejections::default(), clock::now());
         for (at, reason, told) in [
             (start, "no", start),
             (start + PAUSE / 2, "no", start),

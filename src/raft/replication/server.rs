@@ -1,9 +1,9 @@
-//! Answers the calls of other members.
+//! The handler of Raft RPCs from other members.
 //!
-//! Guarantees: only messages of this cluster for this node are acted on, and where members have certificates, only of the member
-//! that the certificate names; a forwarded command is proposed here or refused, never forwarded again; a snapshot is verified
-//! before it is installed, and an installation that was begun is not broken off by a connection that breaks. Leaves out:
-//! connections (`transport`).
+//! - It accepts only messages of this cluster for this node. With mutual TLS, the sender must be the member that the
+//!   certificate names.
+//! - A forwarded command is proposed here or rejected, never forwarded again.
+//! - A snapshot is verified before it is installed. A broken connection does not abort an installation.
 
 use std::io;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::compression::Unpacker;
+use super::compression::MessageDecompressor;
 use super::messages::{
     ForwardRefusal, MessageError, Request, Response, SnapshotOffer, decode_request, encode_response,
 };
-use super::rejections::Refusals;
+use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
 use crate::clock;
 use crate::codec::shared;
 use crate::raft::background;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::LogStore;
-use crate::raft::proposer::sizes::carried_back;
+use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
-use crate::raft::read::confirmation::standing;
+use crate::raft::read::confirmation::leadership_status;
 use crate::raft::store::snapshot_store::SnapshotStore;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Snapshot, TypeConfig};
@@ -59,8 +59,8 @@ pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) leadership: Leadership,
     /// Holds a token for each call with forwarded commands.
     pub(in crate::raft) forwarded: TaskTracker,
-    pub(in crate::raft) refusals: Arc<Refusals>,
-    pub(in crate::raft) unpacker: Unpacker,
+    pub(in crate::raft) refusals: Arc<Rejections>,
+    pub(in crate::raft) unpacker: MessageDecompressor,
 }
 
 impl PeerHandler for PeerServer {
@@ -82,20 +82,20 @@ impl PeerServer {
             let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
             let decoded = decoded.inspect_err(|error| {
                 if matches!(error, MessageError::OtherCluster { .. }) {
-                    self.refusals.note_stranger(error);
+                    self.refusals.note_foreign_cluster(error);
                 }
             });
             let (envelope, decoded) = decoded.map_err(io::Error::other)?;
-            let doubt = caller.and_then(|caller| {
+            let identity_mismatch = caller.and_then(|caller| {
                 // While nobody leads, the next one may have been added last, which this node need not have heard.
                 let is_of_group = !matches!(decoded, Request::Forward { .. } | Request::ReadIndex { .. });
                 let silence = self.read_index.timers.leader_silence();
                 let may_be_new = is_of_group && self.leadership.leader_heard(silence) == Leader::None;
-                self.read_index.peers.book.doubt(envelope.from, &caller, may_be_new)
+                self.read_index.peers.book.identity_mismatch(envelope.from, &caller, may_be_new)
             });
-            if let Some(doubt) = doubt {
-                tracing::debug!(doubt, "rejected a message");
-                return Err(io::Error::other(doubt));
+            if let Some(identity_mismatch) = identity_mismatch {
+                tracing::debug!(identity_mismatch, "rejected a message");
+                return Err(io::Error::other(identity_mismatch));
             }
             self.answer(decoded).await
         };
@@ -132,10 +132,10 @@ impl PeerServer {
                 let index = Box::pin(self.read_index.as_leader(timeout)).await;
                 Response::ReadIndex(index.inspect(|index| self.read_index.peers.notices.awaited(index.get())))
             }
-            Request::Standing => {
-                let (standing, _) = standing(&self.raft).await.map_err(io::Error::other)?;
-                self.read_index.peers.notices.awaited(standing.committed.map_or(0, |committed| committed.index));
-                Response::Standing(standing)
+            Request::LeadershipStatus => {
+                let (status, _) = leadership_status(&self.raft).await.map_err(io::Error::other)?;
+                self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
+                Response::LeadershipStatus(status)
             }
             Request::Forward { commands, timeout_ms } => Response::Forward(self.propose(commands, timeout_ms).await),
         })
@@ -147,7 +147,7 @@ impl PeerServer {
             Batch::from(commands).decode().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
         let outcomes = self.proposer.submit(commands, false, deadline).await;
-        outcomes.map(|outcomes| carried_back(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {
+        outcomes.map(|outcomes| outcomes_that_fit(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {
             ProposeError::NotLeader(hint) => ForwardRefusal::NotLeader(hint),
             ProposeError::Unknown(reason) => ForwardRefusal::Unknown(reason),
             ProposeError::NoLeader | ProposeError::NoQuorum | ProposeError::Overloaded | ProposeError::Stopping => {

@@ -1,8 +1,8 @@
-//! The thread that moves applied records from memory to the state engine, and takes out of it what can't be read any more.
+//! The background thread that checkpoints applied records to the state store and removes compacted versions.
 //!
-//! Guarantees: one thread per state machine, ended when its owner lets go of it ([`CheckpointThread::end`] waits until it
-//! has); a failed flush or a panic ends the process; whoever waits for room is woken after each checkpoint. Leaves out:
-//! what a checkpoint does (`state::Checkpointer`).
+//! Each state machine has one thread, which stops when its handle is dropped ([`CheckpointThread::end`] waits for
+//! that). A failed flush or a panic is fatal. Tasks that wait for space in the overlay are woken after each checkpoint.
+//! The work itself is in `state::Checkpointer`.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,7 +15,7 @@ use tokio::task;
 
 use crate::clock;
 use crate::host;
-use crate::raft::background::stand_back;
+use crate::raft::background::lower_thread_priority;
 use crate::raft::fatal::Fatal;
 use crate::raft::metrics::StateMetrics;
 use crate::state::{Checkpointer, Work};
@@ -33,29 +33,29 @@ const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
 /// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
 pub(in crate::raft) struct CheckpointThread {
     handle: Checkpointer,
-    thread: Running,
+    thread: WorkerHandle,
     done: Arc<Notify>,
     fatal: Fatal,
 }
 
-/// What makes the checkpoints.
-enum Running {
+/// The thread, or in a simulation the task, that writes checkpoints.
+enum WorkerHandle {
     Thread(thread::JoinHandle<()>),
     /// In a simulation.
     Task(task::JoinHandle<()>),
     Ended,
 }
 
-/// What it needs for one.
-struct Maker<C> {
+/// Writes checkpoints.
+struct CheckpointWorker<C> {
     checkpointer: Checkpointer,
     metrics: StateMetrics,
     fatal: Fatal,
     done: Arc<Notify>,
-    condemn: C,
+    mark_corrupt: C,
 }
 
-impl<C: Fn(&storage::Error)> Maker<C> {
+impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     /// Does what there is to do; whether there may be more.
     fn make(&self, work: Work) -> bool {
         // Without this thread the overlay fills up, and whoever waits for room waits for ever.
@@ -68,7 +68,7 @@ impl<C: Fn(&storage::Error)> Maker<C> {
         match made {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                (self.condemn)(&error);
+                (self.mark_corrupt)(&error);
                 self.fatal.raise(&format!("{what} failed: {error}"));
             }
             Err(_) => self.fatal.raise(&format!("{what} panicked; see the message above")),
@@ -108,22 +108,22 @@ impl<C: Fn(&storage::Error)> Maker<C> {
 }
 
 impl CheckpointThread {
-    /// Starts it. `condemn` hears of the failure that ends the process.
+    /// Starts it. `mark_corrupt` hears of the failure that ends the process.
     pub(in crate::raft) fn spawn(
         checkpointer: Checkpointer,
         metrics: StateMetrics,
         fatal: Fatal,
-        condemn: impl Fn(&storage::Error) + Send + 'static,
+        mark_corrupt: impl Fn(&storage::Error) + Send + 'static,
     ) -> io::Result<Self> {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
-        let maker = Maker { checkpointer, metrics, fatal: fatal.clone(), done: done.clone(), condemn };
+        let maker = CheckpointWorker { checkpointer, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
         let thread = if host::is_simulated() {
             #[expect(clippy::disallowed_methods, reason = "awaited by `end`; only in a simulation")]
-            Running::Task(tokio::spawn(make_without_a_thread(maker)))
+            WorkerHandle::Task(tokio::spawn(make_without_a_thread(maker)))
         } else {
             let work = move || {
-                stand_back();
+                lower_thread_priority();
                 while let Some(work) = maker.checkpointer.wait_for_work_or_sweep() {
                     let started = clock::now();
                     if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
@@ -137,7 +137,7 @@ impl CheckpointThread {
                     }
                 }
             };
-            Running::Thread(thread::Builder::new().name("checkpoint".into()).spawn(work)?)
+            WorkerHandle::Thread(thread::Builder::new().name("checkpoint".into()).spawn(work)?)
         };
         Ok(Self { handle, thread, done, fatal })
     }
@@ -147,10 +147,10 @@ impl CheckpointThread {
     pub(in crate::raft) async fn end(mut self) {
         self.handle.close();
         // A panic in it was told on the thread itself.
-        match std::mem::replace(&mut self.thread, Running::Ended) {
-            Running::Thread(thread) => drop(tokio::task::spawn_blocking(move || thread.join()).await),
-            Running::Task(task) => drop(task.await),
-            Running::Ended => {}
+        match std::mem::replace(&mut self.thread, WorkerHandle::Ended) {
+            WorkerHandle::Thread(thread) => drop(tokio::task::spawn_blocking(move || thread.join()).await),
+            WorkerHandle::Task(task) => drop(task.await),
+            WorkerHandle::Ended => {}
         }
     }
 
@@ -175,7 +175,7 @@ impl CheckpointThread {
 }
 
 /// What the thread does, as a task that never waits for a lock.
-async fn make_without_a_thread(maker: Maker<impl Fn(&storage::Error)>) {
+async fn make_without_a_thread(maker: CheckpointWorker<impl Fn(&storage::Error)>) {
     while let Some(work) = maker.checkpointer.work_now() {
         if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
             return;

@@ -1,9 +1,10 @@
-//! Where state engines live: `state/<generation>/`, one directory per fresh start of the state machine.
+//! Generations of the state store: `state/<generation>/`, one directory each time the state machine is rebuilt.
 //!
-//! A snapshot is never loaded over living data: it is loaded into the next generation, which is used once it is complete,
-//! and the older one is removed once its last user has let go of it. Guarantees: a generation without a durable marker (a
-//! load that was interrupted) is never served from; one that was found damaged while it was used, or never came back from a
-//! call, is not opened again; a directory is only removed after its engine was closed. Leaves out: what is in them.
+//! A snapshot is never loaded over live data. It is loaded into the next generation, which is used once it is complete.
+//! The old directory is removed after its last reader is gone and its engine is closed.
+//!
+//! A generation without a durable applied marker (an interrupted load) is never served. A generation that turned out to
+//! be corrupt, or hung in a call, is not opened again.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -27,7 +28,7 @@ const READ_PART: usize = 5;
 const WRITTEN_MIN: u64 = 64 * 1024 * 1024;
 
 /// Behind the number of a generation: the name of a file that says why it may not be opened again.
-const CONDEMNED: &str = ".condemned";
+const CORRUPTION_MARKER: &str = ".condemned";
 
 /// The exit code of damaged data, which is part of the contract of the command line.
 const EXIT_DAMAGED: i32 = 4;
@@ -44,7 +45,7 @@ pub enum Engines {
 
 /// The directory of generations.
 #[derive(Debug, Clone)]
-pub(in crate::raft) struct EngineHome {
+pub(in crate::raft) struct Generations {
     dir: PathBuf,
     /// Memory for an engine's pages, in bytes.
     cache_bytes: usize,
@@ -57,13 +58,13 @@ pub(in crate::raft) struct Generation {
     number: u64,
     retired: AtomicBool,
     /// Whether it was found damaged.
-    condemned: AtomicBool,
+    corruption_marker: AtomicBool,
     /// Taken when this is dropped, and not before.
     engine: Option<Box<dyn Engine>>,
     engines: Engines,
 }
 
-impl EngineHome {
+impl Generations {
     pub(in crate::raft) fn new(dir: &Path, cache_bytes: usize) -> Self {
         Self { dir: dir.to_owned(), cache_bytes, engines: Engines::Sled }
     }
@@ -105,7 +106,7 @@ impl EngineHome {
 
     fn open(&self, number: u64) -> Result<Arc<Generation>, storage::Error> {
         let path = self.dir.join(number.to_string());
-        match std::fs::read_to_string(condemned(&path)) {
+        match std::fs::read_to_string(corruption_marker(&path)) {
             Ok(reason) => return Err(storage::Error::Damaged(format!("detected during the previous run: {reason}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(self.error("check for a corruption marker in", error)),
@@ -115,7 +116,7 @@ impl EngineHome {
             path,
             number,
             retired: AtomicBool::default(),
-            condemned: AtomicBool::default(),
+            corruption_marker: AtomicBool::default(),
             engine,
             engines: self.engines.clone(),
         }))
@@ -156,7 +157,7 @@ fn remove(path: &Path, engines: &Engines) {
     if let Engines::Memory(engines) = engines {
         engines.remove(path);
     }
-    let removed = std::fs::remove_dir_all(path).and_then(|()| match std::fs::remove_file(condemned(path)) {
+    let removed = std::fs::remove_dir_all(path).and_then(|()| match std::fs::remove_file(corruption_marker(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     });
@@ -165,15 +166,15 @@ fn remove(path: &Path, engines: &Engines) {
     }
 }
 
-fn condemned(path: &Path) -> PathBuf {
+fn corruption_marker(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(CONDEMNED);
+    name.push(CORRUPTION_MARKER);
     PathBuf::from(name)
 }
 
 /// Has the next start rebuild it; told where that is not possible.
-fn write_condemned(path: &Path, reason: &storage::Error) {
-    let path = condemned(path);
+fn write_corruption_marker(path: &Path, reason: &storage::Error) {
+    let path = corruption_marker(path);
     // A reason may name a key.
     let reason = encryption::keyring_of(&path)
         .map_or_else(|| reason.to_string(), |_| "corruption; see the log of that run".into());
@@ -186,7 +187,7 @@ fn write_condemned(path: &Path, reason: &storage::Error) {
 /// else, and may hold locks that an orderly end would wait for. The log has all that matters, as for a kill.
 #[expect(clippy::exit, reason = "see above")]
 fn end_process(path: &Path, reason: &storage::Error) {
-    write_condemned(path, reason);
+    write_corruption_marker(path, reason);
     tracing::error!(%reason, "fatal local failure");
     // As the command line ends. Whoever closed standard error does not want to know.
     let _ = writeln!(io::stderr(), "quorate: ending after a local failure: {reason}");
@@ -201,11 +202,11 @@ impl Generation {
 
     /// Has this generation rebuilt at the next start, if the error says that it is damaged: it would be met again. For
     /// what the engine itself finds, whoever asks it, this is done already.
-    pub(in crate::raft) fn condemn(&self, error: &storage::Error) {
-        if !matches!(error, storage::Error::Damaged(_)) || self.condemned.swap(true, Ordering::AcqRel) {
+    pub(in crate::raft) fn mark_corrupt(&self, error: &storage::Error) {
+        if !matches!(error, storage::Error::Damaged(_)) || self.corruption_marker.swap(true, Ordering::AcqRel) {
             return;
         }
-        write_condemned(&self.path, error);
+        write_corruption_marker(&self.path, error);
     }
 
     /// Whether nothing was ever written into it.
@@ -249,19 +250,19 @@ impl Drop for Generation {
 
 impl Engine for Generation {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
-        self.engine().get(key).inspect_err(|error| self.condemn(error))
+        self.engine().get(key).inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
-        self.engine().scan(scan).inspect_err(|error| self.condemn(error))
+        self.engine().scan(scan).inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn commit(&self, batch: Batch) -> Result<(), storage::Error> {
-        self.engine().commit(batch).inspect_err(|error| self.condemn(error))
+        self.engine().commit(batch).inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn flush(&self) -> Result<(), storage::Error> {
-        self.engine().flush().inspect_err(|error| self.condemn(error))
+        self.engine().flush().inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn size_on_disk(&self) -> Result<u64, storage::Error> {
@@ -280,7 +281,7 @@ impl Engine for Generation {
 impl Generation {
     fn with_values<T>(&self, work: impl FnOnce(&dyn Values) -> Result<T, storage::Error>) -> Result<T, storage::Error> {
         let values = self.engine().values().expect("only handed out if the engine has value files");
-        work(values).inspect_err(|error| self.condemn(error))
+        work(values).inspect_err(|error| self.mark_corrupt(error))
     }
 }
 
@@ -326,7 +327,7 @@ mod tests {
     #[test]
     fn a_retired_generation_serves_its_last_user_and_then_goes() {
         let dir = tempfile::tempdir().unwrap();
-        let home = EngineHome::new(dir.path(), 1024 * 1024);
+        let home = Generations::new(dir.path(), 1024 * 1024);
         let old = home.open_newest().unwrap();
         old.commit(vec![Write::Put(Bytes::from("k"), Bytes::from("v"))]).unwrap();
         let new = home.open_fresh().unwrap();
@@ -346,11 +347,11 @@ mod tests {
     #[test]
     fn a_generation_that_was_found_damaged_is_not_opened_again() {
         let dir = tempfile::tempdir().unwrap();
-        let home = EngineHome::new(dir.path(), 1024 * 1024);
+        let home = Generations::new(dir.path(), 1024 * 1024);
         let full = storage::Error::Io { action: "write".into(), source: io::ErrorKind::StorageFull.into() };
-        home.open_newest().unwrap().condemn(&full);
+        home.open_newest().unwrap().mark_corrupt(&full);
         let generation = home.open_newest().unwrap();
-        generation.condemn(&storage::Error::Damaged("rot".into()));
+        generation.mark_corrupt(&storage::Error::Damaged("rot".into()));
         drop(generation);
         let refused = home.open_newest().map(drop).unwrap_err();
         assert_eq!(refused.to_string(), "corrupt data: detected during the previous run: corrupt data: rot");
@@ -368,7 +369,7 @@ mod tests {
             end_process(Path::new(&path), &storage::Error::Damaged("endless".into()));
         }
         let dir = tempfile::tempdir().unwrap();
-        let home = EngineHome::new(dir.path(), 1024 * 1024);
+        let home = Generations::new(dir.path(), 1024 * 1024);
         drop(home.open_newest().unwrap());
         let own =
             "raft::store::generations::tests::a_call_that_never_comes_back_condemns_the_state_and_ends_the_process";
@@ -390,7 +391,7 @@ mod tests {
         for name in ["3", "7", "notes"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        let home = EngineHome::new(dir.path(), 1024 * 1024);
+        let home = Generations::new(dir.path(), 1024 * 1024);
         let newest = home.open_newest().unwrap();
         home.remove_others(&newest);
         assert_eq!(home.numbers().unwrap(), [7]);

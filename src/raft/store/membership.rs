@@ -1,12 +1,11 @@
-//! The stored form of a membership: what `state/` keeps as opaque bytes and snapshot files carry.
+//! The stored encoding of a membership, which `state` and snapshot files keep as opaque bytes.
 //!
 //! ```text
 //! version (1) | postcard of openraft's StoredMembership
 //! ```
-//! In format 1 members have no priority and no wish.
 //!
-//! Guarantees: no bytes at all mean "no membership yet"; a newer format is refused. Leaves out: changing it
-//! (`membership_change`).
+//! In format 1, members have no priority and no pending change. Empty bytes mean that there is no membership yet. A
+//! newer format is rejected.
 
 use std::collections::BTreeMap;
 

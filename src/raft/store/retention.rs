@@ -1,8 +1,7 @@
-//! How much of the log a node keeps, and when it makes a snapshot.
+//! The policy for how much log a node keeps and when it takes a snapshot. `maintenance` carries it out.
 //!
-//! Guarantees: nothing is removed that no verified snapshot covers; what a member is about to need is kept, but never more
-//! than [`LOG_SIZES_HELD`] times what makes a snapshot due, so that no member can fill another's disk. Leaves out: asking
-//! for any of it (`maintenance`).
+//! Only entries covered by a verified snapshot are purged. Entries that a member will soon need are kept, up to
+//! [`LOG_SIZES_HELD`] times the snapshot threshold, so that no member can fill another's disk.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! The snapshot files of this node: `snapshots/<term>-<index>.snapshot`, the newest two; one, where the other is mostly of what is
-//! gone.
+//! The node's snapshot files: `snapshots/<term>-<index>.snapshot`.
 //!
-//! Guarantees: a file that stands under its final name was complete, fsynced and verified when it got it; the files a
-//! [`SnapshotHandle`] holds are not removed. Leaves out: the format (`state::snapshot`), and when one is built.
+//! The newest two are kept, or only one if the older consists mostly of compacted data. A file gets its final name only
+//! when it is complete, fsynced and verified. A file is not removed while a [`SnapshotHandle`] holds it. The format is
+//! in `state::snapshot`.
 
 use std::io;
 use std::path::{Path, PathBuf};

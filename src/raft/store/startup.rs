@@ -1,17 +1,14 @@
-//! The start-up path of the state machine: use the engine where it can be trusted, rebuild it where not.
+//! Opens the state machine at startup: uses the state store if it can be trusted, and rebuilds it otherwise.
 //!
-//! The engine is a checkpoint, never the truth (truth is the log and the verified snapshots). It is used only if it opens,
-//! its marker decodes, and the entry it names lies between the purge mark and the end of the log, with the log agreeing
-//! about that entry. Otherwise the next generation is filled from the newest snapshot that is whole, and the log is
-//! replayed on top.
+//! The state store is only a checkpoint of the log and the verified snapshots. It is used if it opens, its applied
+//! marker decodes, and the marked entry is between the purge mark and the end of the log and matches the log. Otherwise
+//! the newest intact snapshot is loaded into the next generation. openraft then replays the log, which continues the
+//! state without a gap or a conflict.
 //!
-//! openraft applies a committed entry on a follower before that follower has flushed it. So after a power cut the engine's
-//! marker, or a snapshot, may be ahead of the log. Neither waits for the log while all is well; here such a marker is not
-//! trusted, and such a snapshot (verified, and of committed entries only) is what the log then begins behind. Nothing is
-//! lost by either: what this node had not flushed it had not acknowledged, so a quorum without it holds it.
-//!
-//! Guarantees: a state that is served was derived from log and snapshots, and the log continues it without a gap or a
-//! conflict. Leaves out: replaying (openraft does that when it starts) and fetching a snapshot from another member.
+//! openraft applies a committed entry on a follower before that follower has flushed it. After a power loss, the
+//! applied marker or a snapshot can therefore be ahead of the log. Such a marker is not trusted. Such a snapshot is
+//! verified and contains only committed entries, so the log is reset to start after it. Nothing is lost: this node had
+//! not acknowledged the unflushed entries, so a quorum without it holds them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +16,7 @@ use std::time::Duration;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
-use super::generations::{EngineHome, Generation};
+use super::generations::{Generation, Generations};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::host;
 use crate::raft::log_store::LogStore;
@@ -64,7 +61,7 @@ pub enum StartupError {
 }
 
 /// A state machine that is ready to replay the rest of the log.
-pub(in crate::raft) struct Started {
+pub(in crate::raft) struct StartedMachine {
     pub(in crate::raft) machine: StateMachine,
     pub(in crate::raft) generation: Arc<Generation>,
 }
@@ -78,11 +75,11 @@ struct LogExtent {
 
 /// Opens the state, or rebuilds it, and makes the log continue it.
 pub(in crate::raft) async fn open_machine(
-    home: EngineHome,
+    home: Generations,
     snapshots: &SnapshotStore,
     log: &mut LogStore,
     config: StateConfig,
-) -> Result<Started, StartupError> {
+) -> Result<StartedMachine, StartupError> {
     let state = log.get_log_state().await.map_err(StartupError::Log)?;
     let extent = LogExtent { purged: state.last_purged_log_id, last: state.last_log_id };
     let started = match open_trusted(&home, &extent, log, &config).await? {
@@ -107,11 +104,11 @@ pub(in crate::raft) async fn open_machine(
 
 /// The state of the newest generation, or why it can't be trusted.
 async fn open_trusted(
-    home: &EngineHome,
+    home: &Generations,
     extent: &LogExtent,
     log: &mut LogStore,
     config: &StateConfig,
-) -> Result<Result<Started, String>, StartupError> {
+) -> Result<Result<StartedMachine, String>, StartupError> {
     let opening = {
         let (home, config) = (home.clone(), config.clone());
         host::blocking(move || open_newest(&home, config))
@@ -132,11 +129,11 @@ async fn open_trusted(
 /// Loads a snapshot that is ahead of the state, which a crash between a snapshot and its checkpoint leaves. openraft would
 /// do so, too, but could not go on with a damaged one; here the state and the log serve then.
 async fn with_newer_snapshot(
-    started: Started,
-    home: &EngineHome,
+    started: StartedMachine,
+    home: &Generations,
     snapshots: &SnapshotStore,
     config: &StateConfig,
-) -> Result<Started, StartupError> {
+) -> Result<StartedMachine, StartupError> {
     for snapshot in snapshots.all() {
         if snapshot.meta().position <= started.machine.applied().position {
             break;
@@ -189,13 +186,13 @@ fn pass_over(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
     }
 }
 
-fn open_newest(home: &EngineHome, config: StateConfig) -> Result<Started, storage::Error> {
+fn open_newest(home: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
     let generation = home.open_newest()?;
     // A load that was interrupted, or the beginning of a first checkpoint. In which format it is, only the marker would tell.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
         return Err(storage::Error::Damaged("the store has records but no applied marker".into()));
     }
-    Ok(Started { machine: StateMachine::open(generation.clone(), config)?, generation })
+    Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config)?, generation })
 }
 
 /// Why the state at this marker can't be continued with this log; `None` if it can.
@@ -229,12 +226,12 @@ fn show(id: Option<LogId>) -> String {
 
 /// Fills a fresh generation from the newest whole snapshot that the log continues.
 fn rebuild(
-    home: &EngineHome,
+    home: &Generations,
     candidates: Vec<SnapshotHandle>,
     mut unread: Option<String>,
     extent: &LogExtent,
     config: &StateConfig,
-) -> Result<Started, StartupError> {
+) -> Result<StartedMachine, StartupError> {
     for snapshot in candidates {
         if snapshot.raft_meta().last_log_id < extent.purged {
             break;
@@ -257,30 +254,30 @@ fn rebuild(
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
     let generation = home.open_fresh()?;
-    Ok(Started { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
+    Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
 }
 
 /// Loads a snapshot into the next generation.
 pub(in crate::raft) fn load_snapshot(
-    home: &EngineHome,
+    home: &Generations,
     snapshot: &SnapshotHandle,
     config: &StateConfig,
-) -> Result<Started, LoadError<SnapshotError>> {
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
     load_from(home, &mut reader, config)
 }
 
 /// As [`load_snapshot`], from a file that is open.
 pub(in crate::raft) fn load_from(
-    home: &EngineHome,
+    home: &Generations,
     reader: &mut SnapshotReader,
     config: &StateConfig,
-) -> Result<Started, LoadError<SnapshotError>> {
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let applied = reader.meta().applied();
     let generation = home.open_fresh().map_err(LoadError::Engine)?;
     state::load(&*generation, &applied, reader)?;
     let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
-    Ok(Started { machine, generation })
+    Ok(StartedMachine { machine, generation })
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
-//! The state machine as openraft sees it.
+//! Adapts the state machine to openraft: applies entries, and builds and installs snapshots.
 //!
-//! Guarantees: all entries that are ready are applied together and become visible at once, before their writers are
-//! answered; a snapshot is pinned between two applies and written while writes go on; an installed snapshot replaces the
-//! state by a swap, so that readers keep what they hold; an entry that may take long is applied on a blocking thread, so that
-//! heartbeats and other requests go on. Leaves out: the semantics (`state`), files (`snapshot_store`) and
-//! moving the overlay to disk (`checkpoint`).
+//! - All ready entries are applied together and become visible at once, before their writers get a response.
+//! - An entry that may take long is applied on a blocking thread, so that heartbeats and other requests continue.
+//! - A snapshot is pinned between two applies, and written while writes continue.
+//! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
 use std::io;
 use std::sync::Arc;
@@ -17,10 +16,10 @@ use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
 use super::checkpoint::CheckpointThread;
-use super::generations::{EngineHome, Generation};
+use super::generations::{Generation, Generations};
 use super::membership::{decode_membership, encode_membership};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
-use super::startup::{Started, load_snapshot};
+use super::startup::{StartedMachine, load_snapshot};
 use crate::clock;
 use crate::host;
 use crate::latest_value;
@@ -110,7 +109,7 @@ pub(in crate::raft) struct StateStore {
     membership: StoredMembership,
     generation: Arc<Generation>,
     checkpoint: CheckpointThread,
-    home: EngineHome,
+    home: Generations,
     origins: Arc<Origins>,
     config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
@@ -128,15 +127,15 @@ pub(in crate::raft) struct StateStore {
 
 impl StateStore {
     pub(in crate::raft) fn new(
-        started: Started,
-        home: EngineHome,
+        started: StartedMachine,
+        home: Generations,
         origins: Arc<Origins>,
         config: StateConfig,
         snapshots: Arc<SnapshotStore>,
         metrics: StateMetrics,
         fatal: Fatal,
     ) -> io::Result<(Self, StateAccess)> {
-        let Started { machine, generation } = started;
+        let StartedMachine { machine, generation } = started;
         home.remove_others(&generation);
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint = checkpoints_of(&machine, &generation, metrics.clone(), fatal.clone())?;
@@ -253,7 +252,7 @@ impl StateStore {
             }
         }
         let applied = self.machine.lock().publish();
-        self.tell(&applied);
+        self.notify_subscribers(&applied);
         for (responder, reply) in replies {
             responder.send(reply);
         }
@@ -263,7 +262,7 @@ impl StateStore {
     }
 
     /// Tells whoever waits how far the state has come.
-    fn tell(&self, applied: &Applied) {
+    fn notify_subscribers(&self, applied: &Applied) {
         // Before the mark: who has seen that a change is applied sees it.
         self.targets.send_if_modified(|targets| {
             let changed = !targets.is_same(&applied.targets);
@@ -306,13 +305,13 @@ impl StateStore {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
             load_snapshot(&home, &snapshot, &config).map_err(io::Error::other)
         });
-        let Started { machine, generation } = loaded.await??;
+        let StartedMachine { machine, generation } = loaded.await??;
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint = checkpoints_of(&machine, &generation, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
         self.reader.store(Arc::new(machine.reader()));
-        self.tell(machine.applied());
+        self.notify_subscribers(machine.applied());
         self.machine = Arc::new(Mutex::new(machine));
         // The old engine closes, and its directory goes, once the last reader lets go of it.
         replaced.end().await;
@@ -377,7 +376,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         let applied = self.apply_all(entries).await;
         applied.inspect_err(|error| {
             if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                self.generation.condemn(error);
+                self.generation.mark_corrupt(error);
             }
             self.fatal.raise(&format!("applying the log failed: {error}"));
         })
@@ -412,7 +411,7 @@ fn checkpoints_of(
     fatal: Fatal,
 ) -> io::Result<CheckpointThread> {
     let generation = Arc::clone(generation);
-    CheckpointThread::spawn(machine.checkpointer(), metrics, fatal, move |error| generation.condemn(error))
+    CheckpointThread::spawn(machine.checkpointer(), metrics, fatal, move |error| generation.mark_corrupt(error))
 }
 
 fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {

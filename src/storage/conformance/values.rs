@@ -1,6 +1,4 @@
-//! What long values must do that stand beside an engine's rows ([`Values`]); an engine without them passes.
-//!
-//! Leaves out, as the suite around it: crashes.
+//! Conformance tests for an engine's storage of large values ([`Values`]). An engine without it passes.
 
 use bytes::Bytes;
 

@@ -1,16 +1,18 @@
-//! [`EncryptedEngine`]: sled with nothing readable in it, keys included.
+//! [`EncryptedEngine`]: sled with both keys and values encrypted.
 //!
-//! sled sorts by keys, so it can't be given encrypted ones. Here rows are sorted into pages, which sled keeps encrypted under
-//! numbers; which keys belong to which page is told by its *fence*, the least of them. All fences are in memory.
+//! sled sorts by key, so it cannot store encrypted keys. Rows are therefore grouped into sorted pages, which sled
+//! stores encrypted under page numbers. A page's *fence* is the lower bound of its keys. All fences are kept in memory.
 //!
 //! | key in sled | value, encrypted, in pieces of which the last is shorter |
 //! |---|---|
 //! | `"f" number (8) piece (4)` | the fence of a page; the first page has the empty one |
 //! | `"p" number (8) piece (4)` | the page (`page`) |
 //!
-//! Guarantees what [`Engine`] asks for: a batch may be several of sled's, but no flush comes between them, and sled makes all between
-//! two flushes durable as one. A page opens only under its number and between its fences, so one that was changed, moved or removed is
-//! [`Error::Damaged`]. Leaves out: noticing an earlier version of the same page.
+//! A batch may need several sled batches. It is still atomic, because no flush comes between them and sled makes
+//! everything between two flushes durable as one unit.
+//!
+//! A page decrypts only under its own number and between its fences, so a changed, moved or removed page gives
+//! [`Error::Damaged`]. An earlier version of the same page is not detected.
 
 mod page;
 
@@ -72,7 +74,7 @@ struct Index {
 
 /// A page as it was found. In a store that was never written to, one without a number stands for all keys.
 #[derive(Default)]
-struct Found {
+struct LoadedPage {
     number: Option<u64>,
     fence: Bytes,
     /// The fence of the next.
@@ -101,7 +103,7 @@ fn page_place(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
     [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
 }
 
-impl Found {
+impl LoadedPage {
     fn with_rows(self) -> (Self, Rows) {
         let rows = page::rows(&self.page).map(|(key, value)| (self.page.slice_ref(key), self.page.slice_ref(value)));
         let rows = rows.collect();
@@ -176,10 +178,10 @@ impl EncryptedEngine {
     }
 
     /// The last page whose fence is within a bound.
-    fn find(&self, upto: Bound<&[u8]>) -> Result<Found, Error> {
+    fn find(&self, upto: Bound<&[u8]>) -> Result<LoadedPage, Error> {
         let index = self.index.read();
         let Some((fence, &number)) = index.pages.range::<[u8], _>((Unbounded, upto)).next_back() else {
-            return Ok(Found::default());
+            return Ok(LoadedPage::default());
         };
         let end = index.pages.range::<[u8], _>((Excluded(&fence[..]), Unbounded)).next().map(|(end, _)| end);
         let page = match index.unwritten.get(&number).cloned().or_else(|| self.cache.get(&number)) {
@@ -190,11 +192,11 @@ impl EncryptedEngine {
                 page
             }
         };
-        Ok(Found { number: Some(number), fence: fence.clone(), end: end.cloned(), page })
+        Ok(LoadedPage { number: Some(number), fence: fence.clone(), end: end.cloned(), page })
     }
 
     /// The pages that a batch changes, in order, with their rows behind it.
-    fn changed(&self, batch: Batch) -> Result<Vec<(Found, Rows)>, Error> {
+    fn changed(&self, batch: Batch) -> Result<Vec<(LoadedPage, Rows)>, Error> {
         let last = batch.into_iter().map(|write| match write {
             Write::Put(key, value) => (key, Some(value)),
             Write::Delete(key) => (key, None),
@@ -229,7 +231,7 @@ impl EncryptedEngine {
                 None => self.find(Excluded(&found.fence))?.with_rows(),
             };
             joined.append(&mut rows);
-            changed.push((Found { end: found.end, ..before }, joined));
+            changed.push((LoadedPage { end: found.end, ..before }, joined));
             plan.delete(FENCE, number, 0..pieces_of(&found.fence));
             plan.delete(PAGE, number, 0..pieces_of(&found.page));
             plan.pages.push((found.fence, number, None));
@@ -238,7 +240,7 @@ impl EncryptedEngine {
     }
 
     /// Puts rows in the place of a page, in as many pages as they take.
-    fn rewrite(&self, found: &Found, rows: &Rows, next: &mut u64, plan: &mut Plan) {
+    fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut Plan) {
         let (mut pages, mut own) = (page::cut(found.fence.clone(), rows).into_iter().peekable(), found.number);
         while let Some((fence, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
@@ -276,7 +278,7 @@ impl EncryptedEngine {
 
 impl Engine for EncryptedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let Found { page, .. } = self.find(Included(key))?;
+        let LoadedPage { page, .. } = self.find(Included(key))?;
         // A copy, since whoever keeps a value would keep its page.
         Ok(page::rows(&page).find(|row| row.0 == key).map(|(_, value)| Bytes::copy_from_slice(value)))
     }

@@ -1,10 +1,11 @@
-//! Rows that lie beside each other, as they are encrypted together.
+//! Pages of the encrypted engine: adjacent rows that are encrypted together.
 //!
 //! ```text
 //! page: rows in the order of their keys;   row: length of the key (4) | length of the value (4) | key | value
 //! ```
 //!
-//! Guarantees: a page has at most [`PAGE_BYTES_MAX`], unless it is one row. Leaves out: checks; pages are authentic when they get here.
+//! A page has at most [`PAGE_BYTES_MAX`], unless it is a single row. Pages are authenticated before they get here, so
+//! they are not checked again.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,12 @@
-//! Scans of sled whose leaves its cache knows of.
+//! Scans of sled that report the leaves they load to sled's cache.
 //!
-//! A handle tells the cache of the leaves that it has used only once there are 32, and each iterator has a handle of its own, which
-//! forgets the rest when it is dropped. What the cache has not heard of is never evicted: short scans, of which snapshots and
-//! listings are made, would bring the whole store into memory. So a leaf that a scan has loaded is looked up once more, through the
-//! handle of the thread, which stays. If possible once only: the cache takes what is used twice for hot.
+//! A sled handle reports used leaves only in groups of 32. Each iterator has its own handle, and drops the remainder.
+//! Unreported leaves are never evicted, so the short scans of snapshots and listings would load the whole store into
+//! memory.
 //!
-//! Guarantees: a scan of leaves that are in memory costs no look-up, unless others load leaves meanwhile. Leaves out: failures (`sled`).
+//! Each leaf that a scan loads is therefore looked up again through the thread's long-lived handle. That happens only
+//! once if possible, because the cache treats a leaf used twice as hot. A scan of cached leaves needs no lookup, unless
+//! other threads load leaves meanwhile.
 
 use std::io;
 use std::ops::Bound;

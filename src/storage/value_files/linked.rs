@@ -1,4 +1,4 @@
-//! Files of values that are chunks of the log under a second name (a hard link), so that their values are written once.
+//! Value files that are hard links to chunks of the Raft log, so that their values are written only once.
 //!
 //! ```text
 //! values/<number>        the chunk
@@ -6,9 +6,9 @@
 //! slot: zeros, or of the value that begins in these bytes: its head (24) | its offset in the chunk (8)
 //! ```
 //!
-//! A [`Location`] there reads as if the head stood before the value. Guarantees: the chunk is only read, and only where the log has
-//! synced it, which never changes or cuts that; its bytes stay until both have removed their names. Leaves out: which values count, and
-//! moving the last of them out (`state`).
+//! A [`Location`] in such a file reads as if the header preceded the value. The chunk is only read, and only in its
+//! synced part, which the log never changes or truncates. Its bytes remain until both the log and the store have
+//! unlinked it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

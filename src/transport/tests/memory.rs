@@ -1,4 +1,4 @@
-//! The switchboard: the common suite, and what its links can suffer.
+//! Tests of the in-memory transport: the common suite, and injected link faults.
 
 use super::*;
 use crate::transport::memory::{MemoryTransport, Network};

@@ -1,4 +1,4 @@
-//! TCP: the common suite, the life of connections, and what strangers and other versions send.
+//! Tests of the TCP transport: the common suite, connection lifecycle, and input from non-members and other versions.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Processes that die, and disks that refuse: this test binary starts itself again, as the process that writes.
+//! Tests with killed processes and failing disks. The test binary runs itself as the writing process.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};

@@ -1,5 +1,5 @@
-//! Old bytes: the chunk files of each format under `tests/fixtures` must open and hold what they held for ever, and today's
-//! program still writes those of the newest.
+//! Compatibility tests: the chunk files of every format in `tests/fixtures` still open, and the newest format is still
+//! written unchanged.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The smallest state machine openraft's suite accepts: it remembers what was applied last.
+//! A minimal state machine for openraft's suite. It only remembers the last applied entry.
 
 use std::io;
 use std::sync::Arc;

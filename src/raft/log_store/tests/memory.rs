@@ -1,4 +1,4 @@
-//! The log in memory keeps openraft's contract as the files do, and loses in a crash what they may lose.
+//! Tests that the in-memory log follows openraft's contract, and that a crash loses only what files could lose.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Reading back what was committed, and keeping the log for the archive.
+//! Tests of reading committed entries and of retaining the log for the archive.
 
 use super::*;
 use crate::raft::raft_node::CommittedError;
@@ -56,7 +56,7 @@ async fn what_is_gone_and_what_is_of_another_history_are_told_apart() {
     until("raft knows the snapshot", || node.status().snapshot() >= file.meta().position).await;
     let at = before[10].position;
     node.0.raft.trigger().purge_log(at.index.get()).await.unwrap();
-    until("the log is purged", || node.log_begins_behind().is_some_and(|purged| purged >= at)).await;
+    until("the log is purged", || node.log_starts_after().is_some_and(|purged| purged >= at)).await;
 
     let end = LogIndex::new(u64::MAX - 1);
     for after in [None, Some(before[9].position)] {
@@ -76,7 +76,7 @@ async fn what_is_gone_and_what_is_of_another_history_are_told_apart() {
 async fn the_log_is_kept_until_it_is_archived() {
     let cluster = Cluster::start_with(1, 64 * 1024).await;
     let node = cluster.node(1);
-    node.keep_log_behind(Some(LogIndex::new(2)));
+    node.retain_log_after(Some(LogIndex::new(2)));
     let due = 64 * 1024;
     // More than is kept without need, less than is held for those who need it.
     while node.log_bytes() < 3 * due {
@@ -84,8 +84,8 @@ async fn the_log_is_kept_until_it_is_archived() {
     }
     until("a snapshot is there", || node.status().snapshot().is_some()).await;
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    assert!(node.log_begins_behind().is_none_or(|purged| purged.index.get() <= 2));
-    node.keep_log_behind(node.applied().borrow().position.map(|position| position.index));
-    until("the log is removed", || node.log_begins_behind().is_some_and(|purged| purged.index.get() > 2)).await;
+    assert!(node.log_starts_after().is_none_or(|purged| purged.index.get() <= 2));
+    node.retain_log_after(node.applied().borrow().position.map(|position| position.index));
+    until("the log is removed", || node.log_starts_after().is_some_and(|purged| purged.index.get() > 2)).await;
     cluster.stop_all().await;
 }

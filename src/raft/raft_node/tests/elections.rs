@@ -1,4 +1,4 @@
-//! Elections: who may not disturb a healthy group.
+//! Tests that a member cannot disrupt a healthy cluster with elections.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Who waits for news of openraft makes none by waiting: openraft tells its figures anew after whatever it is asked.
+//! Tests that waiting for openraft's metrics does not cause a busy loop: openraft republishes them after every request.
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 

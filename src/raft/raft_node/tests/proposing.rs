@@ -1,4 +1,4 @@
-//! The proposer: merging, limits, deadlines, forwarding, lost quorums and moved leaderships.
+//! Tests of the proposer: batching, limits, deadlines, forwarding, quorum loss and leader changes.
 
 use super::*;
 use crate::raft::proposer::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};

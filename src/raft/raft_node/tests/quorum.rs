@@ -1,4 +1,4 @@
-//! A leader that can't reach a quorum, cut off both ways or one way: it steps down, and turns callers away.
+//! Tests that a leader without a quorum steps down and rejects requests, in full and one-way partitions.
 
 use super::*;
 
@@ -179,7 +179,7 @@ async fn a_member_that_comes_back_with_less_than_it_acknowledged_is_brought_up_a
     let hash = |id: u64| cluster.node(id).reader().applied().hash;
     until("it holds the same", || hash(away) == hash(leader)).await;
     assert_eq!(cluster.node(leader).fatal().reason(), None, "the leader goes on");
-    let forgetful = cluster.node(leader).forgetful();
+    let forgetful = cluster.node(leader).lost_entries();
     let told: Vec<_> = forgetful.iter().map(|one| (one.id.get(), one.missing <= one.acknowledged)).collect();
     assert_eq!(told, [(away, true)], "{forgetful:?}");
     cluster.stop_all().await;

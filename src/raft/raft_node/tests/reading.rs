@@ -1,4 +1,4 @@
-//! Read barriers: what they prove, how few rounds they take, and what they say when they can't.
+//! Tests of read barriers: linearizability, the number of rounds, and errors.
 
 use super::*;
 use crate::raft::replication::messages::{Request, Response};

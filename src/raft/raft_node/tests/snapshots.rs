@@ -1,4 +1,4 @@
-//! Snapshots: made by the size of the log, purged behind only when verified, and sent to members that are too far behind.
+//! Tests of snapshots: triggering by log size, purging only after verification, and transfer to lagging members.
 
 use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};

@@ -1,7 +1,7 @@
-//! Moving the leadership on purpose: where it goes, what writers notice, and how failing is told.
+//! Tests of leadership transfer: its target, its effect on writers, and its errors.
 
 use super::*;
-use crate::raft::MoveError;
+use crate::raft::LeaderTransferError;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leadership_moves_to_each_member_and_no_write_fails() {
@@ -66,7 +66,7 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let third = *cluster.members.keys().find(|id| ![leader, follower].contains(id)).unwrap();
     let asked = cluster.node(follower).transfer_leadership(NodeId::new(third), soon(20_000)).await;
-    assert_eq!(asked, Err(MoveError::NotLeader(Some(NodeId::new(leader)))));
+    assert_eq!(asked, Err(LeaderTransferError::NotLeader(Some(NodeId::new(leader)))));
 
     // Nobody hears of the first one, so that it lasts.
     cluster.gate(follower).hold(Channel::Control);
@@ -78,7 +78,7 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
         async move { node.transfer_leadership(NodeId::new(follower), soon(20_000)).await }
     });
     until("it is on its way", || cluster.gate(follower).calls(Channel::Control) > asked).await;
-    assert_eq!(node.transfer_leadership(NodeId::new(third), soon(20_000)).await, Err(MoveError::Busy));
+    assert_eq!(node.transfer_leadership(NodeId::new(third), soon(20_000)).await, Err(LeaderTransferError::Busy));
     cluster.gate(follower).release();
     cluster.gate(third).release();
     // Whoever was elected: the next one may begin.
@@ -95,7 +95,7 @@ async fn a_transfer_that_brings_no_leader_in_time_is_of_unknown_outcome() {
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.isolate(leader);
     let moved = cluster.node(leader).transfer_leadership(NodeId::new(follower), soon(300)).await;
-    assert_eq!(moved, Err(MoveError::Unknown));
+    assert_eq!(moved, Err(LeaderTransferError::Unknown));
     cluster.network.heal_all();
     cluster.write(leader, "after").await;
     cluster.stop_all().await;
@@ -121,7 +121,7 @@ async fn a_leader_whose_hand_over_failed_sends_entries_again_to_those_who_can_no
     .await;
     cluster.network.cut(&address(leader), &address(follower));
     let moved = node.transfer_leadership(NodeId::new(follower), soon(300)).await;
-    assert_eq!(moved, Err(MoveError::Unknown));
+    assert_eq!(moved, Err(LeaderTransferError::Unknown));
     until("it has given its quorum up", || !node.leads()).await;
     cluster.network.heal_all();
     cluster.release_all();

@@ -1,6 +1,5 @@
-//! Directories as stopped members leave them, for tests here and in `node`.
-//!
-//! Guarantees: made by the same stores that a node writes with. Leaves out: the identity.
+//! Builds data directories of stopped members, without an identity, for tests here and in `node`. It uses the real
+//! stores.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,7 @@
-//! The part of the log that members will need who are being sent a snapshot.
+//! Retains the log entries that a member will need after its snapshot transfer.
 //!
-//! Guarantees: from the first answer of a member to the end of its transfer, and for [`GRACE`] behind that, it is known here
-//! up to where the log may be removed at most; a transfer whose log was removed all the same is told. Leaves out: when the
-//! log is removed (`maintenance`), and for how long it is worth keeping (`retention`).
+//! A hold lasts from the member's first response until [`GRACE`] after the transfer ends. If the log is purged despite
+//! the hold, the transfer is notified. `store::retention` limits how much a hold can retain.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +18,10 @@ const GRACE: Duration = Duration::from_secs(30);
 
 /// What all transfers of a node hold of the log. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(in crate::raft) struct LogHolds(Arc<Mutex<Vec<Held>>>);
+pub(in crate::raft) struct LogHolds(Arc<Mutex<Vec<HoldRecord>>>);
 
 #[derive(Debug)]
-struct Held {
+struct HoldRecord {
     target: NodeId,
     /// Index of the last entry that the member will not need.
     covered: u64,
@@ -45,7 +44,7 @@ impl LogHolds {
         let lost = Arc::new(AtomicBool::new(false));
         let mut held = self.0.lock();
         held.retain(|held| held.target != target);
-        held.push(Held { target, covered, until: None, lost: Arc::clone(&lost) });
+        held.push(HoldRecord { target, covered, until: None, lost: Arc::clone(&lost) });
         Hold { holds: self.clone(), target, lost }
     }
 

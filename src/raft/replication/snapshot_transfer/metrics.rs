@@ -1,6 +1,4 @@
-//! What transfers of snapshots count.
-//!
-//! Guarantees: a part costs a few atomic additions. Leaves out: what its calls take (`transport`).
+//! Metrics of snapshot transfers. Recording a part costs a few atomic additions.
 
 use std::sync::atomic::AtomicU64;
 

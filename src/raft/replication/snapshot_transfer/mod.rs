@@ -1,27 +1,27 @@
-//! Moving a snapshot file to a member that is too far behind for the log: announced, sent in checksummed parts, verified as
-//! a whole, installed.
+//! Transfers a snapshot file to a member that needs purged entries: announce, send in checksummed parts, verify,
+//! install.
 //!
-//! Guarantees: a transfer that was cut goes on behind the last byte that arrived, so that a cut costs less than one part; one
-//! that was begun goes to its end with the file it began with, also if newer ones are made meanwhile, as long as the log
-//! continues that file; all transfers of a node together keep to one limit; parts travel on a channel of their own and are
-//! read, summed and written on threads that no request waits for; a file is only installed if it has the SHA-256 of the
-//! one that its sender verified. Leaves out: when a snapshot is needed (openraft).
+//! - An interrupted transfer resumes after the last byte received, and so loses less than one part.
+//! - A transfer keeps its file when newer snapshots appear, as long as the log continues that file.
+//! - All transfers of a node share one bandwidth limit.
+//! - Parts use their own channel, and are read, checksummed and written off the serving threads.
+//! - A file is installed only if its SHA-256 matches that of the file the sender verified.
 //!
-//! Parts are not compressed once more: the file is made of zstd frames already (`state::snapshot`), and a second pass finds
-//! nothing (`a_part_does_not_shrink_by_compressing_it_once_more` holds that).
+//! Parts are not compressed, because the file already consists of zstd frames (`state::snapshot`). The test
+//! `a_part_does_not_shrink_by_compressing_it_once_more` checks that.
 
 mod holds;
 mod metrics;
-mod pace;
 mod receiver;
 mod sender;
+mod throttle;
 
 pub(in crate::raft) use holds::LogHolds;
 pub(in crate::raft) use metrics::TransferMetrics;
 pub(in crate::raft) use receiver::{Receiver, is_incoming};
 pub(in crate::raft) use sender::send;
 
-use pace::Pace;
+use throttle::Throttle;
 
 /// The smallest part, in bytes: below it the calls cost more than what they carry.
 const PART_BYTES_MIN: usize = 64 * 1024;
@@ -31,16 +31,16 @@ const PART_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What all transfers that leave this node share.
 #[derive(Debug)]
-pub(in crate::raft) struct Outgoing {
-    pace: Pace,
+pub(in crate::raft) struct OutgoingTransfers {
+    throttle: Throttle,
     holds: LogHolds,
     metrics: TransferMetrics,
 }
 
-impl Outgoing {
+impl OutgoingTransfers {
     /// Transfers that together send so many bytes a second, keep the log they need with `holds`, and count in `metrics`.
     pub(in crate::raft) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
-        Self { pace: Pace::new(bytes_per_second), holds, metrics }
+        Self { throttle: Throttle::new(bytes_per_second), holds, metrics }
     }
 }
 

@@ -1,8 +1,7 @@
-//! Receives a snapshot file from a leader.
+//! Receives a snapshot file from the leader. `server` then verifies and installs it.
 //!
-//! Guarantees: as [`super`]; a part is checked before a byte of it is kept; what is there of a file that is offered again is
-//! kept, also over a restart of this node. What a power cut took of it is noticed at the end, by the file's SHA-256.
-//! Leaves out: verifying and installing the file (`server`).
+//! Each part is checked before it is stored. A partial file is kept if the same snapshot is offered again, even across
+//! a restart. If a power loss corrupted it, the final SHA-256 check fails.
 
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,6 @@
 //! Sends a snapshot file to one member.
 //!
-//! Guarantees: as [`super`]; what is told of a file here, by a member or by the disk, never ends another transfer. Leaves
-//! out: the receiving side (`receiver`).
+//! An error about this file, from the member or from the disk, never ends another transfer.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use openraft::AnyError;
 use openraft::error::{RPCError, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 
-use super::Outgoing;
+use super::OutgoingTransfers;
 use super::holds::Hold;
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
@@ -66,7 +65,7 @@ impl From<PeerError> for SendError {
 /// from then on, so that the next attempt sends another.
 pub(in crate::raft) async fn send(
     peer: &PeerClient,
-    outgoing: &Outgoing,
+    outgoing: &OutgoingTransfers,
     vote: Vote,
     snapshot: &Snapshot<SnapshotHandle>,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -74,7 +73,7 @@ pub(in crate::raft) async fn send(
     let handle = &snapshot.snapshot;
     let sent = async {
         let mut transfer = Transfer::open(peer, outgoing, vote, snapshot).await?;
-        let _counted = Active::new(outgoing);
+        let _counted = ActiveTransferGuard::new(outgoing);
         transfer.run().await
     };
     match sent.await {
@@ -102,16 +101,16 @@ pub(in crate::raft) async fn send(
 }
 
 /// Counts a transfer while it is under way.
-struct Active<'a>(&'a Outgoing);
+struct ActiveTransferGuard<'a>(&'a OutgoingTransfers);
 
-impl<'a> Active<'a> {
-    fn new(outgoing: &'a Outgoing) -> Self {
+impl<'a> ActiveTransferGuard<'a> {
+    fn new(outgoing: &'a OutgoingTransfers) -> Self {
         outgoing.metrics.active.inc();
         Self(outgoing)
     }
 }
 
-impl Drop for Active<'_> {
+impl Drop for ActiveTransferGuard<'_> {
     fn drop(&mut self) {
         self.0.metrics.active.dec();
     }
@@ -120,7 +119,7 @@ impl Drop for Active<'_> {
 /// One file on its way to one member, over as many connections as it takes.
 struct Transfer<'a> {
     peer: &'a PeerClient,
-    outgoing: &'a Outgoing,
+    outgoing: &'a OutgoingTransfers,
     offer: SnapshotOffer,
     file: Arc<DataFile>,
     /// Keeps the log that the member will need behind the file; from its first answer on.
@@ -140,7 +139,7 @@ struct Transfer<'a> {
 impl<'a> Transfer<'a> {
     async fn open(
         peer: &'a PeerClient,
-        outgoing: &'a Outgoing,
+        outgoing: &'a OutgoingTransfers,
         vote: Vote,
         snapshot: &Snapshot<SnapshotHandle>,
     ) -> Result<Self, SendError> {
@@ -188,7 +187,7 @@ impl<'a> Transfer<'a> {
         let timeout = if self.ended { INSTALL_TIMEOUT } else { PART_TIMEOUT };
         let mut received = progress(self.call(&Request::SnapshotBegin(self.offer.clone()), timeout).await?)?;
         self.begun();
-        let part_bytes = self.outgoing.pace.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
+        let part_bytes = self.outgoing.throttle.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
         let mut ahead = None;
         while received < self.offer.file_bytes {
             if self.hold.as_ref().is_some_and(Hold::is_lost) {
@@ -198,7 +197,7 @@ impl<'a> Transfer<'a> {
                 Some(part) => part,
                 None => self.read(received, part_bytes).await?,
             };
-            let waited = self.outgoing.pace.take(part.bytes.len()).await;
+            let waited = self.outgoing.throttle.take(part.bytes.len()).await;
             self.outgoing.metrics.limited.inc_by(waited.as_secs_f64());
             self.count(&part);
             // While this one is under way the next is read, and not sent: a cut costs one part.

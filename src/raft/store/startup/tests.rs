@@ -1,8 +1,7 @@
-//! State store and log store as the pair that openraft sees: its own suite, and every way in which the two, and the
-//! snapshots, may disagree when a node starts.
+//! Tests of startup: openraft's suite, and every way in which the state store, the log and the snapshots can disagree.
 //!
-//! Method: a directory is filled through the stores as openraft would, parts of it are set back to an earlier copy or
-//! damaged (what crashes, power cuts and disks do), and then it is opened, once by recovery and once by a whole node.
+//! Each test fills a directory as openraft would, then reverts or corrupts parts of it. It opens the result once with
+//! the startup code alone and once with a whole node.
 
 mod costly_entries;
 mod long_values;
@@ -51,7 +50,7 @@ impl Pair {
         let config = RaftConfig::small(dir);
         let mut log = LogStore::open(&dir.join("log"), log).unwrap();
         let snapshots = Arc::new(SnapshotStore::open(&dir.join("snapshots"), CLUSTER).unwrap());
-        let home = EngineHome::new(&dir.join("state"), config.engine_cache_bytes);
+        let home = Generations::new(&dir.join("state"), config.engine_cache_bytes);
         let started = open_machine(home.clone(), &snapshots, &mut log, config.state.clone()).await?;
         let generation = started.generation.number();
         let metrics = Metrics::new().register(StateMetrics::register);
@@ -360,7 +359,7 @@ async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
     let generation = pair.generation;
     pair.close().await;
     {
-        let engine = EngineHome::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
+        let engine = Generations::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
         let key = Bytes::from_static(b"\0applied");
         let marker = engine.get(&key).unwrap().unwrap();
         let (version, body) = framed::open(*b"QAPL", u8::MAX, &marker).unwrap();
@@ -384,7 +383,7 @@ async fn a_state_without_a_marker_is_rebuilt_if_there_is_anything_in_it() {
     let generation = pair.generation;
     pair.close().await;
     {
-        let home = EngineHome::new(&dir.path().join("state"), 1024 * 1024);
+        let home = Generations::new(&dir.path().join("state"), 1024 * 1024);
         let engine = home.open_newest().unwrap();
         engine.commit(vec![Write::Delete(Bytes::from_static(b"\0applied"))]).unwrap();
         engine.flush().unwrap();
@@ -405,7 +404,7 @@ async fn damage_that_is_met_while_the_state_is_used_has_it_rebuilt_at_the_next_s
     pair.state.checkpoint_now().await;
     pair.close().await;
     {
-        let engine = EngineHome::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
+        let engine = Generations::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
         let range = (Bound::Included(&[1_u8][..]), Bound::Excluded(&[2_u8][..]));
         let scan = Scan { start: range.0, end: range.1, order: Order::Ascending, limit: 100, bytes_max: usize::MAX };
         let pointers = engine.scan(scan).unwrap();

@@ -1,4 +1,4 @@
-//! Linked files, on a chunk that the test writes as a log would.
+//! Tests of linked value files, on a chunk that the test writes as the log would.
 
 use std::io::Write as _;
 use std::sync::atomic::Ordering;

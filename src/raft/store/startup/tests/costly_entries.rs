@@ -1,4 +1,5 @@
-//! Where entries are applied. Method: the only blocking thread is kept busy, so that an entry which needs it has to wait.
+//! Tests of the thread on which entries are applied. The only blocking thread is kept busy, so an entry that needs it
+//! has to wait.
 
 use futures::FutureExt as _;
 

@@ -1,4 +1,4 @@
-//! Long values between the real log and the real state: copied, or left in the chunks of the log.
+//! Tests of large values with a real log and state store: they are copied, or linked from the log's chunks.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,9 +1,7 @@
-//! What a node has found out about other members, beside how they are doing.
-//!
-//! Guarantees: nothing here decides anything. Leaves out: finding it out (`refusals`, `forgetting`; for addresses `node`).
+//! What this node has learned about other members: new addresses, rejected messages and lost entries.
 
 use super::RaftNode;
-use crate::raft::replication::lost_entries::Forgetful;
+use crate::raft::replication::lost_entries::LostEntries;
 use crate::types::NodeId;
 
 impl RaftNode {
@@ -25,15 +23,21 @@ impl RaftNode {
         self.0.server.refusals.lately()
     }
 
-    /// Members that were found to have forgotten what they had acknowledged to this node as leader, since it was started. Those
-    /// that are no members any more are left out.
+    /// Current members that lost entries which they had acknowledged to this node as leader, since it started.
     #[must_use]
-    pub fn forgetful(&self) -> Vec<Forgetful> {
-        let forgetful = self.0.acknowledged.forgetful();
-        if forgetful.is_empty() {
-            return forgetful;
+    pub fn lost_entries(&self) -> Vec<LostEntries> {
+        let lost = self.0.acknowledged.lost_entries();
+        if lost.is_empty() {
+            return lost;
         }
         let members = self.roster().members;
-        forgetful.into_iter().filter(|one| members.contains_key(&one.id)).collect()
+        lost.into_iter().filter(|one| members.contains_key(&one.id)).collect()
+    }
+
+    /// Former name of [`Self::lost_entries`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn forgetful(&self) -> Vec<LostEntries> {
+        self.lost_entries()
     }
 }

@@ -1,8 +1,8 @@
-//! Which entries of the log enable authentication.
+//! Tracks which log entries enable authentication.
 //!
-//! An entry can be committed and acknowledged long before this node learns so: the leader may fail first, and the committed mark
-//! is synced lazily. So a node that holds such an entry must not believe that authentication is disabled until it has applied or
-//! truncated it.
+//! An entry can be committed and acknowledged long before this node learns so: the leader may fail first, and the
+//! committed mark is synced lazily. So a node that holds such an entry must not believe that authentication is disabled
+//! until it has applied or truncated it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::types::LogIndex;
 
 /// The indexes of entries that may enable authentication. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct EnablingEntries(Arc<Mutex<BTreeSet<u64>>>);
+pub(super) struct AuthEntries(Arc<Mutex<BTreeSet<u64>>>);
 
-impl EnablingEntries {
+impl AuthEntries {
     /// Records `entry` if it enables authentication.
     pub(super) fn note(&self, entry: &Entry) {
         if matches!(&entry.payload, EntryPayload::Normal(batch) if batch.enables_auth()) {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn truncation_uncovers_an_earlier_entry_and_a_purge_keeps_the_newest() {
-        let entries = EnablingEntries(Arc::new(Mutex::new(BTreeSet::from([3, 5, 9]))));
+        let entries = AuthEntries(Arc::new(Mutex::new(BTreeSet::from([3, 5, 9]))));
         let left = || entries.0.lock().iter().copied().collect::<Vec<_>>();
         entries.truncate(9);
         assert_eq!(left(), [3, 5]);

@@ -1,11 +1,9 @@
-//! One limit of bytes a second for all transfers of a node.
+//! The bandwidth limit shared by all snapshot transfers of a node: a leaky bucket with virtual scheduling.
 //!
-//! Guarantees: over any span of time no more is let through than the limit allows for it, and [`SLACK`], and one part; who
-//! asked first goes first, so that transfers that ask for one part at a time share the limit evenly; nobody waits while
-//! there is room. Leaves out: what the bytes are.
+//! Over any period, the bytes sent exceed the limit by at most [`SLACK`] and one part. Waiters are served in FIFO
+//! order, so transfers share the limit evenly. Below the limit, nothing waits.
 //!
-//! The virtual scheduling form of a leaky bucket. Crates for it (`governor` and its kin) have clocks of their own, which
-//! a test can't pause with tokio's, and wake who waits in no order.
+//! Crates such as `governor` do not fit: a test cannot pause their clocks, and they wake waiters in no fixed order.
 
 use std::time::Duration;
 
@@ -27,13 +25,13 @@ const PART_ROUND_TRIPS: u32 = 2;
 
 /// Lets bytes through at a rate.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct Throttle {
     bytes_per_second: u64,
     /// When all that was let through so far is paid for; `None` before the first.
     paid_at: Mutex<Option<Instant>>,
 }
 
-impl Pace {
+impl Throttle {
     pub(super) fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), paid_at: Mutex::new(None) }
     }
@@ -79,11 +77,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_more_is_let_through_than_the_limit_and_no_less() {
-        let pace = Pace::new(50 * MIB as u64);
+        let throttle = Throttle::new(50 * MIB as u64);
         let started = clock::now();
         let mut waited = Duration::ZERO;
         for _ in 0..=100 {
-            waited += pace.take(MIB).await;
+            waited += throttle.take(MIB).await;
         }
         // The first needs no wait; a hundred more take two seconds.
         assert_eq!(waited, started.elapsed());
@@ -93,26 +91,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn time_in_which_nothing_was_sent_is_not_made_up_for() {
-        let pace = Pace::new(MIB as u64);
-        pace.take(MIB).await;
+        let throttle = Throttle::new(MIB as u64);
+        throttle.take(MIB).await;
         tokio::time::sleep(Duration::from_secs(3_600)).await;
         let started = clock::now();
         for _ in 0..11 {
-            pace.take(MIB).await;
+            throttle.take(MIB).await;
         }
         assert!(started.elapsed() >= Duration::from_secs(10) - SLACK, "{:?}", started.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn several_transfers_share_the_limit_evenly() {
-        let pace = Arc::new(Pace::new(10 * MIB as u64));
+        let throttle = Arc::new(Throttle::new(10 * MIB as u64));
         let until = clock::now() + Duration::from_secs(10);
         let transfer = |part: usize| {
-            let pace = Arc::clone(&pace);
+            let throttle = Arc::clone(&throttle);
             async move {
                 let mut sent = 0;
                 while clock::now() < until {
-                    pace.take(part).await;
+                    throttle.take(part).await;
                     sent += part;
                 }
                 sent
@@ -128,7 +126,7 @@ mod tests {
 
     #[test]
     fn parts_fit_the_limit_and_the_distance() {
-        let bytes = |mib, rtt| Pace::new(mib * MIB as u64).part_bytes(rtt);
+        let bytes = |mib, rtt| Throttle::new(mib * MIB as u64).part_bytes(rtt);
         assert_eq!(bytes(50, None), MIB);
         assert_eq!(bytes(50, Some(Duration::from_millis(1))), MIB);
         assert_eq!(bytes(1, None), PART_BYTES_MIN);

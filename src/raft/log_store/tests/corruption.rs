@@ -1,4 +1,5 @@
-//! Real chunk files, cut, zeroed and flipped: what a crash leaves is repaired, anything else is refused and not touched.
+//! Tests with truncated, zeroed and bit-flipped chunk files: a torn tail is repaired; anything else is rejected and
+//! left untouched.
 
 use std::collections::BTreeMap;
 

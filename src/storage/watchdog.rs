@@ -1,12 +1,10 @@
-//! Notices calls into sled that never come back but keep a processor busy.
+//! A watchdog that detects sled calls stuck in a busy loop.
 //!
-//! sled waits for a leaf to become the right one by looking again, for ever if the disk holds another one than its metadata
-//! says (docs/upstream/sled-stale-slab.md). No time limit tells that from a slow disk; processor time does: a call that waits for
-//! a disk or a lock takes none. So each call leaves a note, and a thread looks at those that last.
+//! sled retries forever if a leaf on disk does not match its metadata (docs/upstream/sled-stale-slab.md). A timeout
+//! cannot distinguish that from a slow disk. CPU time can, because a call that waits for a disk or a lock uses none. A
+//! call counts as stuck only if its thread has used the limit of CPU time within that one call.
 //!
-//! Guarantees: a call is only called endless if its thread has taken the limit of processor time within that one call.
-//! Costs two additions a call, and a thread that looks once a second. Leaves out: calls that wait and take no time, what
-//! is done about it, and systems without `/proc`, where nothing is noticed.
+//! The cost is two additions per call, and a thread that checks once a second. Without `/proc`, nothing is detected.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -37,7 +35,7 @@ fn own() -> u32 {
 
 /// What a thread is at. A note outlives its thread and is taken over by another one.
 #[derive(Debug, Default)]
-struct Note {
+struct ThreadActivity {
     /// Calls begun and calls ended together: odd within a call.
     turns: AtomicU64,
     thread: AtomicU32,
@@ -45,17 +43,17 @@ struct Note {
 
 /// The calls of all threads. Watched as long as it lives.
 #[derive(Debug)]
-pub(super) struct Calls {
-    notes: Arc<ThreadLocal<Note>>,
+pub(super) struct Watchdog {
+    notes: Arc<ThreadLocal<ThreadActivity>>,
     /// Dropped, it ends the thread.
     _watching: SyncSender<()>,
 }
 
 /// A call is under way until this is dropped.
 #[must_use]
-pub(super) struct Call<'a>(&'a Note);
+pub(super) struct Call<'a>(&'a ThreadActivity);
 
-impl Calls {
+impl Watchdog {
     /// Starts to watch. `found` is called once at most, on a thread of its own, with the call still under way.
     pub(super) fn watch(limit: Duration, found: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let notes = Arc::new(ThreadLocal::new());
@@ -89,7 +87,11 @@ impl Drop for Call<'_> {
 
 /// `lasting`: the calls that were under way at the last look, by their thread, with the time that it had taken when the
 /// call was first seen.
-fn any_endless(notes: &ThreadLocal<Note>, lasting: &mut HashMap<u32, (u64, Duration)>, limit: Duration) -> bool {
+fn any_endless(
+    notes: &ThreadLocal<ThreadActivity>,
+    lasting: &mut HashMap<u32, (u64, Duration)>,
+    limit: Duration,
+) -> bool {
     for note in notes.iter() {
         let turns = note.turns.load(Ordering::Acquire);
         let thread = note.thread.load(Ordering::Relaxed);
@@ -116,9 +118,9 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(100);
 
-    fn watched() -> (Calls, Receiver<()>) {
+    fn watched() -> (Watchdog, Receiver<()>) {
         let (found_in, found) = sync_channel(1);
-        (Calls::watch(LIMIT, move || found_in.send(()).unwrap()).unwrap(), found)
+        (Watchdog::watch(LIMIT, move || found_in.send(()).unwrap()).unwrap(), found)
     }
 
     #[test]

@@ -449,7 +449,7 @@ fn a_read_that_never_comes_back_is_told_as_damage() {
         .output()
         .expect("run the child");
     let told = String::from_utf8_lossy(&child.stdout);
-    assert!(child.status.success() && told.contains("does not come back"), "{told} {child:?}");
+    assert!(child.status.success() && told.contains("is stuck in a call"), "{told} {child:?}");
 }
 
 /// A step of a random history. Keys are drawn from few, so that histories meet themselves.
@@ -568,5 +568,5 @@ fn a_leaf_that_sled_cuts_is_noticed_by_the_flush_that_wrote_it() {
         engine.flush().err()
     });
     let error = cut.expect("no length of the last row made a leaf that sled cuts");
-    assert!(matches!(&error, Error::Damaged(text) if text.contains("has cut a leaf")), "{error}");
+    assert!(matches!(&error, Error::Damaged(text) if text.contains("has truncated a leaf")), "{error}");
 }

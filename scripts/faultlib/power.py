@@ -35,7 +35,7 @@ FILESYSTEMS = ("ext4", "xfs")
 CONTROL_CUTS_MAX = 12
 CONTROL_READY_SECONDS_MAX = 20
 # What a node says before it ends because of bytes of its log that are not there.
-LOG_LOST = re.compile(r"the log is damaged at byte [0-9]+ of|has lost its log")
+LOG_LOST = re.compile(r"the log is corrupt at byte [0-9]+ of|has lost its log")
 
 
 def run(*words):

@@ -228,5 +228,10 @@ async fn an_encrypted_directory_of_the_first_format_opens_whole() {
     let node = &cluster.nodes[0];
     assert_secrets(node).await;
     assert_eq!(get(node, "/v1/kv/logged").await, "behind the snapshot");
-    assert!(!node.said().contains("rebuilding") && !node.said().contains("passing over"), "{}", node.said());
+    assert!(
+        !node.said().contains("rebuilding")
+            && !["skipping a", "ignoring the unreadable"].iter().any(|line| node.said().contains(line)),
+        "{}",
+        node.said()
+    );
 }

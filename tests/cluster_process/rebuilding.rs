@@ -234,7 +234,7 @@ async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
     cluster.nodes[at].settings.flags.push("--rejoin=false".into());
     let (code, said) = cluster.nodes[at].refusal().await;
     assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-    assert!(said.starts_with("quorate: the log is damaged at byte"), "{said}");
+    assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
     assert_eq!(fs::read(&chunk).unwrap(), damaged, "a refused start has changed the log");
 
     // The others go on without it; with its log back, so does this one.
@@ -274,5 +274,5 @@ async fn a_leader_with_damaged_snapshots_still_brings_a_follower_up() {
     cluster.converged().await;
     told.check(&cluster).await;
     assert!(cluster.nodes[away].said().contains("installing a snapshot from the leader"));
-    assert!(others.iter().any(|other| cluster.nodes[*other].said().contains("passing over a damaged snapshot")));
+    assert!(others.iter().any(|other| cluster.nodes[*other].said().contains("skipping a corrupt snapshot")));
 }

@@ -126,14 +126,14 @@ async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
 async fn old_data_stays_out(cluster: &mut Cluster, term: u64) {
     let load = Load::start(&[cluster.nodes[2].url("")], WRITERS);
     cluster.nodes[1].start();
-    says(&cluster.nodes[1], "a member refuses the messages of this node").await;
-    says(&cluster.nodes[2], "a node of another cluster takes this one for a member").await;
+    says(&cluster.nodes[1], "a member rejects this node's messages").await;
+    says(&cluster.nodes[2], "rejected a message from a node of another cluster").await;
     let old = cluster.nodes[1].status().await.unwrap();
     let reason = old.not_ready_reason.unwrap();
-    assert!(reason.contains("member 3 refuses this node: the message is of cluster"), "{reason}");
+    assert!(reason.contains("member 3 rejects this node: the message is from cluster"), "{reason}");
     let readyz = http().get(cluster.nodes[1].url("/readyz")).send().await.unwrap();
     assert_eq!(readyz.status(), 503);
-    assert!(readyz.text().await.unwrap().contains("member 3 refuses this node"));
+    assert!(readyz.text().await.unwrap().contains("member 3 rejects this node"));
 
     let (code, refused) = cluster.nodes[0].refusal().await;
     assert!(code == Some(2) && refused.contains("its directory is empty"), "{refused}");
@@ -188,7 +188,7 @@ async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_m
     for node in &mut cluster.nodes {
         let (code, said) = node.refusal().await;
         assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-        assert!(said.contains("bytes that were on the disk behind it are gone") && said.contains("recover'"), "{said}");
+        assert!(said.contains("fsynced bytes after that offset are missing") && said.contains("recover'"), "{said}");
     }
 
     let facts: Vec<Value> = cluster.nodes.iter().map(|node| recover(node, &[]).unwrap()).collect();

@@ -101,7 +101,7 @@ async fn a_snapshot_of_another_cluster_is_refused() {
     node.kill();
     let path = node.dir.join("snapshots/1-1.snapshot");
     fs::write(&path, file).unwrap();
-    refused(node, 2, "the snapshot is of cluster").await;
+    refused(node, 2, "the snapshot is from cluster").await;
     fs::remove_file(&path).unwrap();
     node.start();
     cluster.ready().await;

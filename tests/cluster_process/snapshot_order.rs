@@ -95,7 +95,7 @@ async fn a_disk_without_room_for_a_snapshot_ends_no_node() {
     disks.iter().for_each(|disk| disk.set(Fault::SnapshotsFull));
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     let deadline = Instant::now() + PATIENCE;
-    while !cluster.nodes.iter().all(|node| node.said().contains("no room for a snapshot")) {
+    while !cluster.nodes.iter().all(|node| node.said().contains("no disk space for a snapshot")) {
         assert!(Instant::now() < deadline, "no node noticed: {}", cluster.nodes[0].said());
         for node in &mut cluster.nodes {
             assert!(node.is_running(), "{} has ended:\n{}", node.name, node.said());

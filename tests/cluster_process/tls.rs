@@ -253,8 +253,8 @@ async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_anoth
         (site.caller("test/n3", 2001, both), 3, "CertificateExpired"),
         (site.caller("test/client/n3", 4000, &[ClientAuth]), 3, "AccessDenied"),
         (site.caller("other/n3", 4000, both), 3, "AccessDenied"),
-        (site.caller("test/n2", 4000, both), 2, "n2 says to be member 2, and there is none here"),
-        (site.caller("test/n2", 4000, both), 3, "member 3 is n3, and the certificate is that of n2"),
+        (site.caller("test/n2", 4000, both), 2, "n2 claims to be member 2, but this node knows no such member"),
+        (site.caller("test/n2", 4000, both), 3, "member 3 is n3, but the certificate belongs to n2"),
     ] {
         match claim_to_lead(&caller, from, &n1).await {
             // A reset may overtake the alert.
@@ -294,7 +294,7 @@ async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_he
         until("nobody leads", async || status().await.leader.is_none()).await;
         let caller = |name| site.caller(name, 4000, &[ServerAuth, ClientAuth]);
         let told = claim_to_lead(&caller("test/n3"), id, &n1).await.unwrap();
-        assert!(told.contains("there is none here") && status().await.term < LATE_TERM, "{id}: {told}");
+        assert!(told.contains("knows no such member") && status().await.term < LATE_TERM, "{id}: {told}");
         claim_to_lead(&caller("test/n4"), 5_000, &n1).await.unwrap();
         until("a newer member is believed", async || status().await.term >= LATE_TERM).await;
     }

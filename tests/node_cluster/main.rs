@@ -235,6 +235,6 @@ async fn a_node_whose_log_lost_its_contents_does_not_begin_anew() {
     for _ in 0..2 {
         let socket = rebind(&configs()[0].member.peer_addr).await;
         let error = start(configs().remove(0), socket).await.err().expect("its votes are lost");
-        assert!(error.to_string().contains("nothing is left"), "{error}");
+        assert!(error.to_string().contains("all of its contents are missing"), "{error}");
     }
 }

@@ -21,8 +21,8 @@ use crate::host;
 use crate::node::WriteError;
 use crate::service::ServiceError;
 use crate::state::{Lease, OpReply, Txn, TxnOp};
-use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::{Key, LeaseId};
 
 /// What stands before an id in a path.
 const PATH_PREFIX: &str = "/v1/leases/";
@@ -119,6 +119,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
 /// How a lease stands
 #[utoipa::path(get, path = "/v1/leases/{id}", tag = "leases", params(
     ("id" = u64, Path, description = "its id"),
+    ("key" = Option<String>, Query, description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "its time and its keys", body = LeaseInfo),
@@ -129,9 +130,12 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+    let key = call.query(&["key"])?.bytes("key").map(|key| Key::new(key.to_vec())).transpose().map_err(Invalid::key)?;
     let id = id(call, "")?;
-    let status = api.service().lease(call.request(api, (id, PAGE_MAX))?).await?;
+    let status = match key {
+        Some(key) => api.service().lease_of_key(call.request(api, (id, key))?).await?,
+        None => api.service().lease(call.request(api, (id, PAGE_MAX))?).await?,
+    };
     call.revision = Some(status.revision);
     let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
     let info = LeaseInfo::new(lease, seconds(status.left), status.keys, status.more);

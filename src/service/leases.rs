@@ -88,6 +88,27 @@ impl Service {
         Ok(LeaseStatus { revision, lease, left, keys, more })
     }
 
+    /// The lease that a key is attached to, without its other keys. Permission to read the key is enough, so that a mirror can learn
+    /// when its keys expire.
+    pub(crate) async fn lease_of_key(&self, request: Request<(LeaseId, Key)>) -> Result<LeaseStatus, ServiceError> {
+        let Request { caller, deadline, operation: (id, key) } = request;
+        let view = self.newest_view(&caller, deadline).await?;
+        self.check(&caller, &[Right::Read], Keys::one(key.as_ref()))?;
+        let (revision, keys) = (view.revision(), vec![key.as_bytes().clone()]);
+        let find = move || match view.get(&key)? {
+            Some(record) if record.meta.lease == id => view.lease(id),
+            _ => Ok(None),
+        };
+        let lease = self.scan(Some(deadline), move || find().map_err(|error| ServiceError::Read(error.into()))).await?;
+        let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
+        let left = match self.node.lease_time(id, deadline).await {
+            // It has run out, and the key is about to be deleted.
+            Err(WriteError::Rejected(Rejection::NoSuchLease { .. })) => Duration::ZERO,
+            time => time?.left,
+        };
+        Ok(LeaseStatus { revision, lease, left, keys, more: false })
+    }
+
     /// Renews a lease, and returns its TTL.
     pub(crate) async fn keep_lease(&self, request: Request<LeaseId>) -> Result<Duration, ServiceError> {
         let Request { caller, deadline, operation: id } = request;

@@ -19,6 +19,9 @@ use crate::types::{Key, LeaseId, Revision};
 /// How many TTLs are looked up at a time.
 const LOOKUPS_AT_ONCE: usize = 32;
 
+/// With how many of its keys the TTL of a lease is asked for.
+const KEYS_TRIED: usize = 4;
+
 /// The keys in one page of a scan.
 const SCAN_KEYS: u32 = 10_000;
 
@@ -130,9 +133,11 @@ async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedSt
         }
         last.extend(leased.leases.iter().filter_map(|(key, lease)| Some((key.clone(), (*lease)?))));
     }
-    let by_id: BTreeMap<LeaseId, (Key, SourceLease)> =
-        last.into_iter().filter_map(|(key, lease)| Some((lease.id, (source_key(parts, &key)?, lease)))).collect();
-    let lookups: Vec<_> = by_id.into_values().map(|(key, lease)| ttl_ms(source, key, lease)).collect();
+    let mut by_id = BTreeMap::<LeaseId, Vec<(Key, SourceLease)>>::new();
+    for (key, lease) in last {
+        by_id.entry(lease.id).or_default().extend(source_key(parts, &key).map(|key| (key, lease)));
+    }
+    let lookups: Vec<_> = by_id.into_iter().map(|(id, keys)| ttl_ms(source, id, keys)).collect();
     let ttls: BTreeMap<LeaseId, Option<u64>> =
         stream::iter(lookups).buffer_unordered(LOOKUPS_AT_ONCE).try_collect().await?;
     for (_, slot) in steps.iter_mut().flat_map(|leased| &mut leased.leases) {
@@ -145,22 +150,26 @@ async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedSt
     Ok(())
 }
 
-/// The TTL of a key's lease: 0 if the source does not reveal it, `None` if the key does not expire there.
-async fn ttl_ms(source: &Client, key: Key, lease: SourceLease) -> Result<(LeaseId, Option<u64>), Error> {
-    let ttl_ms = match source.lease_ttl(lease.id, &key).await {
-        Ok(seconds) => Some(seconds.saturating_mul(1_000)),
-        Err(Error::Refused(problem)) => match source.get(&key, ReadOptions::default()).await {
-            Ok(answer) => match answer.value {
-                None => Some(EXPIRED_TTL_MS),
-                // Before format level 4 a key could name a lease that never existed.
-                Some(record) if problem.code == Code::LeaseNotFound && lease_of(&record) == Some(lease) => None,
-                Some(_) => Some(0),
-            },
-            // The key cannot be named in a URL.
-            Err(Error::Usage(_)) => Some(0),
+/// The TTL of a lease: 0 if the source does not reveal it, `None` if its keys do not expire there. The source answers for a key that
+/// has the lease now, and some of these keys may have changed since.
+async fn ttl_ms(source: &Client, id: LeaseId, keys: Vec<(Key, SourceLease)>) -> Result<(LeaseId, Option<u64>), Error> {
+    let mut deleted = 0;
+    for (key, lease) in keys.iter().take(KEYS_TRIED) {
+        let problem = match source.lease_ttl(id, key).await {
+            Ok(seconds) => return Ok((id, Some(seconds.saturating_mul(1_000)))),
+            Err(Error::Refused(problem)) => problem,
             Err(error) => return Err(error),
-        },
-        Err(error) => return Err(error),
-    };
-    Ok((lease.id, ttl_ms))
+        };
+        match source.get(key, ReadOptions::default()).await.map(|answer| answer.value) {
+            Ok(None) => deleted += 1,
+            // Before format level 4 a key could name a lease that never existed.
+            Ok(Some(record)) if problem.code == Code::LeaseNotFound && lease_of(&record) == Some(*lease) => {
+                return Ok((id, None));
+            }
+            // `Usage`: the key cannot be named in a URL.
+            Ok(Some(_)) | Err(Error::Usage(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((id, Some(if deleted > 0 && deleted == keys.len() { EXPIRED_TTL_MS } else { 0 })))
 }

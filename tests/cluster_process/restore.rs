@@ -68,7 +68,11 @@ pub(crate) async fn lost() -> Left {
 }
 
 /// Archives a snapshot file and entries behind it, as a node would.
-async fn archive(url: &str, file: &Path, recipients: &Recipients) -> (SnapshotMeta, BTreeMap<u64, WallTime>) {
+pub(crate) async fn archive(
+    url: &str,
+    file: &Path,
+    recipients: &Recipients,
+) -> (SnapshotMeta, BTreeMap<u64, WallTime>) {
     let repository = target::open(url, &BTreeMap::new()).unwrap();
     assert!(marker::ensure(&repository).await.unwrap());
     let meta = inspect(file).unwrap();

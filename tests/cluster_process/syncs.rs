@@ -1,4 +1,5 @@
-//! Two clusters, one of which keeps keys as they are in the other, while leaders of both are killed and cut off.
+//! Two clusters, one of which keeps keys as they are in the other, while leaders of both are killed and cut off. Also keys
+//! that `restore --prefix` copies from an archive.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -6,13 +7,14 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate::api::model::{Record, SyncDeclaration, SyncPart, WatchEvent, WatchMessage};
-use quorate::client::{Client, ListOptions, WatchOptions, WriteOptions};
-use quorate::types::{Key, KeyRange, Selector};
+use quorate::backup::seal::{Identities, Recipients};
+use quorate::client::{Client, Lasting, ListOptions, ReadOptions, WatchOptions, WriteOptions};
+use quorate::types::{Key, KeyRange, LeaseId, Selector};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::links::Links;
-use crate::process::{Cluster, PATIENCE, POLL, Settings};
+use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
 
 const KEYS: u64 = 5;
 
@@ -139,4 +141,51 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
     assert_eq!(equal(&there, &here).await.len() as u64, KEYS - 1 + 10);
     source.converged().await;
     copy.converged().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_leaves_a_member_of_its_source_that_is_cut_off() {
+    let (source, links) = Links::start(&Settings::default()).await;
+    let copy = Cluster::start(&Settings::default()).await;
+    let here = client(&copy);
+    let majority = Client::builder().endpoints(source.endpoints()[1..].to_vec()).timeout(PATIENCE).repeats_writes(true);
+    let majority = majority.build().unwrap();
+    let data = vec![SyncPart { from: "k/".into(), into: "copy/".into() }];
+    let declaration = SyncDeclaration { source: source.endpoints(), data, ..SyncDeclaration::default() };
+    here.put_sync(&"k".parse().unwrap(), &declaration, false, false).await.unwrap();
+    let key = Key::new("k/1").unwrap();
+    // The second write can only arrive by a watch, which is on the first member.
+    for value in ["1", "2", "3"] {
+        if value == "3" {
+            links.isolate(0, 3);
+        }
+        majority.put(&key, value.into(), WriteOptions::default()).await.unwrap();
+        equal(&majority, &here).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
+    let cluster = Cluster::start(&Settings::default()).await;
+    let (client, options) = (client(&cluster), WriteOptions::default());
+    let (lock, expiring) = (Key::new("k/lock").unwrap(), Key::new("k/ttl").unwrap());
+    let grant = async || LeaseId::new(client.grant_lease(600).await.unwrap().value.id);
+    client.lock(&lock, grant().await, 0).await.unwrap();
+    client.put_lasting(&expiring, "1".into(), Lasting::For(Duration::from_secs(900)), options).await.unwrap();
+    let snapshot = http().get(cluster.nodes[cluster.leader().await].url("/v1/snapshot")).timeout(PATIENCE);
+    let [file, identity, archive] = ["snapshot", "identity", "archive"].map(|name| cluster.dir.path().join(name));
+    std::fs::write(&file, snapshot.send().await.unwrap().bytes().await.unwrap()).unwrap();
+    let recipients = Recipients::parse(&[Identities::generate_into(&identity).unwrap()]).unwrap();
+    let url = format!("file://{}", archive.display());
+    crate::restore::archive(&url, &file, &recipients).await;
+    client.delete_range(&range("k/"), options).await.unwrap();
+
+    let mut restore = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    restore.args(["restore", "--yes", "--from", &url, "--prefix", "k/", "--into", &cluster.nodes[0].url("")]);
+    let output = restore.arg("--identity").arg(identity).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let lease = client.get(&expiring, ReadOptions::default()).await.unwrap().value.unwrap().lease;
+    assert_eq!(client.lease(LeaseId::new(lease)).await.unwrap().value.ttl_seconds, 900);
+    assert_eq!(held(&client, "k/").await.len(), 1, "the claim is not restored");
+    client.lock(&lock, grant().await, 0).await.unwrap();
 }

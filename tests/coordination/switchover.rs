@@ -186,6 +186,24 @@ async fn after_a_promotion_keys_and_locks_of_other_users_expire_and_tokens_are_h
 }
 
 #[tokio::test]
+async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_before_the_lookup() {
+    let pair = Pair::new().await;
+    post(&pair.there, "/v1/leases", json!({ "ttl_seconds": 600, "id": 7 })).await;
+    for key in ["a", "b", "c"] {
+        assert_eq!(pair.there.send("PUT", &format!("/v1/kv/k/{key}?lease=7"), &[], "1").await.status(), 201);
+    }
+    // The quota holds the first copy at the revision that still has all three keys.
+    assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":1}"#).await.status(), 200);
+    add(&pair.here, "/v1/syncs/k", &[&pair.source.url], "k/", "k/").await;
+    hindered(&pair.here, "the quota").await;
+    pair.there.txn(json!({ "success": [{ "delete": { "key": "k/a" } }, { "delete": { "key": "k/c" } }] })).await;
+    assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":100}"#).await.status(), 200);
+    equal((&pair.there, "k/"), (&pair.here, "k/")).await;
+    said(&pair.here, "sync promote k");
+    assert_eq!(ttl_of(&pair.here, "k/b").await, 600);
+}
+
+#[tokio::test]
 async fn a_claim_that_was_copied_without_its_lease_does_not_block_the_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -297,6 +297,7 @@ async fn a_saved_snapshot_file_is_restored_by_the_same_command() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
+    let _alone = crate::syncs::TWO_CLUSTERS.lock().await;
     let left = lost().await;
     let running = Cluster::start(&Settings::default()).await;
     let into = running.nodes[1].url("");

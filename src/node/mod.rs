@@ -3,41 +3,19 @@
 //! The door is [`Node`]. Guarantees: it can be asked from the first moment on, and says "not ready" until it is; a directory
 //! that is not this node's is refused, and one whose log is damaged or lost never votes. Leaves out: HTTP (`api`) and processes (`cli`).
 
-pub(crate) mod admin_recovery;
 mod alarms;
 mod archiving;
-mod aside;
-mod auth_status;
+mod auth;
 mod changes;
-mod directory;
-mod exchange;
-mod forming;
-mod group;
-mod hand_over;
-mod history;
-mod last_members;
-mod leader_transfer;
-mod leases;
-mod level;
+mod cluster;
+mod datadir;
+mod kv;
+mod lifecycle;
 mod membership;
 mod mirrors;
-mod neighbours;
-mod open_files;
-mod peer_desk;
-mod quotas;
-mod read;
-mod recover;
-mod rejoining;
+mod peer_rpc;
 mod request;
-mod restoring;
-mod room;
-mod start;
 mod status;
-mod submit;
-mod unlocking;
-mod users;
-mod whereabouts;
-mod write;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -47,36 +25,39 @@ pub use archiving::{
     ArchiveConfig, Archived, BackupChange, BackupChangeOptions, BackupChanged, BackupError, BackupOrigin, Declare,
     DrillOrder, Full, OffsiteRule, PlaceStatus, Proofs, Tried, Trouble,
 };
+pub(crate) use auth::admin_recovery;
 pub use changes::{Follower, Found, KeyChange, Lost, Wanted};
-pub use directory::{Directory, DirectoryError, Identity};
-pub use forming::{FirstMembers, FormingError};
-pub use history::{Held, History};
-pub use leader_transfer::{Moved, TransferError};
-pub use leases::LeaseTime;
-pub use level::Levels;
+pub use cluster::format_level::Levels;
+pub use cluster::leader_transfer::{Moved, TransferError};
+pub use cluster::probes::{Neighbour, advised_rtt};
+pub use datadir::advertised::{Said, Whereabouts};
+pub use datadir::directory::{Directory, DirectoryError, Identity};
+pub use datadir::open_files::OpenFiles;
+pub use datadir::unlocking::unlock;
+pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
+pub use kv::compaction::{Held, History};
+pub use kv::leases::LeaseTime;
+pub use lifecycle::bootstrap::{FirstMembers, FormingError};
+pub use lifecycle::recover::{
+    Founding, NewCluster, Opened, RecoverError, RecoverError as RefoundingError, Survivor, Unfinished,
+};
+pub use lifecycle::restore::{BuildMemory, Emptied, Restorable, RestoreError, Restored, state_at};
+pub use lifecycle::start::{NodeConfig, Origin, StartError};
 pub use membership::{
     Change, ChangeOptions, Changed, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef, NewMember,
     Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
 };
 pub use mirrors::SourceSeen;
 pub(crate) use mirrors::SyncCheck;
-pub use neighbours::{Neighbour, advised_rtt};
-pub use open_files::OpenFiles;
-pub use recover::{Founding, NewCluster, Opened, RecoverError, RecoverError as RefoundingError, Survivor, Unfinished};
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
-pub use restoring::{BuildMemory, Emptied, Restorable, RestoreError, Restored, state_at};
-pub use start::{NodeConfig, Origin, StartError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
-pub use unlocking::unlock;
-pub(crate) use unlocking::{check_encryptable, unlock_held};
-pub use whereabouts::{Said, Whereabouts};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::forming::FormingDesk;
-use self::peer_desk::PeerDesk;
+use self::lifecycle::bootstrap::FormingDesk;
+use self::peer_rpc::PeerDesk;
 use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -111,10 +92,10 @@ struct Inner {
     background: TaskTracker,
     /// Ends what runs in `background`.
     stopping: CancellationToken,
-    syncs: neighbours::Syncs,
-    told: neighbours::Told,
-    room: room::OwnRoom,
-    group: group::LastView,
+    syncs: cluster::probes::Syncs,
+    told: cluster::probes::Told,
+    room: datadir::free_space::OwnRoom,
+    group: cluster::view::LastView,
     /// Whether the cluster was formed in this life of the process, and by members that all know the newest format level.
     is_new: AtomicBool,
     /// What is known of the sources of mirrors that this node brings further.
@@ -122,7 +103,7 @@ struct Inner {
     /// What changes, once Raft runs.
     changes: OnceLock<changes::Changes>,
     /// How the leases stand, once Raft runs.
-    leases: OnceLock<leases::LeaseDesk>,
+    leases: OnceLock<kv::leases::LeaseDesk>,
     /// Held by who counts what is stored.
     counting: tokio::sync::Mutex<()>,
     /// Each user's stored responses, counted here while the format level has no shares.
@@ -229,7 +210,7 @@ impl Node {
             crate::raft::BarrierError::Lagging => {
                 ReadError::NotReady("the snapshot was not finished within the deadline; allow more time".into())
             }
-            error => read::barrier_error(error),
+            error => kv::read::barrier_error(error),
         })?;
         // A file of an earlier life of the process is read whole for its digest.
         let file = host::blocking(move || snapshot_file(handle)).await;

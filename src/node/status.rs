@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::Node;
 use super::alarms::Alarm;
-use super::level::Levels;
-use super::neighbours::Neighbour;
+use super::cluster::format_level::Levels;
+use super::cluster::probes::Neighbour;
 use crate::clock;
 use crate::raft::SnapshotHandle;
 use crate::raft::{RaftNode, RaftRole, RaftStatus};

@@ -9,7 +9,7 @@
 mod certificates;
 mod clocks;
 mod disk;
-mod group;
+mod quorum;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,10 +24,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 
 use self::disk::Disk;
-use self::group::Group;
+use self::quorum::Group;
 use super::Node;
+use super::kv::quotas::{Filling, QuotaCollector};
 use super::mirrors::MirrorCollector;
-use super::quotas::{Filling, QuotaCollector};
 use crate::clock;
 use crate::host;
 use crate::host::files;

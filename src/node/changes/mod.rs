@@ -7,8 +7,8 @@
 //! revision together; or it is told that history was given up. Nothing is read while nobody follows. Leaves out: how many may
 //! follow (`service`).
 
-mod followers;
 mod previous;
+mod watchers;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -20,8 +20,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-use self::followers::{Followers, Mark};
 use self::previous::{Previous, Slot};
+use self::watchers::{Followers, Mark};
 use super::Node;
 use super::request::ReadError;
 use crate::host;

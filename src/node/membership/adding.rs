@@ -13,9 +13,9 @@ use std::time::Duration;
 use super::plan::{Plan, earlier_lives, life_to_resume, resolve, wish_for_return};
 use super::{ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
 use crate::clock::{self, Instant};
-use crate::node::directory::Identity;
-use crate::node::forming::{self, Request, Response};
-use crate::node::neighbours::known_level;
+use crate::node::cluster::probes::known_level;
+use crate::node::datadir::directory::Identity;
+use crate::node::lifecycle::bootstrap::{self, Request, Response};
 use crate::raft::Roster;
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
@@ -104,7 +104,7 @@ impl Membership {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.transfers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
-        let answer = match forming::ask(&*self.transfers.transport, peer_addr, &Request::Probe).await {
+        let answer = match bootstrap::ask(&*self.transfers.transport, peer_addr, &Request::Probe).await {
             Ok(answer) => answer,
             Err(why) => {
                 return Err(MemberError::Unreachable(format!(
@@ -177,7 +177,7 @@ impl Membership {
     async fn give_identity(&self, new: &NewMember, deadline: Instant) -> Result<NodeId, MemberError> {
         let id = id_of(self.raft().fresh_index(deadline).await?);
         let identity = Identity { cluster: self.transfers.cluster, id, name: new.name.clone(), has_log: false };
-        let answer = forming::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
+        let answer = bootstrap::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
         match answer {
             Ok(Response::Identified { identity, .. }) if identity.id == id => Ok(id),
             Ok(Response::Identified { .. } | Response::Pristine { .. }) => {
@@ -213,7 +213,7 @@ impl Membership {
         if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new) {
             return Ok(());
         }
-        let found = match forming::ask(&*self.transfers.transport, new, &Request::Probe).await {
+        let found = match bootstrap::ask(&*self.transfers.transport, new, &Request::Probe).await {
             Ok(Response::Identified { identity, .. }) => {
                 if (identity.cluster, identity.id) == (self.transfers.cluster, id) {
                     return Ok(());

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{Change, ChangeOptions, Changed, MemberError, MemberRef, NewMember, Order, decode, encode};
 use crate::clock;
-use crate::node::forming::{FormingDesk, FormingError};
+use crate::node::lifecycle::bootstrap::{FormingDesk, FormingError};
 use crate::transport::{Channel, Transport};
 use crate::types::ClusterId;
 

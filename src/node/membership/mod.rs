@@ -13,11 +13,11 @@
 //! may be given again, and comes to the same. Leaves out: the wire form for clients (`api::model`).
 
 mod adding;
+mod address_change;
 mod joining;
-mod keeper;
-mod moving;
 mod own_entry;
 mod plan;
+mod reconciler;
 mod removal;
 mod steps;
 
@@ -31,14 +31,14 @@ use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
 pub(super) use self::joining::join;
-pub(super) use self::keeper::keep;
 pub(super) use self::own_entry::follow_own_entry;
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
 use self::plan::{Plan, Refusal};
+pub(super) use self::reconciler::keep;
 pub(super) use self::removal::{Removal, watch_removal};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::Node;
-use super::leader_transfer::Transfers;
+use super::cluster::leader_transfer::Transfers;
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};

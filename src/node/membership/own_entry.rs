@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::host;
-use crate::node::forming::FormingDesk;
-use crate::node::last_members::LastMembers;
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::lifecycle::bootstrap::FormingDesk;
 use crate::raft::RaftNode;
 use crate::types::ClusterId;
 

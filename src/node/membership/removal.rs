@@ -11,10 +11,10 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::CancellationToken;
 
-use super::moving::command;
+use super::address_change::command;
 use super::{MemberPatch, Membership};
 use crate::clock;
-use crate::node::group::{self, Account};
+use crate::node::cluster::view::{self, Account};
 use crate::raft::{Leader, Roster};
 use crate::types::{Member, NodeId, Wish};
 
@@ -110,13 +110,7 @@ impl Membership {
         let (me, roster) = (self.raft().id(), self.raft().committed_roster());
         let others = roster.members.iter().filter(|(id, _)| **id != me);
         let asked = others.map(|(id, member)| {
-            group::ask(
-                &*self.transfers.transport,
-                self.transfers.cluster,
-                self.transfers.timers,
-                *id,
-                &member.peer_addr,
-            )
+            view::ask(&*self.transfers.transport, self.transfers.cluster, self.transfers.timers, *id, &member.peer_addr)
         });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
@@ -127,7 +121,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::node::group::KnownMembers;
+    use crate::node::cluster::view::KnownMembers;
     use crate::types::{LogIndex, LogPosition, Member, Term};
 
     fn at(index: u64) -> LogPosition {

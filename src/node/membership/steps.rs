@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::plan::{Change, Plan, Refusal};
-use crate::node::leader_transfer::LAG_ENTRIES_MAX;
+use crate::node::cluster::leader_transfer::LAG_ENTRIES_MAX;
 use crate::raft::Roster;
 use crate::types::{LogPosition, Member, NodeId, Wish};
 

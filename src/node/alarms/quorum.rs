@@ -1,0 +1,278 @@
+//! Who is missing: members, a leader, a quorum.
+//!
+//! Each node looks for itself, by whom it has had an answer from lately, so that it can tell without a leader. A leader tells
+//! of members that are missing; where there is none, every node tells that.
+//!
+//! Guarantees: a member that is restarted, and an election, are no alarm. Leaves out: members that answer and lag
+//! (`Node::cluster`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use super::{Cause, Found, Node};
+use crate::clock::{self, Instant};
+use crate::node::cluster::probes;
+use crate::raft::{Forgetful, RaftNode, Roster};
+use crate::types::{NodeId, WallTime};
+
+/// A member may be silent for so long: its machine is started anew in less, as a rule.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+
+/// What an alarm is about that is not about one member.
+const CLUSTER: &str = "cluster";
+
+/// When something began.
+#[derive(Debug, Clone, Copy)]
+struct Since(Instant, WallTime);
+
+impl Since {
+    fn now() -> Self {
+        Self(clock::now(), clock::wall())
+    }
+}
+
+/// What this node sees of the group at one moment.
+struct View {
+    me: NodeId,
+    roster: Roster,
+    /// Who has answered lately, this node among them.
+    reachable: BTreeSet<NodeId>,
+    leader: Option<NodeId>,
+}
+
+impl View {
+    /// Whether enough voters are reachable to elect a leader and to write.
+    fn has_quorum(&self) -> bool {
+        let configs = [Some(&self.roster.voters), self.roster.leaving_voters.as_ref()];
+        configs.into_iter().flatten().all(|voters| self.reachable_of(voters) > voters.len() / 2)
+    }
+
+    fn reachable_of(&self, voters: &BTreeSet<NodeId>) -> usize {
+        voters.intersection(&self.reachable).count()
+    }
+
+    fn name(&self, id: NodeId) -> String {
+        self.roster.members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    /// How many voters answer, and how many must.
+    fn votes(&self) -> String {
+        let voters = &self.roster.voters;
+        format!("{} of {} voters answer, and {} must", self.reachable_of(voters), voters.len(), voters.len() / 2 + 1)
+    }
+}
+
+/// The group as this node has seen it so far.
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    silent: BTreeMap<NodeId, Since>,
+    leaderless: Option<Since>,
+    /// Since when enough voters answer for a quorum.
+    quorate: Option<Since>,
+    figures: Arc<Mutex<Option<Figures>>>,
+}
+
+/// What was seen last, for whoever asks for figures.
+#[derive(Debug)]
+struct Figures {
+    /// The members by name, and whether each is reachable.
+    members: BTreeMap<String, bool>,
+    has_quorum: bool,
+}
+
+impl Group {
+    pub(super) fn figures(&self) -> impl Collector + use<> {
+        GroupCollector(Arc::clone(&self.figures))
+    }
+
+    pub(super) fn causes(&mut self, node: &Node, raft: &RaftNode) -> Found {
+        let me = raft.id();
+        let roster = raft.roster();
+        if node.0.removal.get().is_some() || !roster.members.contains_key(&me) {
+            // It is no member any more, or none yet.
+            *self.figures.lock() = None;
+            *self = Self { figures: Arc::clone(&self.figures), ..Self::default() };
+            return Found::new();
+        }
+        let answering = node.neighbours().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
+        let reachable = answering.chain([me]).collect();
+        let view = View { me, roster, reachable, leader: node.leader().map(|(id, _)| id) };
+        // By then it is known who is missing.
+        let mut found = self.judge(&view, probes::silence(node.0.timers));
+        found.extend(raft.forgetful().into_iter().map(|one| (view.name(one.id), forgot(&one))));
+        found
+    }
+
+    /// What a view gives cause for, where there may be no leader for as long as `patience`.
+    fn judge(&mut self, view: &View, patience: Duration) -> Found {
+        let others = view.roster.members.keys().filter(|id| **id != view.me);
+        let missing: BTreeSet<NodeId> = others.copied().filter(|id| !view.reachable.contains(id)).collect();
+        self.silent.retain(|id, _| missing.contains(id));
+        for id in &missing {
+            self.silent.entry(*id).or_insert_with(Since::now);
+        }
+        let members = view.roster.members.iter();
+        let members = members.map(|(id, member)| (member.name.clone(), view.reachable.contains(id))).collect();
+        let has_quorum = view.has_quorum();
+        *self.figures.lock() = Some(Figures { members, has_quorum });
+        self.quorate = has_quorum.then(|| self.quorate.unwrap_or_else(Since::now));
+        if view.leader.is_none() {
+            let Since(begun, since) = *self.leaderless.get_or_insert_with(Since::now);
+            // Members that have just come back are given the time to elect somebody.
+            let begun = self.quorate.map_or(begun, |Since(quorate, _)| begun.max(quorate));
+            let overdue = begun.elapsed() >= patience;
+            return overdue.then(|| (CLUSTER.to_owned(), leaderless(view, since))).into_iter().collect();
+        }
+        self.leaderless = None;
+        let leads = view.leader == Some(view.me);
+        let silent = self.silent.iter().filter(|(_, Since(begun, _))| leads && begun.elapsed() >= SILENT_MAX);
+        silent.map(|(id, Since(_, since))| (view.name(*id), silence(view, *since))).collect()
+    }
+}
+
+/// Why nobody leads, as far as that can be told.
+fn leaderless(view: &View, since: WallTime) -> Cause {
+    if view.has_quorum() {
+        return Cause {
+            name: "no_leader",
+            since: Some(since),
+            detail: format!("nobody leads, so nothing can be written: {}, but elect nobody", view.votes()),
+            action: "see the logs of the members, and what 'quorate doctor' says of the time between them and of their disks",
+        };
+    }
+    let missing = view.roster.members.keys().filter(|id| !view.reachable.contains(id)).map(|id| view.name(*id));
+    Cause {
+        name: "quorum_lost",
+        since: Some(since),
+        detail: format!(
+            "nothing can be written through this node, and only stale reads are served: {}. It gets no answer from {}",
+            view.votes(),
+            missing.collect::<Vec<_>>().join(", ")
+        ),
+        action: "start the members that are missing, or mend the network to them; only if a majority of the disks is gone for good, 'quorate recover'",
+    }
+}
+
+/// A member that does not answer the leader.
+fn silence(view: &View, since: WallTime) -> Cause {
+    Cause {
+        name: "member_unreachable",
+        since: Some(since),
+        detail: format!("it does not answer the leader; {}", view.votes()),
+        action: "start it, or mend the network to it; if it does not come back, put another in its place ('quorate member add' with --replaces)",
+    }
+}
+
+/// A member whose disk is not to be trusted.
+fn forgot(one: &Forgetful) -> Cause {
+    Cause {
+        name: "member_forgot",
+        since: Some(one.since),
+        detail: format!(
+            "it had acknowledged the log up to entry {}, and came back without entry {}: its disk lied, or was set back to an \
+             earlier copy; what is missing was sent again",
+            one.acknowledged, one.missing
+        ),
+        action: "look at its disk; stop the node, empty its directory and start it again, so that it comes back as a new member: until then it may have forgotten votes, too",
+    }
+}
+
+/// Tells at each scrape what was seen last; nothing before that.
+#[derive(Debug)]
+struct GroupCollector(Arc<Mutex<Option<Figures>>>);
+
+impl Collector for GroupCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let figures = self.0.lock();
+        let gauge = |is: bool| ConstGauge::new(i64::from(is));
+        let of_type = gauge(false).metric_type();
+        let help = "Whether enough voters answer this node for a quorum";
+        let quorum = encoder.encode_descriptor("raft_has_quorum", help, None, of_type)?;
+        if let Some(figures) = &*figures {
+            gauge(figures.has_quorum).encode(quorum)?;
+        }
+        let help = "Whether a member has answered this node lately";
+        let mut family = encoder.encode_descriptor("member_reachable", help, None, of_type)?;
+        for (member, reachable) in figures.iter().flat_map(|figures| &figures.members) {
+            gauge(*reachable).encode(family.encode_family(&[("member", member.as_str())])?)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Member;
+
+    /// For so long there may be no leader.
+    const PATIENCE: Duration = Duration::from_secs(6);
+
+    const ID: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
+
+    /// As the first of three sees it.
+    fn view(reachable: &[NodeId], leader: Option<NodeId>) -> View {
+        let member = |id: NodeId| (id, Member { name: format!("n{id}"), ..Member::default() });
+        let roster = Roster {
+            position: None,
+            committed: true,
+            members: ID.map(member).into(),
+            voters: ID.into(),
+            leaving_voters: None,
+        };
+        View { me: ID[0], roster, reachable: reachable.iter().copied().collect(), leader }
+    }
+
+    fn told(group: &mut Group, view: &View) -> Vec<(String, &'static str)> {
+        let found = group.judge(view, PATIENCE);
+        found.into_iter().map(|(subject, cause)| (subject, cause.name)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_is_missed_by_the_leader_once_it_was_gone_for_longer_than_a_restart() {
+        let (mut leader, mut follower) = (Group::default(), Group::default());
+        let (whole, without) = (view(&ID, Some(ID[0])), view(&ID[..2], Some(ID[0])));
+        let led = view(&ID[..2], Some(ID[1]));
+        assert_eq!(told(&mut leader, &without), []);
+        assert_eq!(told(&mut follower, &led), []);
+        tokio::time::advance(SILENT_MAX / 2).await;
+        assert_eq!(told(&mut leader, &whole), [], "it was restarted");
+        assert_eq!(told(&mut leader, &without), []);
+        tokio::time::advance(SILENT_MAX).await;
+        assert_eq!(told(&mut leader, &without), [("n3".to_owned(), "member_unreachable")]);
+        assert_eq!(told(&mut follower, &led), [], "one tells it, not all");
+        assert_eq!(told(&mut leader, &whole), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quorum_that_is_lost_is_told_soon_with_who_is_missing_and_an_election_is_not() {
+        let mut group = Group::default();
+        let alone = view(&ID[..1], None);
+        assert_eq!(told(&mut group, &alone), []);
+        tokio::time::advance(PATIENCE).await;
+        let (subject, cause) = group.judge(&alone, PATIENCE).remove(0);
+        assert_eq!((subject.as_str(), cause.name), ("cluster", "quorum_lost"));
+        assert!(cause.detail.contains("1 of 3 voters answer, and 2 must"), "{}", cause.detail);
+        assert!(cause.detail.ends_with("no answer from n2, n3"), "{}", cause.detail);
+        assert_eq!(told(&mut group, &view(&ID, None)), [], "they are back, and elect somebody");
+        tokio::time::advance(PATIENCE).await;
+        assert_eq!(told(&mut group, &view(&ID, None)), [("cluster".to_owned(), "no_leader")]);
+        assert_eq!(told(&mut group, &view(&ID, Some(ID[1]))), []);
+        assert_eq!(told(&mut group, &view(&ID, None)), [], "the next election");
+    }
+
+    #[test]
+    fn a_quorum_needs_a_majority_of_the_old_voters_too_while_they_change() {
+        let mut view = view(&ID[..2], None);
+        assert!(view.has_quorum());
+        view.roster.leaving_voters = Some([ID[1], ID[2], NodeId::new(4)].into());
+        assert!(!view.has_quorum());
+    }
+}

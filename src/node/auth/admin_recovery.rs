@@ -1,0 +1,272 @@
+//! A new administrator token for an operator who has the data directory of a running member.
+//!
+//! ```text
+//! admin-recovery-<token id>.request   written by `quorate auth recover`: the user, the token's SHA-256, a deadline
+//! admin-recovery-<token id>.result    written by the node
+//! ```
+//!
+//! No route leads here. The node accepts only a file that its own user owns, and in an encrypted directory only one that was encrypted
+//! with its key. It removes the request before it acts, so a command that removes the request first knows that nothing was changed.
+//! The token is added through the log, as the cluster's own command, between two audit records.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::audit::Record;
+use crate::clock::{self, Instant};
+use crate::encryption::DataFile;
+use crate::host;
+use crate::node::{Node, WriteError};
+use crate::state::{ADMIN_ROLE, Token, UserChange};
+use crate::types::WallTime;
+
+const PREFIX: &str = "admin-recovery-";
+
+/// How often the node looks for requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause between two attempts to reach a quorum.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The largest request that is read, in bytes.
+const REQUEST_BYTES_MAX: u64 = 4 * 1024;
+
+/// The longest time for which a request is valid.
+pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// What the operator asks for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// The id of the new token.
+    pub(crate) id: String,
+    pub(crate) token: Token,
+    pub(crate) deadline: WallTime,
+}
+
+/// Why no token was created, or may not have been.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RecoveryError {
+    /// Nothing was changed, and trying again will not help.
+    Refused(String),
+    /// No token was created; it may work later.
+    Unavailable(String),
+    /// The token may have been created.
+    Unknown(String),
+}
+
+impl From<WriteError> for RecoveryError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::OutcomeUnknown(_) => Self::Unknown(error.to_string()),
+            WriteError::NoLeader | WriteError::NoQuorum | WriteError::NotReady(_) | WriteError::Overloaded { .. } => {
+                Self::Unavailable(error.to_string())
+            }
+            _ => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+/// The two files of one request.
+#[derive(Debug, Clone)]
+pub(crate) struct RequestFiles {
+    data_dir: PathBuf,
+    id: String,
+}
+
+impl RequestFiles {
+    pub(crate) fn new(data_dir: &Path, id: &str) -> Self {
+        Self { data_dir: data_dir.to_owned(), id: id.to_owned() }
+    }
+
+    fn name(&self, extension: &str) -> String {
+        format!("{PREFIX}{}.{extension}", self.id)
+    }
+
+    fn path(&self, extension: &str) -> PathBuf {
+        self.data_dir.join(self.name(extension))
+    }
+
+    /// The user that the node runs as. The directory itself may belong to another one, as a mounted volume does.
+    fn node_user(&self) -> io::Result<u32> {
+        Ok(fs::metadata(self.data_dir.join("identity"))?.uid())
+    }
+
+    /// Hands a request to the node. Takes the node's user, or root.
+    pub(crate) fn submit(&self, request: &Request) -> io::Result<()> {
+        let temporary = self.path("tmp");
+        let submit = || {
+            DataFile::create(&temporary)?.write_all(&serde_json::to_vec(request)?)?;
+            let user = self.node_user()?;
+            if fs::symlink_metadata(&temporary)?.uid() != user {
+                std::os::unix::fs::lchown(&temporary, Some(user), None)?;
+            }
+            fs::rename(&temporary, self.path("request"))
+        };
+        submit().inspect_err(|_| drop(fs::remove_file(&temporary)))
+    }
+
+    /// Removes the request. Returns whether it was still there: only one of the node and the command gets `true`.
+    pub(crate) fn claim(&self) -> bool {
+        fs::remove_file(self.path("request")).is_ok()
+    }
+
+    /// Reads and removes the node's result, once there is one.
+    pub(crate) fn take_result(&self) -> Option<Result<(), RecoveryError>> {
+        let result = serde_json::from_slice(&fs::read(self.path("result")).ok()?).ok()?;
+        let _ = fs::remove_file(self.path("result"));
+        Some(result)
+    }
+
+    fn read(&self) -> io::Result<Request> {
+        let (path, mut bytes) = (self.path("request"), Vec::new());
+        let metadata = fs::symlink_metadata(&path)?;
+        if !metadata.is_file() || metadata.uid() != self.node_user()? {
+            return Err(io::Error::other("it is not a regular file owned by the node's user"));
+        }
+        DataFile::open(&path)?.take(REQUEST_BYTES_MAX).read_to_end(&mut bytes)?;
+        serde_json::from_slice(&bytes).map_err(|_| io::Error::other("it is malformed"))
+    }
+
+    fn write_result(&self, result: &Result<(), RecoveryError>) -> io::Result<()> {
+        host::replace_file(&self.data_dir, &self.name("result"), &serde_json::to_vec(result)?)
+    }
+}
+
+/// Reads and claims one request in a data directory, if there is any.
+fn next_request(data_dir: &Path) -> Option<(RequestFiles, io::Result<Request>)> {
+    fs::read_dir(data_dir).ok()?.flatten().find_map(|entry| {
+        let name = entry.file_name();
+        let files = RequestFiles::new(data_dir, name.to_str()?.strip_prefix(PREFIX)?.strip_suffix(".request")?);
+        let request = files.read();
+        files.claim().then_some((files, request))
+    })
+}
+
+impl Node {
+    /// Serves the requests of `quorate auth recover` until the node stops. To be called once, after [`Self::start`].
+    pub(crate) fn serve_admin_recovery(&self, data_dir: PathBuf) {
+        let (node, stopping) = (self.clone(), self.0.stopping.clone());
+        host::spawn(&self.0.background, async move {
+            while stopping.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+                let data_dir = data_dir.clone();
+                let Ok(Some((files, request))) = host::blocking(move || next_request(&data_dir)).await else {
+                    continue;
+                };
+                let Some(result) = stopping.run_until_cancelled(node.handle_recovery(request)).await else { return };
+                if let Ok(Err(error)) = host::blocking(move || files.write_result(&result)).await {
+                    tracing::warn!(%error, "can't write the result for 'quorate auth recover'");
+                }
+            }
+        });
+    }
+
+    /// Carries out a request. It is recorded before it can take effect, and again with its outcome.
+    async fn handle_recovery(&self, request: io::Result<Request>) -> Result<(), RecoveryError> {
+        let order = request.as_ref().ok().map(|request| json!({ "user": request.token.user, "token": request.id }));
+        let record = Record { request: "auth recover".to_owned(), order, ..Record::default() };
+        self.record_recovery(record.clone()).await;
+        let result = match &request {
+            Ok(request) => self.create_admin_token(request).await,
+            Err(error) => Err(RecoveryError::Refused(format!("the node can't accept the request file: {error}"))),
+        };
+        let request = request.as_ref().ok();
+        let (user, token) = (request.map(|request| &request.token.user), request.map(|request| &request.id));
+        tracing::warn!(user, token, ?result, "an administrator token was requested through the data directory");
+        let status = match &result {
+            Ok(()) => 201,
+            Err(RecoveryError::Refused(_)) => 403,
+            Err(RecoveryError::Unavailable(_)) => 503,
+            Err(RecoveryError::Unknown(_)) => 504,
+        };
+        self.record_recovery(Record { status: Some(status), ..record }).await;
+        result
+    }
+
+    async fn record_recovery(&self, record: Record) {
+        if let Some(audit) = self.0.audit.get() {
+            audit.tell(record, true).await;
+        }
+    }
+
+    async fn create_admin_token(&self, request: &Request) -> Result<(), RecoveryError> {
+        let left = Duration::from_millis(request.deadline.get().saturating_sub(clock::wall().get()));
+        if left.is_zero() || left > LIFETIME_MAX {
+            return Err(RecoveryError::Unavailable("the request has expired; run the command again".to_owned()));
+        }
+        let deadline = clock::now() + left;
+        self.await_quorum(deadline).await?;
+        let (users, name) = (self.users(), &request.token.user);
+        if !users.are_asked() {
+            return Err(RecoveryError::Refused("authentication is disabled, so no token is needed".to_owned()));
+        }
+        match users.user(name) {
+            Some(user) if user.roles.iter().any(|role| role == ADMIN_ROLE) => {}
+            // Promoting the user would also promote every credential that it already has.
+            Some(_) => {
+                let why = format!("the user {name} exists and is no administrator; give another name with --user");
+                return Err(RecoveryError::Refused(why));
+            }
+            None => {
+                let roles = Some(vec![ADMIN_ROLE.to_owned()]);
+                self.change_users(UserChange::SetUser { name: name.clone(), roles, password: None }, deadline).await?;
+            }
+        }
+        let note = format!("created by 'quorate auth recover' on {}", self.0.member.name);
+        let change = UserChange::AddToken { id: request.id.clone(), token: Token { note, ..request.token.clone() } };
+        Ok(self.change_users(change, deadline).await?)
+    }
+
+    /// Waits until this node has applied everything that was committed.
+    async fn await_quorum(&self, deadline: Instant) -> Result<(), RecoveryError> {
+        while let Err(why) = self.ready(deadline).await {
+            if clock::now() + RETRY_PAUSE >= deadline {
+                return Err(RecoveryError::Unavailable(format!("the node is not ready: {why}; nothing was changed")));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encryption::{self, Keyring};
+
+    fn submitted(dir: &Path) -> RequestFiles {
+        fs::write(dir.join("identity"), "").unwrap();
+        let token = Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };
+        let files = RequestFiles::new(dir, "0b1c");
+        files.submit(&Request { id: "0b1c".into(), token, deadline: WallTime::new(1) }).unwrap();
+        files
+    }
+
+    #[test]
+    fn a_request_is_claimed_once_by_the_node_or_by_the_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = submitted(dir.path());
+        assert_eq!(next_request(dir.path()).unwrap().1.unwrap().token.user, "root");
+        assert!(!files.claim() && next_request(dir.path()).is_none());
+        assert!(submitted(dir.path()).claim() && next_request(dir.path()).is_none());
+    }
+
+    #[test]
+    fn an_encrypted_directory_takes_only_requests_encrypted_with_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        // First in plaintext, then with the previous key.
+        for _ in 0..2 {
+            submitted(dir.path());
+            encryption::unlock(dir.path(), Keyring::ephemeral());
+            assert!(next_request(dir.path()).unwrap().1.is_err());
+        }
+        submitted(dir.path());
+        assert!(next_request(dir.path()).unwrap().1.is_ok());
+    }
+}

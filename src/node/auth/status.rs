@@ -1,0 +1,186 @@
+//! Whether authentication is enabled, and whether this node's permissions are recent enough to serve reads.
+//!
+//! "Disabled" is a fact that the node must have learned. It is unknown while the node starts, until it has caught up or found that
+//! no quorum is reachable, and while its log holds an entry that enables authentication and is not applied yet. While authentication
+//! is enabled the node catches up regularly, so that the age of its permissions is known.
+
+use std::time::Duration;
+
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::Node;
+use crate::node::request::ReadError;
+use crate::raft::{BarrierError, RaftNode};
+
+/// How often the permissions are confirmed with the leader while authentication is enabled.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Pause after a failed attempt to catch up at the start.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// A node refuses reads once no quorum has confirmed its permissions for this long.
+const PERMISSIONS_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// With slow timers the limit is this many election timeouts instead, so that a failover does not end every watch.
+const PERMISSIONS_AGE_ELECTIONS: u32 = 5;
+
+/// What a node knows about authentication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AuthStatus {
+    Enabled,
+    Disabled,
+    /// Requests for data are refused.
+    Unknown(Uncertainty),
+}
+
+/// Why a node does not know whether authentication is enabled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Uncertainty {
+    /// It is starting, or was removed from the cluster.
+    NotRunning,
+    /// It has not joined, or has not caught up since it started.
+    CatchingUp,
+    /// Its log enables authentication in an entry that it has not applied.
+    BeingEnabled,
+}
+
+/// Whether the node is a member and has applied the log up to the entry that says so.
+fn has_joined(raft: &RaftNode) -> bool {
+    let roster = raft.committed_roster();
+    roster.members.contains_key(&raft.id()) && raft.applied().borrow().position >= roster.position
+}
+
+impl Node {
+    /// Whether authentication is enabled. Cheap.
+    fn auth_status(&self) -> AuthStatus {
+        let Some(raft) = self.0.raft.get() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
+        let applied = raft.reader().applied();
+        if applied.users.are_asked() {
+            AuthStatus::Enabled
+        } else if raft.enables_auth_after(applied.position) {
+            AuthStatus::Unknown(Uncertainty::BeingEnabled)
+        } else if self.0.removal.get().is_some() {
+            AuthStatus::Unknown(Uncertainty::NotRunning)
+        } else if self.is_auth_confirmed(raft) {
+            AuthStatus::Disabled
+        } else {
+            AuthStatus::Unknown(Uncertainty::CatchingUp)
+        }
+    }
+
+    /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
+    pub(crate) fn is_starting_or_removed(&self) -> bool {
+        matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::NotRunning | Uncertainty::CatchingUp))
+    }
+
+    fn is_auth_confirmed(&self, raft: &RaftNode) -> bool {
+        *self.0.auth_confirmed.borrow() || raft.staleness().is_some()
+    }
+
+    /// Whether the node's state is more than a replay of history from before it became a member.
+    pub(crate) fn has_member_state(&self) -> bool {
+        self.0.raft.get().is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
+    }
+
+    /// Whether authentication is enabled. Waits, at most until `deadline`, where the node is about to find out.
+    pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
+        let status = match self.auth_status() {
+            AuthStatus::Unknown(Uncertainty::CatchingUp) => Box::pin(self.await_auth_status(deadline)).await,
+            // Such an entry is committed within a round trip, or there is no quorum to wait for.
+            AuthStatus::Unknown(Uncertainty::BeingEnabled) => {
+                Box::pin(self.await_auth_status(deadline.min(clock::now() + self.0.timers.election_max))).await
+            }
+            status => status,
+        };
+        match status {
+            AuthStatus::Unknown(why) => Err(self.auth_unknown(why)),
+            status => Ok(status == AuthStatus::Enabled),
+        }
+    }
+
+    async fn await_auth_status(&self, deadline: Instant) -> AuthStatus {
+        let Some(raft) = self.0.raft.get() else { return self.auth_status() };
+        let (mut applied, mut confirmed) = (raft.applied(), self.0.auth_confirmed.subscribe());
+        while matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::BeingEnabled)) {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(deadline) => break,
+                Ok(()) = applied.changed() => {}
+                Ok(()) = confirmed.changed() => {}
+            }
+        }
+        self.auth_status()
+    }
+
+    fn auth_unknown(&self, why: Uncertainty) -> ReadError {
+        match why {
+            Uncertainty::NotRunning => {
+                ReadError::NotReady(self.raft().err().unwrap_or_else(|| "it is starting".into()))
+            }
+            Uncertainty::CatchingUp if self.leader().is_none() => ReadError::NoLeader,
+            Uncertainty::CatchingUp => ReadError::NotReady(
+                "it has not caught up with the leader, so it does not know whether authentication is enabled; try another node"
+                    .into(),
+            ),
+            Uncertainty::BeingEnabled => ReadError::NotReady(
+                "its log enables authentication, and no quorum has confirmed that yet; try another node".into(),
+            ),
+        }
+    }
+
+    /// Refuses unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
+    pub(crate) fn check_permissions_current(&self) -> Result<(), ReadError> {
+        match self.auth_status() {
+            AuthStatus::Disabled => Ok(()),
+            AuthStatus::Unknown(why) => Err(self.auth_unknown(why)),
+            AuthStatus::Enabled => {
+                let age_max = PERMISSIONS_AGE_MAX.max(self.0.timers.election_max * PERMISSIONS_AGE_ELECTIONS);
+                let age = self.0.raft.get().and_then(RaftNode::staleness);
+                if age.is_some_and(|age| age <= age_max) {
+                    return Ok(());
+                }
+                Err(ReadError::NotReady(format!(
+                    "no quorum has confirmed its permissions in the last {} s; try another node",
+                    age_max.as_secs()
+                )))
+            }
+        }
+    }
+
+    /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.
+    pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
+        if self.check_permissions_current().is_ok() {
+            return Ok(());
+        }
+        let deadline = deadline.min(clock::now() + self.0.timers.election_max);
+        Box::pin(self.catch_up(deadline)).await;
+        self.auth_enabled(deadline).await?;
+        self.check_permissions_current()
+    }
+
+    /// Confirms the authentication status after the start, then keeps the permissions current until the node stops.
+    pub(in crate::node) fn keep_auth_current(&self, raft: &RaftNode) {
+        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
+        let work = async move {
+            let patience = node.0.timers.leader_silence();
+            loop {
+                match raft.read_barrier(clock::now() + patience).await {
+                    Ok(()) => break,
+                    // Stale reads must work without a quorum, so the node's own log decides then.
+                    Err(BarrierError::NoLeader | BarrierError::NoQuorum) if has_joined(&raft) => break,
+                    Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                }
+            }
+            node.0.auth_confirmed.send_replace(true);
+            let mut users = raft.users().clone();
+            while users.wait_for(crate::state::Users::are_asked).await.is_ok() {
+                if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
+                    // A failure shows as a growing age.
+                    let _ = raft.read_barrier(clock::now() + patience).await;
+                }
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+            }
+        };
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+    }
+}

@@ -1,0 +1,177 @@
+//! The format level of the cluster: which one it is at, which one its members know, and raising it.
+//!
+//! Members tell what they know with the time ([`super::probes`]); one that says nothing of it is of the first version. The level
+//! is raised on command, by what needs it, or by the leader once all members have known it for [`SETTLED`]: until then every member
+//! can go back to the program that it had. A cluster that is formed by members who all know it has no such way back, and is raised at
+//! once. Behind it each member marks its directory, so that a program that is too old leaves it alone.
+//!
+//! Guarantees: nothing is raised that a member does not know, or that is silent. Leaves out: what a level stands for (`state`).
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::probes::silence;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::Node;
+use crate::node::kv::read::barrier_error;
+use crate::node::request::WriteError;
+use crate::raft::RaftNode;
+use crate::state::{Level, Operation, Rejection};
+use crate::types::NodeId;
+
+/// A leader raises the level by itself once all members have known the next one for so long.
+const SETTLED: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long raising may take that nobody waits for.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Before members that were silent are asked again.
+pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How the format level stands.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Levels {
+    /// The one that the cluster is at.
+    pub level: Level,
+    /// The newest that this node knows.
+    pub newest: Level,
+    /// Members that do not know it, or were not heard from lately, by name with the newest that they know.
+    pub held_back_by: Vec<(String, Option<Level>)>,
+}
+
+impl Levels {
+    /// Who holds the level back, for people; empty if nobody does.
+    #[must_use]
+    pub fn reasons(&self) -> Vec<String> {
+        let reason = |(name, knows): &(String, Option<Level>)| match knows {
+            Some(level) => format!("{name} runs a program that knows level {level} at most"),
+            None => format!("{name} does not answer"),
+        };
+        self.held_back_by.iter().map(reason).collect()
+    }
+}
+
+impl Node {
+    /// How the format level stands, as far as this node has heard.
+    #[must_use]
+    pub fn levels(&self) -> Levels {
+        self.levels_up_to(Level::NEWEST)
+    }
+
+    /// Refuses what takes a level that the cluster is not at, as far as this node has applied the log.
+    ///
+    /// # Errors
+    /// [`Rejection::LevelTooLow`], or this node is not ready.
+    pub fn has_level(&self, needed: Level) -> Result<(), WriteError> {
+        let level = self.raft().map_err(WriteError::NotReady)?.reader().applied().level;
+        if level < needed { Err(Rejection::LevelTooLow { level, needed }.into()) } else { Ok(()) }
+    }
+
+    fn levels_up_to(&self, newest: Level) -> Levels {
+        let silence = silence(self.0.timers);
+        self.levels_by(newest, |id| self.0.told.lately(id, silence).map(|said| said.level))
+    }
+
+    fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> Levels {
+        let Some(raft) = self.0.raft.get() else { return Levels { newest, ..Levels::default() } };
+        let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
+        let known = others.map(|(id, member)| (member.name, known_by(id)));
+        let known = known.chain([(self.0.member.name.clone(), Some(Level::NEWEST))]);
+        let level = raft.reader().applied().level;
+        let held_back_by = known.filter(|(_, knows)| level < newest && *knows < Some(newest)).collect();
+        Levels { level, newest, held_back_by }
+    }
+
+    /// Raises the format level, and returns where it is; it never falls. From then on no member can go back to a program that does
+    /// not know it.
+    ///
+    /// # Errors
+    /// As [`Self::write`]; [`WriteError::LevelHeldBack`] if a member does not know it, or does not answer.
+    pub async fn raise_level(&self, to: Level, deadline: Instant) -> Result<Level, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        let levels = loop {
+            // Whoever has said so before may be down by now, and come back with an older program.
+            let told = self.ask_others(raft, deadline.min(clock::now() + self.0.timers.election_min)).await;
+            let known_by = |id: NodeId| told.get(&id).map(|said| said.level);
+            let mut levels = self.levels_by(to, known_by);
+            if levels.level < to && levels.held_back_by.is_empty() {
+                // A node that has just started, or is behind, does not know all members.
+                raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+                levels = self.levels_by(to, known_by);
+            }
+            // Who was silent may have been busy, but who has answered will say the same again.
+            let is_sure = levels.level >= to || levels.held_back_by.iter().all(|(_, knows)| knows.is_some());
+            if is_sure || clock::now() + RETRY_PAUSE * 2 >= deadline {
+                break levels;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        };
+        if levels.level >= levels.newest {
+            return Ok(levels.level);
+        }
+        if !levels.held_back_by.is_empty() {
+            self.note_older(&levels);
+            return Err(WriteError::LevelHeldBack { newest: levels.newest, why: levels.reasons().join(", ") });
+        }
+        self.command(Operation::Raise(to), deadline).await?;
+        tracing::info!(level = to.get(), "the format level was raised");
+        Ok(to)
+    }
+
+    /// A member with an older program has a way back to keep, and so has the cluster.
+    fn note_older(&self, levels: &Levels) -> bool {
+        let is_any_older = levels.held_back_by.iter().any(|(_, knows)| knows.is_some());
+        if is_any_older {
+            self.0.is_new.store(false, Ordering::Relaxed);
+        }
+        is_any_older
+    }
+
+    /// Whether this node has seen the cluster being formed, and the level is still to be raised for it.
+    pub(super) fn is_in_a_new_cluster(&self) -> bool {
+        self.0.is_new.load(Ordering::Relaxed)
+    }
+
+    /// Raises the level once this node has seen for long enough that all know it, if it leads.
+    pub(super) async fn raise_in_time(&self, raft: &RaftNode, known_since: &mut Option<Instant>) {
+        // Before it has heard who the members are, nobody seems to hold the level back.
+        if !raft.roster().members.contains_key(&raft.id()) {
+            return;
+        }
+        let levels = self.levels();
+        let Levels { level, newest, held_back_by } = &levels;
+        let (level, newest) = (*level, *newest);
+        if level >= newest || self.note_older(&levels) {
+            self.0.is_new.store(false, Ordering::Relaxed);
+            *known_since = None;
+            return;
+        }
+        // One that is silent for a while changes nothing, but all must be there when it counts.
+        if held_back_by.is_empty()
+            && (known_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.is_in_a_new_cluster())
+            && raft.leads()
+            && let Err(error) = self.raise_level(newest, clock::now() + TIMEOUT).await
+        {
+            tracing::debug!(%error, "the format level was not raised");
+        }
+    }
+
+    /// Marks the directory with the level that the state is at, as soon as it is, so that older programs refuse it.
+    pub(in crate::node) fn mark_levels(&self, raft: &RaftNode) {
+        let (desk, mut levels, stopping) = (self.0.desk.clone(), raft.levels(), self.0.stopping.clone());
+        let work = async move {
+            loop {
+                let level = *levels.borrow_and_update();
+                while let Err(error) = desk.mark_level(level) {
+                    tracing::warn!(%error, "can't mark the directory with the format level; it is tried again");
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                if levels.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+    }
+}

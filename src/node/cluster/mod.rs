@@ -1,0 +1,7 @@
+//! This node's view of the cluster: member status, latency probes, leadership transfer and the format level.
+
+pub(super) mod format_level;
+pub(super) mod leader_transfer;
+pub(super) mod probes;
+mod step_down;
+pub(super) mod view;

@@ -1,0 +1,327 @@
+//! How far away the other members are, what their clocks show, and how quick the disk here is: measured all the time, so that
+//! a status can tell, and a leader stamps by more clocks than its own. What is set aside for files follows from the same look.
+//!
+//! Only a leader calls all others by itself. So every node asks each other member now and then for the time, on the connections
+//! for heartbeats, and the transport keeps how long that took. Timers that are too short for what is found are told in the log.
+//!
+//! ```text
+//! 0xF8 | version (1) | eight zero bytes       comes back with the time in their place, in milliseconds, little-endian, and behind
+//!                                             it the newest format level that the member knows (1), and whether its disk is
+//!                                             nearly full (1); later versions may add to that
+//! 0xF8 | version (1) | whatever comes back
+//! ```
+//!
+//! The first version sends the zeros back as they are: its clock is not known, and it knows the first level.
+//!
+//! Guarantees: one small message to each member every [`INTERVAL`]. Leaves out: changing the timers; openraft takes them at
+//! the start, and all nodes need the same.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+
+use super::format_level;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::Node;
+use crate::raft::{ClockReading, RTT_MAX, RaftNode, Timers};
+use crate::state::Level;
+use crate::transport::{Channel, Transport};
+use crate::types::{NodeId, WallTime};
+
+/// The first byte of these messages. (The ones below it are free for questions that mean something.)
+pub(in crate::node) const ECHO: u8 = 0xF8;
+
+/// The newest format.
+const VERSION: u8 = 1;
+
+/// Asks for the time.
+const TIME_QUESTION: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// The most bytes that are sent back.
+const ECHO_BYTES_MAX: usize = 64;
+
+/// How often every member is asked. It also keeps the connections for heartbeats open that a read at a follower needs.
+pub(in crate::node) const INTERVAL: Duration = Duration::from_secs(2);
+
+/// In a new cluster members are asked so many times in quick succession at first: they come one by one.
+const QUICK_LOOKS: u64 = 50;
+
+/// The weight of the newest time of a sync in the smoothed one, as a divisor. A look every two seconds that finds syncs
+/// forgets a slow start within half a minute.
+const SYNC_SMOOTHING: u32 = 4;
+
+/// A `--rtt` that is advised is a multiple of this.
+const ADVISED_STEP_MS: u64 = 10;
+
+/// Another member, as far away as this node has measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Neighbour {
+    /// Its id.
+    pub id: NodeId,
+    /// The smoothed round-trip time to it; `None` if it has not answered for a while.
+    pub rtt: Option<Duration>,
+}
+
+/// How long the log's syncs take, of late.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Syncs(Mutex<Seen>);
+
+#[derive(Debug, Default)]
+struct Seen {
+    count: u64,
+    total: Duration,
+    smoothed: Option<Duration>,
+}
+
+impl Syncs {
+    /// Takes note of all syncs so far, their number and the time they took.
+    fn note(&self, (count, total): (u64, Duration)) {
+        let mut seen = self.0.lock();
+        let (more, took) = (count.saturating_sub(seen.count), total.saturating_sub(seen.total));
+        (seen.count, seen.total) = (count, total);
+        if more > 0 {
+            let mean = took / u32::try_from(more).unwrap_or(u32::MAX);
+            seen.smoothed = Some(match seen.smoothed {
+                None => mean,
+                Some(old) => old - old / SYNC_SMOOTHING + mean / SYNC_SMOOTHING,
+            });
+        }
+    }
+
+    pub(super) fn mean(&self) -> Option<Duration> {
+        self.0.lock().smoothed
+    }
+}
+
+/// What a member says of itself when it is asked for the time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::node) struct Said {
+    /// What its clock shows; `None` from the first version.
+    wall: Option<WallTime>,
+    /// The newest format level that it knows.
+    pub(in crate::node) level: Level,
+    /// Whether its disk is nearly full.
+    pub(in crate::node) is_short: bool,
+}
+
+impl Said {
+    /// Reads an answer. The first version sends the question back.
+    fn read(answer: &[u8]) -> Self {
+        let said = |answer: &[u8]| {
+            let (time, rest) = answer.strip_prefix(&[ECHO, VERSION])?.split_first_chunk()?;
+            let [level, is_short, ..] = *rest else { return None };
+            let wall = Some(WallTime::new(u64::from_le_bytes(*time)));
+            Some(Self { wall, level: Level::new(level), is_short: is_short != 0 })
+        };
+        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, is_short: false })
+    }
+}
+
+/// What other members have said last, and when.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Told(Mutex<BTreeMap<NodeId, (Said, Instant)>>);
+
+impl Told {
+    /// Takes note of what was said; forgets those that are no `others` any more.
+    fn note(&self, others: &BTreeSet<NodeId>, said: &BTreeMap<NodeId, Said>) {
+        let (now, mut told) = (clock::now(), self.0.lock());
+        told.retain(|id, _| others.contains(id));
+        told.extend(said.iter().map(|(id, said)| (*id, (*said, now))));
+    }
+
+    /// What a member has said that was heard from lately.
+    pub(in crate::node) fn lately(&self, id: NodeId, silence: Duration) -> Option<Said> {
+        let (said, at) = *self.0.lock().get(&id)?;
+        (at.elapsed() < silence).then_some(said)
+    }
+
+    /// Whether a disk was nearly full when its member was heard from last.
+    pub(in crate::node) fn is_any_short(&self) -> bool {
+        self.0.lock().values().any(|(said, _)| said.is_short)
+    }
+}
+
+/// The answer to an echo; `None` for what is none. `is_short` tells whether the disk here is nearly full.
+pub(in crate::node) fn echo(message: &Bytes, is_short: bool) -> Option<Bytes> {
+    if message == TIME_QUESTION {
+        let time = clock::wall().get().to_le_bytes();
+        return Some([&[ECHO, VERSION][..], &time, &[Level::NEWEST.get(), u8::from(is_short)]].concat().into());
+    }
+    (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
+}
+
+/// The newest format level that a node knows, whether it is a member or not; `None` if it does not answer.
+pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
+    let answer = transport.call(peer, Channel::Control, Bytes::from_static(TIME_QUESTION), deadline).await.ok()?;
+    Some(Said::read(&answer).level)
+}
+
+impl Node {
+    /// The other members and how far away they are.
+    #[must_use]
+    pub fn neighbours(&self) -> Vec<Neighbour> {
+        let Some(raft) = self.0.raft.get() else { return Vec::new() };
+        let (transport, silence) = (&self.0.transport, silence(self.0.timers));
+        let others = raft.status().members().into_iter().filter(|(id, ..)| *id != raft.id());
+        let heard = |peer: &str| transport.last_ok(peer).is_some_and(|at| at.elapsed() < silence);
+        let rtt = |peer: &str| transport.rtt(peer).filter(|_| heard(peer));
+        others.map(|(id, member, _)| Neighbour { id, rtt: rtt(&member.peer_addr) }).collect()
+    }
+
+    /// How long one sync of the log takes on this node, of late; `None` before the first.
+    #[must_use]
+    pub fn sync_time(&self) -> Option<Duration> {
+        self.0.syncs.mean()
+    }
+
+    /// Asks all others again and again, until the node stops.
+    pub(in crate::node) fn watch_neighbours(&self, raft: &RaftNode, data_dir: PathBuf) {
+        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
+        host::spawn(&self.0.background, async move {
+            stopping.run_until_cancelled(node.ask_again_and_again(&raft, data_dir)).await;
+        });
+    }
+
+    async fn ask_again_and_again(&self, raft: &RaftNode, data_dir: PathBuf) {
+        let (mut warned, mut known_since) = (false, None);
+        for look in 0_u64.. {
+            self.0.syncs.note(raft.syncs());
+            self.0.files.lock().keep(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
+            self.0.room.look(&data_dir);
+            self.ask_others(raft, clock::now() + self.0.timers.election_min).await;
+            warned = self.warn(warned);
+            self.raise_in_time(raft, &mut known_since).await;
+            let is_begun = look >= QUICK_LOOKS || !self.is_in_a_new_cluster();
+            tokio::time::sleep(if is_begun { INTERVAL } else { format_level::RETRY_PAUSE }).await;
+        }
+    }
+
+    /// Asks all others once for the time, and returns what they have said by a deadline.
+    pub(super) async fn ask_others(&self, raft: &RaftNode, deadline: Instant) -> BTreeMap<NodeId, Said> {
+        let transport = &self.0.transport;
+        let mut others = raft.roster().members;
+        others.remove(&raft.id());
+        let asked = others.iter().map(|(id, member)| async move {
+            let asked = clock::now();
+            let question = Bytes::from_static(TIME_QUESTION);
+            // How far away it is shows in what the transport keeps.
+            let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
+            Some((*id, Said::read(&answer), asked, clock::now()))
+        });
+        let told: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        let others = others.keys().copied().collect();
+        let readings = told.iter().filter_map(|(id, said, asked, answered)| {
+            Some((*id, ClockReading { wall: said.wall?, asked: *asked, answered: *answered }))
+        });
+        raft.clocks().note(&others, readings);
+        let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
+        self.0.told.note(&others, &said);
+        said
+    }
+
+    /// Says once that the timers are too short, or that they are not any more; returns whether they are.
+    fn warn(&self, warned: bool) -> bool {
+        let farthest = self.neighbours().into_iter().filter_map(|other| Some((other.rtt?, other.id))).max();
+        let allowed = self.0.timers.rtt_max();
+        let Some((rtt, id)) = farthest else { return warned };
+        // Once warned, only what is clearly below ends it: a time about the limit must not fill the log.
+        let too_far = rtt > if warned { allowed / 2 } else { allowed };
+        if too_far && !warned {
+            let (to, advised) = (self.member(id).name, humantime::format_duration(advised_rtt(rtt)));
+            tracing::warn!(
+                to,
+                ?rtt,
+                ?allowed,
+                "a member is farther away than the timers allow, so leaders may be deposed for nothing; start all nodes with --rtt {advised}"
+            );
+        }
+        too_far
+    }
+}
+
+/// Who was silent for so long is not as far away as it last was; nobody knows how far.
+pub(in crate::node) fn silence(timers: Timers) -> Duration {
+    INTERVAL * 2 + timers.leader_silence()
+}
+
+/// What `--rtt` should be for members that are so far from each other.
+#[must_use]
+pub fn advised_rtt(rtt: Duration) -> Duration {
+    let ms = u64::try_from(rtt.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+    Duration::from_millis(ms.div_ceil(ADVISED_STEP_MS).max(1).saturating_mul(ADVISED_STEP_MS)).min(RTT_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_syncs_is_that_of_late() {
+        let syncs = Syncs::default();
+        syncs.note((0, Duration::ZERO));
+        assert_eq!(syncs.mean(), None);
+        syncs.note((2, Duration::from_millis(8)));
+        assert_eq!(syncs.mean(), Some(Duration::from_millis(4)));
+        // Nothing new, then ten quick ones.
+        syncs.note((2, Duration::from_millis(8)));
+        syncs.note((12, Duration::from_millis(8)));
+        assert_eq!(syncs.mean(), Some(Duration::from_millis(3)));
+    }
+
+    #[test]
+    fn an_echo_comes_back_and_nothing_else() {
+        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), true);
+        assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
+        assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
+        for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[ECHO; 65]] {
+            assert_eq!(back(foreign), None, "{foreign:?}");
+        }
+    }
+
+    #[test]
+    fn who_is_asked_for_the_time_tells_more_and_the_first_version_nothing() {
+        let before = clock::wall();
+        for is_short in [false, true] {
+            let answer = echo(&Bytes::from_static(TIME_QUESTION), is_short).unwrap();
+            let said = Said::read(&answer);
+            assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
+            assert_eq!((said.level, said.is_short), (Level::NEWEST, is_short));
+            // A later version may say more.
+            assert_eq!(Said::read(&[&answer[..], b"more"].concat()), said);
+        }
+        for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
+            assert_eq!(Said::read(other), Said { wall: None, level: Level::FIRST, is_short: false }, "{other:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
+        let (told, silence, id) = (Told::default(), Duration::from_secs(5), NodeId::new(2));
+        let said = |level, is_short| Said { wall: None, level, is_short };
+        let level = || told.lately(id, silence).map(|said| said.level);
+        assert_eq!(level(), None);
+        told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());
+        assert_eq!((level(), told.is_any_short()), (Some(Level::COMPACTION), true));
+        tokio::time::advance(silence).await;
+        assert_eq!((level(), told.is_any_short()), (None, true), "a full disk is still full");
+        // It may have gone back to an older program.
+        told.note(&[id].into(), &[(id, said(Level::FIRST, false))].into());
+        assert_eq!((level(), told.is_any_short()), (Some(Level::FIRST), false));
+        told.note(&BTreeSet::new(), &BTreeMap::new());
+        assert_eq!(level(), None);
+    }
+
+    #[test]
+    fn the_advised_round_trip_time_is_a_round_one_that_suffices() {
+        for (measured_us, advised_ms) in
+            [(0, 10), (9_900, 10), (10_001, 20), (80_000, 80), (81_500, 90), (9_000_000, 2_000)]
+        {
+            assert_eq!(advised_rtt(Duration::from_micros(measured_us)), Duration::from_millis(advised_ms));
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! The group as it stands now, told by any node.
+//!
+//! Only the leader knows how far each log reaches. Another node therefore asks all members at once and passes on what the
+//! leader says; where none answers as leader, it tells what it found out itself. One round of questions serves everybody
+//! who waits when it begins.
+//!
+//! ```text
+//! 0xF1 | version (1) | postcard of Question or Account
+//! ```
+//!
+//! Guarantees: an answer that is the leader's ([`Source::Leader`]) shows every change of the members and of the leadership that
+//! was acknowledged before it was asked for; any takes no longer than a few times [`ASK_TIMEOUT_MIN`] or the shortest election
+//! timeout, whatever others do; a member that answers is reachable, and says so itself. Leaves out: the wire form for clients
+//! (`api::model`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::clock::{self, Instant};
+use crate::node::Node;
+use crate::node::status::{ClusterStatus, MemberStatus, Source};
+use crate::raft::{Leader, RaftNode, Roster, Timers};
+use crate::transport::{Channel, Transport};
+use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Term};
+
+/// The first byte of these messages.
+pub(in crate::node) const GROUP: u8 = 0xF1;
+
+/// The newest format of these messages.
+const VERSION: u8 = 2;
+
+/// How long members may take to answer where elections are quicker than this.
+const ASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// How do you see the group?
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Question {
+    cluster: ClusterId,
+    to: NodeId,
+}
+
+/// What one member knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct Account {
+    pub(in crate::node) term: Term,
+    pub(in crate::node) leads: bool,
+    pub(in crate::node) last_log_index: Option<LogIndex>,
+    /// Of a leader: how it sees the others.
+    pub(in crate::node) others: Vec<Other>,
+    /// The newest membership that it knows to be committed.
+    pub(in crate::node) roster: Option<KnownMembers>,
+    /// The version of its program.
+    pub(in crate::node) version: String,
+}
+
+/// A committed membership.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct KnownMembers {
+    pub(in crate::node) position: LogPosition,
+    pub(in crate::node) members: Vec<NodeId>,
+}
+
+/// Another member, as the leader sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct Other {
+    id: NodeId,
+    reachable: bool,
+    matched: Option<LogIndex>,
+    rtt_us: Option<u64>,
+}
+
+/// The last view of the group, and when its round of questions began. The lock is held while members are asked.
+pub(in crate::node) type LastView = tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>;
+
+/// Answers the questions of other members.
+pub(in crate::node) struct GroupDesk {
+    cluster: ClusterId,
+    raft: RaftNode,
+    transport: Arc<dyn Transport>,
+    silence: Duration,
+}
+
+impl GroupDesk {
+    pub(in crate::node) fn new(
+        cluster: ClusterId,
+        raft: RaftNode,
+        transport: Arc<dyn Transport>,
+        silence: Duration,
+    ) -> Self {
+        Self { cluster, raft, transport, silence }
+    }
+
+    /// `None` for what is no question to this member.
+    pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
+        let asked: Question = decode(message)?;
+        let meant = asked == Question { cluster: self.cluster, to: self.raft.id() };
+        meant.then(|| encode(&account(&self.raft, &*self.transport, self.silence)))
+    }
+}
+
+/// What this member knows.
+fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> Account {
+    let status = raft.status();
+    let leads = raft.leads();
+    let other = |(id, member, _): (NodeId, Member, bool)| {
+        let reachable = status.heard_from(id).is_some_and(|age| age < silence);
+        let rtt = transport.rtt(&member.peer_addr).filter(|_| reachable);
+        Other {
+            id,
+            reachable,
+            matched: status.matched(id).map(|position| position.index),
+            rtt_us: rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
+        }
+    };
+    let roster = raft.roster();
+    let others = members(&roster).into_iter().filter(|(id, ..)| leads && *id != raft.id()).map(other).collect();
+    let known = |position| KnownMembers { position, members: roster.members.keys().copied().collect() };
+    Account {
+        term: status.term(),
+        leads,
+        last_log_index: status.last_log_index().map(LogIndex::new),
+        others,
+        roster: roster.position.filter(|_| roster.committed).map(known),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
+impl Node {
+    /// The group: as its leader sees it, or where no leader answers, as far as this node can tell.
+    ///
+    /// # Errors
+    /// Why this node is part of no group yet.
+    pub async fn cluster(&self) -> Result<ClusterStatus, String> {
+        let raft = self.raft()?;
+        let asked_at = clock::now();
+        let mut last = self.0.group.lock().await;
+        // One that began earlier may have passed a member before the change that the caller has seen acknowledged.
+        if let Some((_, view)) = last.as_ref().filter(|(began, _)| *began > asked_at) {
+            return Ok(view.clone());
+        }
+        let began = clock::now();
+        let view = self.ask_members(raft).await;
+        *last = Some((began, view.clone()));
+        Ok(view)
+    }
+
+    /// One round of questions.
+    async fn ask_members(&self, raft: &RaftNode) -> ClusterStatus {
+        let timers = self.0.timers;
+        let silence = timers.leader_silence();
+        // A change counts once most members have it, and this one may not be among them.
+        if !matches!(raft.leader_heard(silence), Leader::None)
+            && let Err(error) = raft.read_barrier(clock::now() + ask_timeout(timers)).await
+        {
+            tracing::debug!(%error, "the members are told as far as they are known here");
+        }
+        let mut accounts = BTreeMap::from([(raft.id(), account(raft, &*self.0.transport, silence))]);
+        // Also by a leader: what program they run, they say themselves.
+        let cluster = self.0.desk.identity().map_or(ClusterId::ZERO, |identity| identity.cluster);
+        let others = members(&raft.roster()).into_iter().filter(|(id, ..)| *id != raft.id());
+        let asked = others.map(|(id, member, _)| async move {
+            Some((id, ask(&*self.0.transport, cluster, timers, id, &member.peer_addr).await?))
+        });
+        accounts.extend(join_all(asked).await.into_iter().flatten());
+        self.view_of(&accounts, &raft.roster())
+    }
+
+    fn view_of(&self, accounts: &BTreeMap<NodeId, Account>, roster: &Roster) -> ClusterStatus {
+        // One that claims to lead in an older term does not know yet of the next leader.
+        let term = accounts.values().map(|account| account.term).max().unwrap_or(Term::ZERO);
+        let leader = accounts.iter().find(|(_, account)| account.leads && account.term == term);
+        // On a busy machine the barrier may fail, and the change that the leader knows of is not here yet.
+        let known = leader.and_then(|(_, account)| account.roster.as_ref()).map(|known| known.position);
+        let last = accounts.values().filter_map(|account| account.last_log_index).max();
+        let member = |(id, member, voter): &(NodeId, Member, bool)| {
+            let account = accounts.get(id);
+            let of_leader = leader.and_then(|(_, leader)| leader.others.iter().find(|other| other.id == *id));
+            let own_rtt = self.0.transport.rtt(&member.peer_addr).filter(|_| account.is_some() && leader.is_none());
+            let (reachable, matched) = match of_leader {
+                Some(other) => (other.reachable, other.matched),
+                None => (account.is_some(), account.and_then(|account| account.last_log_index)),
+            };
+            let rtt_us = of_leader.and_then(|other| other.rtt_us).map(|us| us as f64);
+            MemberStatus {
+                id: *id,
+                voter: *voter,
+                reachable,
+                matched_index: matched,
+                lag_entries: matched.zip(last).map(|(matched, last)| last.get().saturating_sub(matched.get())),
+                rtt_ms: rtt_us.or(own_rtt.map(|rtt| rtt.as_micros() as f64)).map(|us| us / 1e3),
+                member: member.clone(),
+                version: account.map(|account| account.version.clone()),
+            }
+        };
+        ClusterStatus {
+            cluster_id: self.0.desk.identity().map_or(ClusterId::ZERO, |identity| identity.cluster),
+            term,
+            leader: leader.map(|(id, _)| *id),
+            source: if leader.is_some() && known <= roster.position { Source::Leader } else { Source::Local },
+            members: members(roster).iter().map(member).collect(),
+        }
+    }
+}
+
+/// Every member: id, what is known of it, whether it votes.
+fn members(roster: &Roster) -> Vec<(NodeId, Member, bool)> {
+    let votes =
+        |id: &NodeId| roster.voters.contains(id) || roster.leaving_voters.as_ref().is_some_and(|old| old.contains(id));
+    roster.members.iter().map(|(id, member)| (*id, member.clone(), votes(id))).collect()
+}
+
+/// How long members may take to answer.
+fn ask_timeout(timers: Timers) -> Duration {
+    timers.election_min.max(ASK_TIMEOUT_MIN)
+}
+
+/// What another member knows; `None` if it does not answer.
+pub(in crate::node) async fn ask(
+    transport: &dyn Transport,
+    cluster: ClusterId,
+    timers: Timers,
+    id: NodeId,
+    peer: &str,
+) -> Option<Account> {
+    let question = Question { cluster, to: id };
+    let deadline = clock::now() + ask_timeout(timers);
+    let answer = transport.call(peer, Channel::Control, encode(&question), deadline).await;
+    decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member gave no account")).ok()?)
+}
+
+fn encode<T: Serialize>(value: &T) -> Bytes {
+    let out = postcard::to_io(value, vec![GROUP, VERSION]);
+    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match bytes {
+        [GROUP, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn account() -> Account {
+        let other = Other { id: NodeId::new(2), reachable: true, matched: Some(LogIndex::new(7)), rtt_us: Some(800) };
+        let position = LogPosition { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(5) };
+        Account {
+            term: Term::new(3),
+            leads: true,
+            last_log_index: Some(LogIndex::new(9)),
+            others: vec![other],
+            roster: Some(KnownMembers { position, members: vec![NodeId::new(1), NodeId::new(2)] }),
+            version: "0.1.0".into(),
+        }
+    }
+
+    #[test]
+    fn an_account_comes_back_and_foreign_bytes_are_none() {
+        assert_eq!(decode::<Account>(&encode(&account())), Some(account()));
+        for foreign in [&b""[..], &[GROUP], &[GROUP, VERSION], &[GROUP, VERSION + 1, 0, 0], &[0xF0, VERSION, 7, 1]] {
+            assert_eq!(decode::<Question>(foreign), None, "{foreign:?}");
+        }
+    }
+
+    #[test]
+    fn the_bytes_of_format_two_stay_readable() {
+        let question = Question { cluster: ClusterId::new(7), to: NodeId::new(2) };
+        assert_eq!(&encode(&question)[..], b"\xF1\x02\x07\x02");
+        let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
+        assert_eq!(decode::<Account>(old), Some(account()));
+    }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run([encode(&account())], |bytes| {
+            decode::<Account>(bytes).is_some() | decode::<Question>(bytes).is_some()
+        });
+    }
+}

@@ -1,0 +1,160 @@
+//! What a node was told of its own place when it was started, and what of that the others should hear.
+//!
+//! The membership says where a node is, and an operator can change it there (`quorate member set`). So what the node was
+//! started with counts only where it is not what it was last time: this is remembered in its directory.
+//!
+//! Guarantees: a file that can't be read is as good as none, and then nothing counts as changed. Leaves out: telling the others
+//! (`membership::moving`).
+
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::{DirectoryError, write_file};
+use crate::codec::framed;
+use crate::node::membership::MemberPatch;
+use crate::types::Member;
+
+const MAGIC: [u8; 4] = *b"QPLC";
+const VERSION: u8 = 1;
+
+/// What the file is called.
+const FILE: &str = "whereabouts";
+
+/// Where a node is, as far as somebody said it when it was started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Whereabouts {
+    /// `host:port` at which other members reach it.
+    pub peer_addr: Option<Said>,
+    /// The URL under which clients reach it.
+    pub client_url: Option<Said>,
+    /// Its data centre.
+    pub zone: Option<String>,
+}
+
+/// An address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Said {
+    /// The address to call.
+    pub address: String,
+    /// Whether it was named as that, and does not only follow from where the node listens.
+    pub named: bool,
+    /// Where the node listens.
+    pub listener: String,
+}
+
+impl Whereabouts {
+    /// What is said otherwise than the last time.
+    pub(in crate::node) fn news_since(&self, last: &Self) -> MemberPatch {
+        MemberPatch {
+            peer_addr: moved(self.peer_addr.as_ref(), last.peer_addr.as_ref()),
+            client_url: moved(self.client_url.as_ref(), last.client_url.as_ref()),
+            zone: self.zone.clone().filter(|zone| last.zone.as_ref() != Some(zone)),
+            ..MemberPatch::default()
+        }
+    }
+
+    /// What the group has otherwise.
+    pub(in crate::node) fn missing_in(&self, member: &Member) -> MemberPatch {
+        let address = |said: &Option<Said>, known: &String| {
+            said.as_ref().map(|said| &said.address).filter(|address| *address != known).cloned()
+        };
+        MemberPatch {
+            peer_addr: address(&self.peer_addr, &member.peer_addr),
+            client_url: address(&self.client_url, &member.client_url),
+            zone: self.zone.clone().filter(|zone| *zone != member.zone),
+            ..MemberPatch::default()
+        }
+    }
+
+    /// With what was said earlier where nothing is said now.
+    pub(in crate::node) fn or(self, earlier: Self) -> Self {
+        Self {
+            peer_addr: self.peer_addr.or(earlier.peer_addr),
+            client_url: self.client_url.or(earlier.client_url),
+            zone: self.zone.or(earlier.zone),
+        }
+    }
+
+    /// What a node's directory tells of its last start.
+    pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
+        let bytes = fs::read(dir.join(FILE)).ok()?;
+        let (_, body) = framed::open(MAGIC, VERSION, &bytes).ok()?;
+        postcard::from_bytes(body).ok()
+    }
+
+    /// Writes it into a node's directory.
+    pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
+        let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
+        write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
+    }
+}
+
+/// An address that only follows from where the node listens is none as long as it listens there in the same way: the setting that
+/// named another one may have been left out because the group knows it.
+fn moved(now: Option<&Said>, last: Option<&Said>) -> Option<String> {
+    let scheme = |said: &Said| said.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
+    let is_news = |now: &&Said| {
+        last.is_none_or(|last| {
+            last.address != now.address && (now.named || last.listener != now.listener || scheme(last) != scheme(now))
+        })
+    };
+    now.filter(is_news).map(|now| now.address.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn said(address: &str, named: bool, listener: &str) -> Option<Said> {
+        Some(Said { address: address.into(), named, listener: listener.into() })
+    }
+
+    #[test]
+    fn only_what_is_said_otherwise_than_the_last_time_is_news() {
+        let named = |address| said(address, true, "0.0.0.0:1");
+        let listens = |address| said(address, false, address);
+        for (now, last, expected) in [
+            (named("b:1"), named("a:1"), Some("b:1")),
+            (listens("b:1"), listens("a:1"), Some("b:1")),
+            (named("b:1"), listens("a:1"), Some("b:1")),
+            (listens("b:1"), named("a:1"), Some("b:1")),
+            (named("b:1"), None, Some("b:1")),
+            (named("a:1"), listens("a:1"), None),
+            // The list of first members is not given any more, and had a name instead of a number.
+            (listens("10.0.0.1:1"), said("a:1", true, "10.0.0.1:1"), None),
+            (None, named("a:1"), None),
+            (said("https://a:1", false, "a:1"), said("http://a:1", false, "a:1"), Some("https://a:1")),
+        ] {
+            assert_eq!(moved(now.as_ref(), last.as_ref()).as_deref(), expected, "{now:?} after {last:?}");
+        }
+        let zoned = |zone: &str| Whereabouts { zone: Some(zone.into()), ..Whereabouts::default() };
+        assert_eq!(zoned("dc2").news_since(&zoned("dc1")).zone.as_deref(), Some("dc2"));
+        assert_eq!(Whereabouts::default().news_since(&zoned("dc1")), MemberPatch::default());
+        assert_eq!(Whereabouts::default().or(zoned("dc1")), zoned("dc1"));
+    }
+
+    #[test]
+    fn what_the_group_has_otherwise_is_told_and_nothing_else() {
+        let member = Member { peer_addr: "a:1".into(), client_url: "http://a:2".into(), ..Member::default() };
+        let client_url = said("http://b:2", false, "b:2");
+        let here = Whereabouts { peer_addr: said("a:1", true, "a:1"), client_url, zone: None };
+        let expected = MemberPatch { client_url: Some("http://b:2".into()), ..MemberPatch::default() };
+        assert_eq!(here.missing_in(&member), expected);
+    }
+
+    #[test]
+    fn the_bytes_of_format_one_stay_readable_and_what_is_damaged_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(Whereabouts::read(dir.path()), None);
+        let here = Whereabouts { peer_addr: said("h2:1", true, "h:1"), client_url: None, zone: Some("dc1".into()) };
+        here.write(dir.path()).unwrap();
+        let path = dir.path().join(FILE);
+        let written = fs::read(&path).unwrap();
+        assert_eq!(written, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1"));
+        assert_eq!(Whereabouts::read(dir.path()), Some(here));
+        fs::write(&path, &written[..written.len() - 1]).unwrap();
+        assert_eq!(Whereabouts::read(dir.path()), None);
+    }
+}

@@ -1,0 +1,445 @@
+//! A node's directory: held by one process at a time, and with an identity that never changes.
+//!
+//! ```text
+//! identity   who this is: framed (magic "QIDN"), checksummed, fsynced
+//! keyring    where it is encrypted; see `unlocking`
+//! members    see `last_members`
+//! whereabouts   see there
+//! LOCK       held by the running process
+//! log/ state/ snapshots/   raft's
+//! recovery-*/ before-recovery-*/   see `exchange`
+//! restore-stage/   see `restoring`
+//! damaged-*/       see `aside`
+//! ```
+//!
+//! Guarantees: two processes never share a directory; a directory that belongs to another name or was emptied of its log is
+//! refused. Leaves out: what lies in the other folders (`raft`).
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use backon::{BlockingRetryable as _, ConstantBuilder};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::swap;
+use crate::codec::framed::{self, FrameError};
+use crate::encryption::{self, KEYRING, KeyringError};
+use crate::host;
+use crate::raft::LOG_CHUNK_EXTENSION;
+use crate::state::Level;
+use crate::types::{ClusterId, NodeId};
+
+/// The version of the frame is the format level that the data may be at: a program that does not know it leaves all as it is.
+const MAGIC: [u8; 4] = *b"QIDN";
+
+/// Added to that version in an encrypted directory: a program without encryption would take all in there for damage.
+const ENCRYPTED: u8 = 0x80;
+
+/// The folder that takes what a restore reads. It goes once the new member is whole.
+pub(in crate::node) const RESTORE_STAGE: &str = "restore-stage";
+
+/// Between two tries for a lock that somebody holds, and how many tries there are behind the first: a second in all.
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_TRIES: usize = 50;
+
+/// Who a directory belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The cluster; data of another one is refused.
+    pub cluster: ClusterId,
+    /// The member; never reused.
+    pub id: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Whether the log was ever created. From then on its absence means that votes and entries were lost.
+    pub has_log: bool,
+}
+
+/// Why a directory can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryError {
+    /// The operating system refused.
+    #[error("can't {action} {path}: {source}")]
+    Io {
+        /// What was tried.
+        action: &'static str,
+        /// On what.
+        path: PathBuf,
+        /// Why it failed.
+        #[source]
+        source: io::Error,
+    },
+    /// Another process holds it.
+    #[error("{0} is in use by another process; stop that one, or name another directory with --data-dir")]
+    InUse(PathBuf),
+    /// The identity file is damaged or from a newer program.
+    #[error("{path}: {source}")]
+    Identity {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        #[source]
+        source: FrameError,
+    },
+    /// It is encrypted, and was not unlocked.
+    #[error("{0} is encrypted; give its key with --encryption-key-from")]
+    Encrypted(PathBuf),
+    /// A key was given for data that has none.
+    #[error(
+        "{0} holds data and no keyring: it is not encrypted, or has lost that file; encryption begins in an empty directory, \
+         so put this one aside and let the node join again, or leave out --encryption-key-from"
+    )]
+    NoKeyring(PathBuf),
+    /// Its keyring can't be used.
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
+    /// It belongs to a node of another name.
+    #[error("{path} belongs to node {found}, not {expected}; give --name {found}, or another --data-dir")]
+    OtherName {
+        /// The directory.
+        path: PathBuf,
+        /// The name that was given.
+        expected: String,
+        /// The name in the identity.
+        found: String,
+    },
+    /// There is an identity, but the log it tells of is gone.
+    #[error("{path} has lost its log, and with it the node's votes: node {id} may not run again under its old id")]
+    LogGone {
+        /// The directory.
+        path: PathBuf,
+        /// The node.
+        id: NodeId,
+    },
+    /// There is a log or state, but no identity.
+    #[error("{0} holds data but no identity file")]
+    NoIdentity(PathBuf),
+    /// `quorate recover` or `quorate restore` was interrupted while it exchanged the contents.
+    #[error(
+        "{path} is to become that of a new cluster, and the recovery was not finished; run 'quorate recover --data-dir {path} \
+         --as-new-cluster' again, or the same 'quorate restore'"
+    )]
+    Exchanging {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// `quorate restore` was interrupted before it had made anything that could be started.
+    #[error(
+        "{path} holds a restore that was not finished; run the same 'quorate restore' again, which goes on where it was, or \
+         remove the directory"
+    )]
+    Restoring {
+        /// The directory.
+        path: PathBuf,
+    },
+}
+
+impl DirectoryError {
+    /// Whether the data is damaged, rather than the way it is used being wrong.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Identity { source, .. } | Self::Keyring(KeyringError::Frame(_, source)) => {
+                !matches!(source, FrameError::Newer { .. })
+            }
+            Self::LogGone { .. } | Self::NoIdentity(_) => true,
+            Self::Io { .. }
+            | Self::InUse(_)
+            | Self::Encrypted(_)
+            | Self::NoKeyring(_)
+            | Self::Keyring(_)
+            | Self::OtherName { .. }
+            | Self::Exchanging { .. }
+            | Self::Restoring { .. } => false,
+        }
+    }
+}
+
+/// An open directory. The lock is held until it is dropped.
+#[derive(Debug)]
+pub struct Directory {
+    path: PathBuf,
+    /// What the identity is marked with.
+    level: Mutex<Level>,
+    _lock: File,
+}
+
+impl Directory {
+    /// Creates the directory if need be, readable for this user alone, and locks it.
+    ///
+    /// # Errors
+    /// [`DirectoryError::InUse`], if it is still locked after a second, [`DirectoryError::Encrypted`] or [`DirectoryError::Io`].
+    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+        let directory = Self::lock(path)?;
+        if swap::exists(&path.join(KEYRING))? && encryption::keyring_of(path).is_none() {
+            return Err(DirectoryError::Encrypted(path.to_owned()));
+        }
+        Ok(directory)
+    }
+
+    /// As [`Self::open`], encrypted or not.
+    pub(in crate::node) fn lock(path: &Path) -> Result<Self, DirectoryError> {
+        let io = |action| move |source| DirectoryError::Io { action, path: path.to_owned(), source };
+        let mut builder = fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        let missing: Vec<_> = path.ancestors().take_while(|folder| !folder.exists()).collect();
+        builder.recursive(true).create(path).map_err(io("create"))?;
+        for folder in missing {
+            sync_name(folder).map_err(io("sync the name of"))?;
+        }
+        let lock_path = path.join("LOCK");
+        let lock = File::options().create(true).write(true).truncate(false).open(lock_path).map_err(io("lock"))?;
+        // A process that was killed holds it until the kernel is done with it, and one that was just forked to run another
+        // program until that begins.
+        let patience = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_TRIES);
+        let held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
+        match (|| lock.try_lock()).retry(patience).sleep(std::thread::sleep).when(held).call() {
+            Ok(()) => Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: lock }),
+            Err(fs::TryLockError::WouldBlock) => Err(DirectoryError::InUse(path.to_owned())),
+            Err(fs::TryLockError::Error(source)) => Err(io("lock")(source)),
+        }
+    }
+
+    /// Where it is.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Reads the identity and checks it against the name and the other contents; `None` for an empty directory.
+    ///
+    /// # Errors
+    /// [`DirectoryError`], all but `InUse`.
+    pub fn identity(&self, name: &str) -> Result<Option<Identity>, DirectoryError> {
+        if swap::unfinished(&self.path)?.is_some() {
+            return Err(DirectoryError::Exchanging { path: self.path.clone() });
+        }
+        if self.path.join(RESTORE_STAGE).exists() {
+            return Err(DirectoryError::Restoring { path: self.path.clone() });
+        }
+        match self.stored_identity()? {
+            Some(identity) if identity.name != name => {
+                let (expected, found) = (name.to_owned(), identity.name);
+                Err(DirectoryError::OtherName { path: self.path.clone(), expected, found })
+            }
+            Some(identity) => self.with_log(identity).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Removes what a restore fetched, if there is anything.
+    pub(in crate::node) fn remove_stage(&self) -> Result<(), DirectoryError> {
+        let path = self.path.join(RESTORE_STAGE);
+        match fs::remove_dir_all(&path) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(DirectoryError::Io { action: "remove", path, source })
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Reads the identity, of whatever name; `None` for an empty directory.
+    pub(in crate::node) fn stored_identity(&self) -> Result<Option<Identity>, DirectoryError> {
+        let path = self.path.join("identity");
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let holds_data = ["log", "state", "snapshots"].iter().any(|room| self.path.join(room).exists());
+                return if holds_data { Err(DirectoryError::NoIdentity(self.path.clone())) } else { Ok(None) };
+            }
+            Err(source) => return Err(DirectoryError::Io { action: "read", path, source }),
+        };
+        let malformed = |source| DirectoryError::Identity { path: path.clone(), source };
+        let (version, body) = framed::open(MAGIC, u8::MAX, &bytes).map_err(malformed)?;
+        let (level, newest) = (version & !ENCRYPTED, Level::NEWEST.get());
+        if level > newest {
+            return Err(malformed(FrameError::Newer { found: version, newest }));
+        }
+        match (version & ENCRYPTED != 0, encryption::keyring_of(&self.path)) {
+            (true, None) => return Err(DirectoryError::Encrypted(self.path.clone())),
+            (false, Some(_)) => return Err(DirectoryError::NoKeyring(self.path.clone())),
+            (true, Some(_)) | (false, None) => *self.level.lock() = Level::new(level),
+        }
+        postcard::from_bytes(body).map(Some).map_err(|_| malformed(FrameError::Body))
+    }
+
+    /// Gives the identity back, unless it tells of a log that is gone.
+    pub(in crate::node) fn with_log(&self, identity: Identity) -> Result<Identity, DirectoryError> {
+        let log = self.path.join("log");
+        // Chunks alone: what else lies there holds no vote.
+        let is_chunk = |entry: &fs::DirEntry| {
+            let chunk = entry.path().extension().is_some_and(|extension| extension == LOG_CHUNK_EXTENSION);
+            chunk && entry.metadata().is_ok_and(|meta| meta.len() > 0)
+        };
+        let log_empty = fs::read_dir(&log)
+            .map_or(true, |mut entries| !entries.any(|entry| entry.is_ok_and(|entry| is_chunk(&entry))));
+        if identity.has_log && log_empty {
+            return Err(DirectoryError::LogGone { path: self.path.clone(), id: identity.id });
+        }
+        Ok(identity)
+    }
+
+    /// Writes the identity; on return it is on disk.
+    ///
+    /// # Errors
+    /// [`DirectoryError::Io`].
+    pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
+        write_identity(&self.path, identity, *self.level.lock())?;
+        // Again, for a process that was killed between making the directory and syncing its name.
+        let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
+        sync_name(&self.path).map_err(failed)
+    }
+
+    /// Has programs refuse the directory that do not know a format level; nothing is written if it says so already.
+    ///
+    /// # Errors
+    /// [`DirectoryError::Io`].
+    pub(in crate::node) fn mark_level(&self, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
+        let mut marked = self.level.lock();
+        if *marked < level {
+            write_identity(&self.path, identity, level)?;
+            *marked = level;
+        }
+        Ok(())
+    }
+}
+
+/// Writes the identity into a folder, marked with a format level; on return it is on disk.
+pub(in crate::node) fn write_identity(folder: &Path, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
+    let body = postcard::to_stdvec(identity).expect("plain data into a growing vector can't fail");
+    let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
+    write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
+}
+
+/// Writes a small file, or another one in its place; on return it is on disk.
+pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
+    host::replace_file(folder, name, bytes).map_err(swap::failed("write", &folder.join(name)))
+}
+
+/// Syncs the folder that a directory lies in, so that all of it is not lost with its name. One that may be entered but not
+/// read is passed over: it was somebody else who made the directory there.
+fn sync_name(path: &Path) -> io::Result<()> {
+    let above = match path.parent() {
+        Some(above) if above != Path::new("") => above,
+        Some(_) => Path::new("."),
+        None => return Ok(()),
+    };
+    match File::open(above) {
+        Ok(above) => above.sync_all(),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity() -> Identity {
+        Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "n2".into(), has_log: false }
+    }
+
+    #[test]
+    fn an_identity_comes_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        assert_eq!(directory.identity("n2").unwrap(), None);
+        directory.write_identity(&identity()).unwrap();
+        assert_eq!(directory.identity("n2").unwrap(), Some(identity()));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_directory_is_made_for_its_user_alone() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(&dir.path().join("new/node")).unwrap();
+        assert_eq!(fs::metadata(directory.path()).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn a_directory_serves_one_process_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = Directory::open(dir.path()).unwrap();
+        assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::InUse(_))));
+        drop(held);
+        assert!(Directory::open(dir.path()).is_ok());
+    }
+
+    #[test]
+    fn a_lock_that_a_dying_process_still_holds_is_waited_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = Directory::open(dir.path()).unwrap();
+        let path = dir.path().to_owned();
+        let (began, begun) = std::sync::mpsc::sync_channel(0);
+        let waiting = std::thread::spawn(move || {
+            began.send(()).unwrap();
+            Directory::open(&path)
+        });
+        begun.recv().unwrap();
+        drop(held);
+        assert!(waiting.join().unwrap().is_ok());
+    }
+
+    #[test]
+    fn another_name_a_lost_log_and_a_lost_identity_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        directory.write_identity(&Identity { has_log: true, ..identity() }).unwrap();
+        assert!(matches!(directory.identity("n3"), Err(DirectoryError::OtherName { .. })));
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::LogGone { .. })));
+        fs::create_dir(dir.path().join("log")).unwrap();
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::LogGone { .. })));
+        fs::write(dir.path().join("log/end"), "a mark holds no vote").unwrap();
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::LogGone { .. })));
+        fs::write(dir.path().join("log/r-0.wal"), "x").unwrap();
+        assert!(directory.identity("n2").is_ok());
+        fs::remove_file(dir.path().join("identity")).unwrap();
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::NoIdentity(_))));
+    }
+
+    #[test]
+    fn a_damaged_and_a_newer_identity_are_told_apart() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        let path = dir.path().join("identity");
+        fs::write(&path, b"QIDN?").unwrap();
+        assert!(directory.identity("n2").unwrap_err().is_damage());
+        fs::write(&path, framed::seal(MAGIC, Level::NEWEST.get() + 1, b"")).unwrap();
+        let newer = directory.identity("n2").unwrap_err();
+        assert!(!newer.is_damage());
+        let version = Level::NEWEST.get() + 1;
+        assert!(newer.to_string().contains(&format!("format version {version} is newer")), "{newer}");
+    }
+
+    #[test]
+    fn a_directory_says_which_format_level_it_takes() {
+        let dir = tempfile::tempdir().unwrap();
+        let version = || fs::read(dir.path().join("identity")).unwrap()[4];
+        {
+            let directory = Directory::open(dir.path()).unwrap();
+            directory.write_identity(&identity()).unwrap();
+            assert_eq!(version(), 1);
+            directory.mark_level(&identity(), Level::COMPACTION).unwrap();
+            directory.mark_level(&identity(), Level::FIRST).unwrap();
+            assert_eq!(version(), 2);
+        }
+        let directory = Directory::open(dir.path()).unwrap();
+        assert_eq!(directory.identity("n2").unwrap(), Some(identity()));
+        directory.write_identity(&identity()).unwrap();
+        assert_eq!(version(), 2, "whatever is written later");
+    }
+
+    #[test]
+    fn the_bytes_of_format_one_stay_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        let old = framed::seal(MAGIC, 1, b"\x07\x02\x02n2\x00");
+        fs::write(dir.path().join("identity"), old).unwrap();
+        assert_eq!(directory.identity("n2").unwrap(), Some(identity()));
+    }
+}

@@ -1,0 +1,77 @@
+//! Where the other members were last, for a node that finds its own data damaged or gone and was told no addresses; and under
+//! which id it was one, since a node may have an id and never have become a member.
+//!
+//! Guarantees: a file that can't be read or understood is as good as none; nothing that is decided by a quorum hangs on it.
+//! Leaves out: who votes, which only the log tells.
+
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::{DirectoryError, write_file};
+use crate::codec::framed;
+use crate::raft::Roster;
+use crate::types::{ClusterId, NodeId};
+
+const MAGIC: [u8; 4] = *b"QMEM";
+const VERSION: u8 = 1;
+
+/// What the file is called.
+const FILE: &str = "members";
+
+/// Under which id a node was a member of which cluster, and how the others were reached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct LastMembers {
+    pub(in crate::node) cluster: ClusterId,
+    pub(in crate::node) me: NodeId,
+    pub(in crate::node) peer_addrs: Vec<String>,
+}
+
+impl LastMembers {
+    /// All of a membership but `me`.
+    pub(in crate::node) fn of(cluster: ClusterId, roster: &Roster, me: NodeId) -> Self {
+        let others = roster.members.iter().filter(|(id, _)| **id != me);
+        Self { cluster, me, peer_addrs: others.map(|(_, member)| member.peer_addr.clone()).collect() }
+    }
+
+    /// What a node's directory tells.
+    pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
+        let bytes = fs::read(dir.join(FILE)).ok()?;
+        let understood =
+            framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
+        if understood.is_none() {
+            tracing::warn!(file = FILE, "what the directory tells of the other members can't be read");
+        }
+        understood
+    }
+
+    /// Writes it into a node's directory.
+    pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
+        let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
+        write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_format_one_stay_readable_and_what_is_damaged_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(LastMembers::read(dir.path()), None);
+        let members = LastMembers {
+            cluster: ClusterId::new(7),
+            me: NodeId::new(1),
+            peer_addrs: vec!["h2:1".into(), "h3:1".into()],
+        };
+        members.write(dir.path()).unwrap();
+        let path = dir.path().join("members");
+        let written = fs::read(&path).unwrap();
+        assert_eq!(written, framed::seal(MAGIC, 1, b"\x07\x01\x02\x04h2:1\x04h3:1"));
+        assert_eq!(LastMembers::read(dir.path()), Some(members));
+        fs::write(&path, &written[..written.len() - 1]).unwrap();
+        assert_eq!(LastMembers::read(dir.path()), None);
+    }
+}

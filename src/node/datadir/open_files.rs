@@ -1,0 +1,52 @@
+//! How many files a node may come to have open. They are set aside, so that connections leave them ([`crate::host::files`]).
+//!
+//! Guarantees: the log can begin its next file, and a snapshot be loaded beside the state that serves, whatever clients do.
+//! Leaves out: who is refused for it (`api`, `transport`).
+
+use crate::host::files::Kept;
+
+/// Files of one state: sled has one for each size of object, and a few more.
+const STATE_FILES: usize = 82;
+
+/// States at a time: one serves while a snapshot is loaded into the next.
+const STATES: usize = 2;
+
+/// Files of a log that is removed behind its snapshots: it may grow to five times what makes one due, a quarter of that a file.
+const LOG_FILES: usize = 21;
+
+/// A log that is larger, because the state is, may grow by this part of itself, as a divisor, before connections make room.
+const LOG_GROWTH_PART: usize = 4;
+
+/// Snapshots, locks, listeners, standard streams, spare seats for clients, and what the runtime and stores off-site take.
+const OTHER_FILES: usize = 24;
+
+/// Other members at least: at first it is not known how many there are.
+const OTHERS: usize = 2;
+
+/// Connections to each other member, and as many from it.
+const CONNECTIONS_PER_MEMBER: usize = 5;
+
+/// What a node has set aside of the files that its process may have open.
+#[derive(Debug)]
+pub struct OpenFiles {
+    kept: Kept,
+    log_file_bytes: u64,
+}
+
+impl OpenFiles {
+    /// Sets aside what a node needs that begins, with log files of this size.
+    #[must_use]
+    pub fn new(log_file_bytes: u64) -> Self {
+        let mut files = Self { kept: Kept::default(), log_file_bytes };
+        files.keep(0, OTHERS);
+        files
+    }
+
+    /// Sets aside what a node needs whose log is so large, in a group with so many other members.
+    pub(in crate::node) fn keep(&mut self, log_bytes: u64, others: usize) {
+        let log = usize::try_from(log_bytes / self.log_file_bytes.max(1)).unwrap_or(usize::MAX);
+        let log = LOG_FILES.max(log.saturating_add(log / LOG_GROWTH_PART));
+        let connections = others.max(OTHERS) * CONNECTIONS_PER_MEMBER;
+        self.kept.set(STATES * STATE_FILES + OTHER_FILES + connections + log, connections);
+    }
+}

@@ -1,0 +1,199 @@
+//! Damaged data of a node, out of the way of its next life and kept for a person to look at.
+//!
+//! ```text
+//! damaged-<n>.tmp/   while parts are moved there; after a crash the next attempt goes on with it
+//! damaged-<n>/       identity, log and snapshots, as they were found; for a moment the state as well
+//! ```
+//!
+//! Guarantees: whatever a crash leaves in the node's directory is still refused as damaged, or is empty; nothing but the state,
+//! which is made of the rest, is removed before the node stands in its group again, and the newest folder not even then. Leaves
+//! out: whether data may go (`rejoining`).
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::directory::DirectoryError;
+use super::swap::{PARTS, exists, failed, names, sync};
+
+/// What the folders are called; a number follows.
+pub(in crate::node) const NAME: &str = "damaged-";
+
+/// Behind the name of one that is not complete.
+const UNFINISHED: &str = ".tmp";
+
+/// What is made of the rest, and not worth keeping.
+const REBUILT: &str = "state";
+
+/// Ends what a crash has left half done, where nothing is left to be moved: then it is no beginning of the next one.
+pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
+    let names = names(dir)?;
+    let unfinished = |name: &String| {
+        let aside = name.strip_suffix(UNFINISHED).filter(|aside| aside.starts_with(NAME))?;
+        Some((name.clone(), aside.to_owned()))
+    };
+    match names.iter().find_map(unfinished) {
+        Some((moving, aside)) if !names.iter().any(|name| PARTS.contains(&name.as_str())) => {
+            fs::rename(dir.join(&moving), dir.join(aside)).map_err(failed("rename", &dir.join(&moving)))?;
+            sync(dir)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The folders in a node's directory that are complete, oldest first.
+pub(in crate::node) fn folders(dir: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
+    let mut numbers: Vec<u64> = names(dir)?.iter().filter_map(|name| name.strip_prefix(NAME)?.parse().ok()).collect();
+    numbers.sort_unstable();
+    Ok(numbers.into_iter().map(|number| dir.join(format!("{NAME}{number}"))).collect())
+}
+
+/// Moves all that makes a member out of a node's directory; returns where it lies, or `None` if there was nothing.
+pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
+    let names = names(dir)?;
+    let numbered = |name: &String| {
+        let number = name.strip_prefix(NAME)?.trim_end_matches(UNFINISHED).parse().ok();
+        number.filter(|number| *number < u64::MAX)
+    };
+    let unfinished = names.iter().find(|name| name.starts_with(NAME) && name.ends_with(UNFINISHED));
+    let number = unfinished.and_then(numbered).unwrap_or(names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1);
+    let (aside, moving) = (dir.join(format!("{NAME}{number}")), dir.join(format!("{NAME}{number}{UNFINISHED}")));
+    if unfinished.is_none() {
+        if !PARTS.iter().any(|part| names.iter().any(|name| name == part)) {
+            return Ok(None);
+        }
+        fs::create_dir(&moving).map_err(failed("create", &moving))?;
+    }
+    // The identity last: as long as it is there, what is missing is noticed.
+    for (number, part) in PARTS.iter().enumerate() {
+        let (from, to) = (dir.join(part), moving.join(part));
+        if exists(&from)?
+            && let Err(error) = fs::rename(&from, &to)
+        {
+            // It may be a mount point. All stays as it was, as far as that can be had.
+            for moved in &PARTS[..number] {
+                fs::rename(moving.join(moved), dir.join(moved)).ok();
+            }
+            fs::remove_dir(&moving).ok();
+            return Err(failed("move", &from)(error));
+        }
+    }
+    sync(&moving)?;
+    fs::rename(&moving, &aside).map_err(failed("rename", &moving))?;
+    sync(dir)?;
+    Ok(Some(aside))
+}
+
+/// Removes what is made of the rest from all folders: it takes the room that the node's next life needs.
+pub(in crate::node) fn make_room(dir: &Path) -> Result<(), DirectoryError> {
+    folders(dir)?.iter().try_for_each(|folder| remove(&folder.join(REBUILT)))
+}
+
+/// Removes what nobody needs once the node stands in its group again: all but the newest folder.
+pub(in crate::node) fn tidy(dir: &Path) -> Result<(), DirectoryError> {
+    let folders = folders(dir)?;
+    folders.iter().rev().skip(1).try_for_each(|folder| remove(folder))
+}
+
+fn remove(folder: &Path) -> Result<(), DirectoryError> {
+    if exists(folder)? { fs::remove_dir_all(folder).map_err(failed("remove", folder)) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(dir: &Path, text: &str) {
+        for part in PARTS {
+            if part == "identity" {
+                fs::write(dir.join(part), text).unwrap();
+            } else {
+                fs::create_dir(dir.join(part)).unwrap();
+                fs::write(dir.join(part).join("file"), text).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn all_that_makes_a_member_is_moved_and_the_rest_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(set_aside(dir.path()).unwrap(), None, "there is nothing");
+        fill(dir.path(), "old");
+        fs::write(dir.path().join("LOCK"), "").unwrap();
+        let aside = set_aside(dir.path()).unwrap().unwrap();
+        assert_eq!(aside, dir.path().join("damaged-1"));
+        let mut left = names(dir.path()).unwrap();
+        left.sort();
+        assert_eq!(left, ["LOCK", "damaged-1"]);
+        assert_eq!(fs::read_to_string(aside.join("log/file")).unwrap(), "old");
+        assert_eq!(set_aside(dir.path()).unwrap(), None, "nor is there now");
+    }
+
+    #[test]
+    fn what_a_crash_has_left_half_done_goes_on_in_the_same_folder() {
+        for moved in 0..=PARTS.len() {
+            let dir = tempfile::tempdir().unwrap();
+            fill(dir.path(), "old");
+            fs::create_dir(dir.path().join("damaged-1.tmp")).unwrap();
+            for part in &PARTS[..moved] {
+                fs::rename(dir.path().join(part), dir.path().join("damaged-1.tmp").join(part)).unwrap();
+            }
+            assert_eq!(folders(dir.path()).unwrap(), [] as [PathBuf; 0], "it is not complete");
+            let aside = set_aside(dir.path()).unwrap().unwrap();
+            assert_eq!(names(&aside).unwrap().len(), PARTS.len(), "after {moved} parts");
+            assert_eq!(names(dir.path()).unwrap(), ["damaged-1"]);
+        }
+    }
+
+    #[test]
+    fn a_folder_that_only_lacks_its_name_is_finished_before_anything_new_comes() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), "old");
+        let moving = dir.path().join("damaged-1.tmp");
+        fs::create_dir(&moving).unwrap();
+        for part in &PARTS[..3] {
+            fs::rename(dir.path().join(part), moving.join(part)).unwrap();
+        }
+        // What other writes have left half done is none of this.
+        fs::write(dir.path().join("identity.tmp"), "").unwrap();
+        finish(dir.path()).unwrap();
+        assert!(moving.exists(), "the identity is still to come");
+        fs::rename(dir.path().join("identity"), moving.join("identity")).unwrap();
+        finish(dir.path()).unwrap();
+        fill(dir.path(), "new");
+        finish(dir.path()).unwrap();
+        assert_eq!(set_aside(dir.path()).unwrap().unwrap(), dir.path().join("damaged-2"));
+        assert_eq!(fs::read_to_string(dir.path().join("damaged-1/identity")).unwrap(), "old");
+    }
+
+    #[test]
+    fn the_newest_folder_stays_without_its_state() {
+        let dir = tempfile::tempdir().unwrap();
+        for life in ["first", "second", "third"] {
+            fill(dir.path(), life);
+            set_aside(dir.path()).unwrap().unwrap();
+        }
+        assert_eq!(folders(dir.path()).unwrap().len(), 3);
+        make_room(dir.path()).unwrap();
+        for _ in 0..2 {
+            tidy(dir.path()).unwrap();
+            let left = dir.path().join("damaged-3");
+            assert_eq!(folders(dir.path()).unwrap(), std::slice::from_ref(&left));
+            assert_eq!(fs::read_to_string(left.join("identity")).unwrap(), "third");
+            assert!(!left.join("state").exists() && left.join("log").exists());
+        }
+        fill(dir.path(), "fourth");
+        assert_eq!(set_aside(dir.path()).unwrap().unwrap(), dir.path().join("damaged-4"), "numbers go on");
+    }
+
+    #[test]
+    fn what_can_not_be_moved_stays_where_it_was_with_all_the_rest() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), "old");
+        // As a mount point would, this name refuses to be moved to.
+        let moving = dir.path().join("damaged-1.tmp");
+        fs::create_dir(&moving).unwrap();
+        fs::write(moving.join("log"), "in the way").unwrap();
+        assert!(set_aside(dir.path()).is_err());
+        assert!(PARTS.iter().all(|part| dir.path().join(part).exists()));
+    }
+}

@@ -1,0 +1,51 @@
+//! Opening a node's directory with a key for encryption at rest.
+//!
+//! Guarantees: a directory is encrypted from its first byte of data on, or not at all; a key that is missing or wrong is no damage,
+//! so no node gives up its data for that. Leaves out: the keys themselves (`encryption`).
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::fs::Mode;
+
+use super::directory::{Directory, DirectoryError, RESTORE_STAGE};
+use super::quarantine;
+use super::swap::{self, PARTS};
+use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
+
+/// Has all data in a directory encrypted from now on; one without data gets its keyring. What this process makes afterwards is for
+/// its user alone.
+///
+/// # Errors
+/// [`DirectoryError`]; nothing was changed but that the directory may have been made.
+pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
+    let begins_data = [&PARTS[..], &[RESTORE_STAGE, swap::COMING, swap::ASIDE, quarantine::NAME]].concat();
+    let _locked = lock_unless(dir, |name| {
+        begins_data.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
+    })?;
+    unlock_held(dir, masters)
+}
+
+/// Refuses a directory that can't be encrypted by a restore: only an empty one gets a keyring.
+pub(crate) fn check_encryptable(dir: &Path) -> Result<(), DirectoryError> {
+    lock_unless(dir, |name| !swap::means_nothing(name)).map(drop)
+}
+
+/// As [`unlock`], for whoever has checked the directory and holds its lock.
+pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
+    let is_there = swap::names(dir)?.iter().any(|name| name == KEYRING);
+    let keyring = if is_there { Keyring::open(dir, masters)? } else { Keyring::create(dir, masters)? };
+    Ok(encryption::unlock(dir, keyring))
+}
+
+/// Locks a directory, unless it has data and no keyring.
+fn lock_unless(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, DirectoryError> {
+    // sled and raft-log make their files themselves, and take no mode.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let locked = Directory::lock(dir)?;
+    let names = swap::names(dir)?;
+    if names.iter().all(|name| name != KEYRING) && names.iter().any(|name| is_data(name)) {
+        return Err(DirectoryError::NoKeyring(dir.to_owned()));
+    }
+    Ok(locked)
+}

@@ -1,0 +1,503 @@
+//! Leases: how long each has left, keeping them alive, and ending those that nobody did.
+//!
+//! Only the leader counts, from what the state says of each lease. That one is kept alive is not replicated: the leader takes note
+//! of it, once a quorum has confirmed that it still leads. What has run out it proposes to end.
+//!
+//! ```text
+//! 0xF5 | version (1) | postcard of Question, or of Answer
+//! ```
+//!
+//! Guarantees: no lease ends before all of its time has passed since it was granted, renewed, or kept alive by somebody who was told
+//! so; a new leader gives each all of its time again, and time in which the leader stood still doesn't count. Leaves out: what ends
+//! with a lease (`state`).
+
+mod backlog;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::read::barrier_error;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::Node;
+use crate::node::request::WriteError;
+use crate::raft::{Leader, RaftNode};
+use crate::state::{Lease, Level, Operation, Rejection};
+use crate::storage;
+use crate::transport::{CallError, Channel};
+use crate::types::{ClusterId, LeaseId, NodeId, Term, Turn};
+
+/// The first byte of these messages.
+pub(in crate::node) const LEASE: u8 = 0xF5;
+
+/// The newest format of these messages.
+const VERSION: u8 = 1;
+
+/// The most leases that one command ends.
+const ENDED_AT_ONCE: usize = 256;
+
+/// How long a command that ends leases may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest time without a look at the leases.
+const NAP: Duration = Duration::from_millis(500);
+
+/// Looks that are further apart mean that the node stood still, or was busy with something else.
+const APART_MAX: Duration = Duration::from_secs(1);
+
+/// Pause before another look for who counts, and before leases whose end failed are ended again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Leases are read in pages of so many.
+const PAGE: usize = 10_000;
+
+/// A caller that asks for longer is given this long.
+const QUESTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// How a lease stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTime {
+    /// How long it lasts unless it is kept alive.
+    pub ttl: Duration,
+    /// How much of that is left.
+    pub left: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Question {
+    cluster: ClusterId,
+    to: NodeId,
+    lease: LeaseId,
+    /// Whether it is kept alive, or only asked about.
+    keep: bool,
+    timeout_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Answer {
+    Time(LeaseTime),
+    NoSuchLease,
+    /// Ask whoever leads now.
+    NotLeader,
+    /// It leads, and could not prove it in time.
+    NoQuorum,
+}
+
+/// A lease that is counted down.
+#[derive(Debug)]
+struct Running {
+    ttl: Duration,
+    ends: Instant,
+    /// Its end is proposed.
+    is_ending: bool,
+}
+
+/// Leases that have run out, and when that was found.
+struct Ended {
+    leases: Vec<LeaseId>,
+    term: Term,
+    turn: Turn,
+}
+
+/// What the leader knows of the leases.
+#[derive(Debug, Default)]
+struct Book {
+    /// In which term this node counts.
+    term: Option<Term>,
+    /// Up to which turn it has read of them.
+    turn: Turn,
+    running: HashMap<LeaseId, Running>,
+    /// Those whose end is not proposed, by when it is due.
+    due: BTreeSet<(Instant, LeaseId)>,
+}
+
+impl Book {
+    /// Begins to count: all leases have all of their time.
+    fn begin(&mut self, term: Term, turn: Turn, leases: Vec<(LeaseId, Lease)>, now: Instant) {
+        *self = Self { term: Some(term), turn, ..Self::default() };
+        for (id, lease) in leases {
+            self.set(id, &lease, now);
+        }
+    }
+
+    /// Takes note of what became of leases since the last look.
+    fn catch_up(&mut self, raft: &RaftNode, now: Instant) -> Result<(), storage::Error> {
+        let reader = raft.reader();
+        let turn = reader.turn();
+        if turn > self.turn {
+            self.note(&reader.lease_changes(self.turn, turn)?, now);
+            self.turn = turn;
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, changes: &[(LeaseId, Option<Lease>)], now: Instant) {
+        for (id, lease) in changes {
+            match lease {
+                Some(lease) => self.set(*id, lease, now),
+                None => self.forget(*id),
+            }
+        }
+    }
+
+    fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
+        self.forget(id);
+        let ttl = Duration::from_millis(lease.ttl_ms);
+        self.running.insert(id, Running { ttl, ends: now + ttl, is_ending: false });
+        self.due.insert((now + ttl, id));
+    }
+
+    fn forget(&mut self, id: LeaseId) {
+        if let Some(running) = self.running.remove(&id) {
+            self.due.remove(&(running.ends, id));
+        }
+    }
+
+    /// How a lease stands that was asked about at a time, and is kept alive from there on if it is to be.
+    fn ask(&mut self, id: LeaseId, keep: bool, asked: Instant) -> Option<LeaseTime> {
+        let running = self.running.get_mut(&id).filter(|running| !running.is_ending && !running.ttl.is_zero())?;
+        if keep && asked + running.ttl > running.ends {
+            self.due.remove(&(running.ends, id));
+            running.ends = asked + running.ttl;
+            self.due.insert((running.ends, id));
+        }
+        Some(LeaseTime { ttl: running.ttl, left: running.ends.saturating_duration_since(clock::now()) })
+    }
+
+    /// Leases that have run out. From here on they can't be kept alive any more.
+    fn take_due(&mut self, now: Instant) -> Vec<LeaseId> {
+        let mut ended = Vec::new();
+        while ended.len() < ENDED_AT_ONCE
+            && let Some((_, id)) = self.due.first().copied().filter(|(ends, _)| *ends <= now)
+        {
+            self.due.pop_first();
+            if let Some(running) = self.running.get_mut(&id) {
+                running.is_ending = true;
+                ended.push(id);
+            }
+        }
+        ended
+    }
+
+    /// The end of a lease did not come about, or not all of it.
+    fn end_again(&mut self, id: LeaseId, at: Instant) {
+        if let Some(running) = self.running.get_mut(&id).filter(|running| running.is_ending) {
+            running.ends = at;
+            self.due.insert((at, id));
+        }
+    }
+
+    /// Adds time to all that can still be kept alive.
+    fn delay(&mut self, by: Duration) {
+        let due = std::mem::take(&mut self.due);
+        self.due = due.into_iter().map(|(ends, id)| (ends + by, id)).collect();
+        for running in self.running.values_mut() {
+            running.ends += by;
+        }
+    }
+}
+
+/// How the leases stand, if this node leads. Cheap to clone.
+#[derive(Clone)]
+pub(in crate::node) struct LeaseDesk {
+    cluster: ClusterId,
+    raft: RaftNode,
+    book: Arc<Mutex<Book>>,
+    reducing_backlog: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl LeaseDesk {
+    pub(in crate::node) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
+        Self { cluster, raft, book: Arc::default(), reducing_backlog: Arc::default() }
+    }
+
+    /// Answers another member; `None` for what is no question to this one.
+    pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
+        let question: Question = decode(message)?;
+        if (question.cluster, question.to) != (self.cluster, self.raft.id()) {
+            return None;
+        }
+        let deadline = clock::now() + Duration::from_millis(question.timeout_ms).min(QUESTION_TIMEOUT_MAX);
+        Some(encode(&self.as_leader(question.lease, question.keep, deadline).await))
+    }
+
+    async fn as_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Answer {
+        let asked = clock::now();
+        if self.raft.leader() != Leader::Me {
+            return Answer::NotLeader;
+        }
+        // Whoever is elected behind this gives each lease all of its time from then on: no less than is promised here.
+        if self.raft.read_barrier(deadline).await.is_err() {
+            return if self.raft.leader() == Leader::Me { Answer::NoQuorum } else { Answer::NotLeader };
+        }
+        self.reduce_backlog().await;
+        let mut book = self.book.lock();
+        if !self.raft.leads() || book.term != Some(self.raft.term()) {
+            return Answer::NotLeader;
+        }
+        // One that was granted since it was asked has its time from now on.
+        let known = book.catch_up(&self.raft, clock::now()).and_then(|()| self.raft.reader().view().lease(lease));
+        match known {
+            Ok(Some(_)) => book.ask(lease, keep, asked).map_or(Answer::NoSuchLease, Answer::Time),
+            // That it has ended may have been forgotten before it was read.
+            Ok(None) => {
+                book.forget(lease);
+                Answer::NoSuchLease
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the leases can't be read");
+                Answer::NotLeader
+            }
+        }
+    }
+
+    /// Looks at the leases: begins to count them if this node has come to lead, and finds those that have run out.
+    async fn look(&self, looked: &mut Instant) -> Result<Option<Ended>, String> {
+        let (raft, term) = (&self.raft, self.raft.term());
+        if !raft.leads() || raft.reader().applied().level < Level::LEASES {
+            // A leader that gets its quorum back goes on with what it has: an end that it has proposed may still come about.
+            let mut book = self.book.lock();
+            if book.term != Some(term) {
+                *book = Book::default();
+            }
+            return Ok(None);
+        }
+        if self.book.lock().term != Some(term) {
+            // Behind it all is applied that earlier leaders have done.
+            raft.read_barrier(clock::now() + TIMEOUT).await.map_err(|error| error.to_string())?;
+            let view = raft.reader().view();
+            let turn = view.turn();
+            let reading = host::blocking(move || {
+                let mut leases: Vec<(LeaseId, Lease)> = Vec::new();
+                loop {
+                    let behind = leases.last().map_or(LeaseId::ZERO, |(id, _)| *id);
+                    let page = view.leases(behind, PAGE)?;
+                    if page.is_empty() {
+                        return Ok::<_, storage::Error>(leases);
+                    }
+                    leases.extend(page);
+                }
+            });
+            let leases = reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            if !raft.leads() || raft.term() != term {
+                return Ok(None);
+            }
+            *looked = clock::now();
+            self.book.lock().begin(term, turn, leases, *looked);
+        }
+        self.reduce_backlog().await;
+        if !raft.leads() || raft.term() != term {
+            return Ok(None);
+        }
+        let (mut book, now) = (self.book.lock(), clock::now());
+        let apart = now.saturating_duration_since(std::mem::replace(looked, now));
+        if apart > APART_MAX {
+            // Those who kept them alive meanwhile may not have been heard.
+            book.delay(apart);
+        }
+        book.catch_up(raft, now).map_err(|error| error.to_string())?;
+        let (leases, turn) = (book.take_due(now), book.turn);
+        Ok((!leases.is_empty()).then_some(Ended { leases, term, turn }))
+    }
+
+    /// When the next lease runs out; `None` while this node can't end it.
+    fn next(&self) -> Option<Instant> {
+        self.raft.leads().then(|| self.book.lock().due.first().map(|(ends, _)| *ends)).flatten()
+    }
+}
+
+impl Node {
+    /// Keeps a lease alive: from now on it has all of its time again.
+    ///
+    /// # Errors
+    /// As [`Self::write`]; [`Rejection::NoSuchLease`] if it has ended.
+    pub async fn keep_lease(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
+        self.ask_leader(lease, true, deadline).await
+    }
+
+    /// How much time a lease has left.
+    ///
+    /// # Errors
+    /// As [`Self::keep_lease`].
+    pub async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
+        self.ask_leader(lease, false, deadline).await
+    }
+
+    async fn ask_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Result<LeaseTime, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        let desk = self.0.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
+        if raft.reader().applied().level < Level::LEASES {
+            raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+            if raft.reader().applied().level < Level::LEASES {
+                return Err(Rejection::NoSuchLease { lease }.into());
+            }
+        }
+        loop {
+            let answer = match raft.leader() {
+                Leader::Me => desk.as_leader(lease, keep, deadline).await,
+                Leader::Other(to, leader) => {
+                    let left = deadline.saturating_duration_since(clock::now());
+                    let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+                    let question = encode(&Question { cluster: desk.cluster, to, lease, keep, timeout_ms });
+                    match self.0.transport.call(&leader.peer_addr, Channel::Forward, question, deadline).await {
+                        Ok(answer) => decode(&answer).unwrap_or(Answer::NotLeader),
+                        Err(
+                            CallError::NoAnswer { .. } | CallError::Unreachable { .. } | CallError::TooLarge { .. },
+                        ) => Answer::NotLeader,
+                    }
+                }
+                Leader::None => Answer::NotLeader,
+            };
+            match answer {
+                Answer::Time(time) => return Ok(time),
+                Answer::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
+                Answer::NoQuorum => return Err(WriteError::NoQuorum),
+                Answer::NotLeader if clock::now() + RETRY_PAUSE < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                Answer::NotLeader => return Err(WriteError::NoLeader),
+            }
+        }
+    }
+
+    /// Ends the leases that have run out, again and again, while this node leads, until it stops.
+    pub(in crate::node) fn end_leases(&self, desk: &LeaseDesk) {
+        let (node, desk, stopping) = (self.clone(), desk.clone(), self.0.stopping.clone());
+        let work = async move {
+            let (mut turns, mut looked) = (desk.raft.turns(), clock::now());
+            loop {
+                turns.borrow_and_update();
+                let next = match desk.look(&mut looked).await {
+                    Ok(None) => desk.next(),
+                    Ok(Some(ended)) => {
+                        node.end_now(&desk, ended).await;
+                        continue;
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "the leases are not counted yet");
+                        None
+                    }
+                };
+                let latest = clock::now() + NAP;
+                let wake = next.map_or(latest, |next| next.min(latest));
+                if let Ok(Err(_)) = tokio::time::timeout_at(wake, turns.changed()).await {
+                    return;
+                }
+            }
+        };
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+    }
+
+    async fn end_now(&self, desk: &LeaseDesk, Ended { leases, term, turn }: Ended) {
+        let order = Operation::Expire { leases: leases.clone(), term, turn };
+        let ended = self.command(order, clock::now() + TIMEOUT).await;
+        if let Err(error) = &ended {
+            tracing::debug!(%error, "leases that have run out were not ended; they are ended again");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        // Those that had too many keys for one command are there still, and so are those that were renewed just before.
+        let view = desk.raft.reader().view();
+        let mut book = desk.book.lock();
+        for lease in leases {
+            match view.lease(lease) {
+                Ok(None) => book.forget(lease),
+                Ok(Some(_)) | Err(_) => book.end_again(lease, clock::now()),
+            }
+        }
+    }
+}
+
+fn encode<T: Serialize>(value: &T) -> Bytes {
+    let out = postcard::to_io(value, vec![LEASE, VERSION]);
+    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match bytes {
+        [LEASE, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn lease(seconds: u64) -> Lease {
+        Lease { ttl_ms: seconds * 1_000, ..Lease::default() }
+    }
+
+    fn id(id: u64) -> LeaseId {
+        LeaseId::new(id)
+    }
+
+    #[test]
+    fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
+        let (mut book, start) = (Book::default(), clock::now());
+        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
+        assert_eq!(book.take_due(start + 9 * SECOND), []);
+        assert!(book.ask(id(1), true, start + 9 * SECOND).is_some());
+        // What was asked earlier takes nothing away.
+        assert!(book.ask(id(1), true, start + 5 * SECOND).is_some());
+        assert_eq!(book.take_due(start + 18 * SECOND), []);
+        assert_eq!(book.take_due(start + 19 * SECOND), [id(1)]);
+        assert_eq!(book.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
+        book.end_again(id(1), start + 20 * SECOND);
+        assert_eq!(book.take_due(start + 20 * SECOND), [id(1), id(2)]);
+        book.forget(id(1));
+        book.end_again(id(1), start);
+        assert_eq!(book.take_due(start + 99 * SECOND), []);
+    }
+
+    #[test]
+    fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
+        let (mut book, start) = (Book::default(), clock::now());
+        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        assert_eq!(book.take_due(start + 10 * SECOND), [id(1)]);
+        book.set(id(1), &lease(10), start + 10 * SECOND);
+        book.end_again(id(1), start + 11 * SECOND);
+        assert_eq!(book.take_due(start + 19 * SECOND), []);
+        assert_eq!(book.take_due(start + 20 * SECOND), [id(1)]);
+    }
+
+    #[test]
+    fn time_in_which_the_leader_stood_still_does_not_count() {
+        let (mut book, start) = (Book::default(), clock::now());
+        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        book.delay(5 * SECOND);
+        assert_eq!(book.take_due(start + 14 * SECOND), []);
+        assert_eq!(book.take_due(start + 15 * SECOND), [id(1)]);
+    }
+
+    #[test]
+    fn the_bytes_of_the_messages_stay_as_they_are() {
+        let question = Question {
+            cluster: ClusterId::new(7),
+            to: NodeId::new(1),
+            lease: LeaseId::new(300),
+            keep: true,
+            timeout_ms: 5,
+        };
+        assert_eq!(&encode(&question)[..], b"\xF5\x01\x07\x01\xAC\x02\x01\x05");
+        assert_eq!(decode(&encode(&question)), Some(question));
+        let time = Answer::Time(LeaseTime { ttl: 3 * SECOND, left: SECOND });
+        assert_eq!(&encode(&time)[..], b"\xF5\x01\x00\x03\x00\x01\x00");
+        for answer in [time, Answer::NoSuchLease, Answer::NotLeader, Answer::NoQuorum] {
+            assert_eq!(decode(&encode(&answer)), Some(answer));
+        }
+        assert_eq!(decode::<Answer>(b"\xF5\x02\x01"), None);
+    }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::codec::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
+            decode::<Question>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+        });
+    }
+}

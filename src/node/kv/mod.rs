@@ -1,0 +1,8 @@
+//! Key-value operations on this node: reads, writes, compaction, leases and quotas.
+
+pub(super) mod compaction;
+pub(super) mod leases;
+pub(super) mod quotas;
+pub(super) mod read;
+mod submit;
+mod write;

@@ -1,0 +1,331 @@
+//! Quotas: declaring them, counting what was there before, and telling in time that they fill up.
+//!
+//! A declaration counts at once what changes; what was there is counted by the leader, in a view of that revision, while writes go
+//! on, and becomes part of the state by a command of its own. Where the leader changes, the next one counts again. Guarantees: a
+//! quota that is not forced stands only if no more is stored than it allows. Leaves out: refusing what is too much (`state`).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Unit;
+
+use super::read::barrier_error;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::alarms::{Cause, Found};
+use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
+use crate::node::{Inner, Node};
+use crate::raft::RaftNode;
+use crate::state::{Level as Format, Operation, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
+use crate::types::{KeyRange, Revision};
+
+/// How long the sum may take to be committed.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Before it is looked again whether this node has come to lead while there is something to count, or could not count it.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// An alarm that stands while so much of a quota is used.
+struct Level {
+    percent: u64,
+    name: &'static str,
+    action: &'static str,
+}
+
+/// The worst first.
+const LEVELS: [Level; 2] = [
+    Level {
+        percent: 99,
+        name: "quota_full",
+        action: "delete something there, or allow more with 'quorate quota set'; until then what would be too much is refused with 507",
+    },
+    Level {
+        percent: NEARLY_FULL_PERCENT,
+        name: "quota_nearly_full",
+        action: "find out what grows there; delete some of it, or allow more with 'quorate quota set'",
+    },
+];
+
+/// From here on a quota is nearly full.
+const NEARLY_FULL_PERCENT: u64 = 80;
+
+/// A level that stands ends only so many per cent below where it began, so that one that goes up and down raises one alarm.
+const SLACK_PERCENT: u64 = 2;
+
+impl Node {
+    /// The quotas as far as this node has applied the log.
+    #[must_use]
+    pub fn quotas_here(&self) -> Quotas {
+        self.0.raft.get().map(|raft| raft.reader().applied().quotas.clone()).unwrap_or_default()
+    }
+
+    /// Those that are nearly full.
+    pub(in crate::node) fn filling_quotas(&self) -> Vec<Quota> {
+        self.quotas_here().iter().filter(|quota| quota.percent() >= NEARLY_FULL_PERCENT).collect()
+    }
+
+    /// The quotas behind everything that was acknowledged.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn quotas(&self, deadline: Instant) -> Result<Quotas, ReadError> {
+        self.raft().map_err(ReadError::NotReady)?.read_barrier(deadline).await.map_err(barrier_error)?;
+        Ok(self.quotas_here())
+    }
+
+    /// Declares a quota, or changes what it allows; raises the format level where that takes it. Returns how it stands, once it is
+    /// counted or at the deadline.
+    ///
+    /// # Errors
+    /// As [`Self::write`], and as [`Self::raise_level`]. Unless it is forced it is refused if more is stored than it allows: after
+    /// the deadline without an answer, but for a line in the log of the leader.
+    pub async fn set_quota(
+        &self,
+        prefix: Bytes,
+        limit_bytes: u64,
+        force: bool,
+        deadline: Instant,
+    ) -> Result<Quota, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        if raft.reader().applied().level < Format::QUOTAS {
+            // Refused before anything is changed: nothing takes a level back.
+            if !force {
+                let used_bytes = self.stored_bytes(prefix.clone(), deadline).await.map_err(WriteError::before)?;
+                if used_bytes > limit_bytes {
+                    return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes }.into());
+                }
+            }
+            self.raise_level(Format::QUOTAS, deadline).await?;
+        }
+        let mut declared = raft.quotas();
+        let change = QuotaChange::Set { prefix: prefix.clone(), limit_bytes, force };
+        self.command(Operation::Quota(change), deadline).await?;
+        let uncounted = Quota { prefix: prefix.clone(), limit_bytes, used_bytes: None };
+        if raft.read_barrier(deadline).await.is_err() {
+            return Ok(uncounted);
+        }
+        loop {
+            declared.borrow_and_update();
+            match self.quotas_here().get(&prefix) {
+                Some(quota) if quota.used_bytes.is_some() => return Ok(quota),
+                Some(_) => {}
+                None => return Err(self.why_gone(prefix, limit_bytes, deadline).await.into()),
+            }
+            if !matches!(tokio::time::timeout_at(deadline, declared.changed()).await, Ok(Ok(()))) {
+                return Ok(uncounted);
+            }
+        }
+    }
+
+    /// Why a quota does not stand that was declared just now: more is stored than it allows, or somebody has removed it.
+    async fn why_gone(&self, prefix: Bytes, limit_bytes: u64, deadline: Instant) -> Rejection {
+        match self.stored_bytes(prefix.clone(), deadline).await {
+            Ok(used_bytes) if used_bytes > limit_bytes => Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes },
+            Ok(_) | Err(_) => Rejection::NoSuchQuota { prefix },
+        }
+    }
+
+    /// Forgets a quota; returns how it stood.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn remove_quota(&self, prefix: Bytes, deadline: Instant) -> Result<Quota, WriteError> {
+        let quotas = self.quotas(deadline).await.map_err(WriteError::before)?;
+        let quota = quotas.get(&prefix).ok_or_else(|| Rejection::NoSuchQuota { prefix: prefix.clone() })?;
+        self.command(Operation::Quota(QuotaChange::Remove { prefix }), deadline).await?;
+        Ok(quota)
+    }
+
+    /// How many bytes the keys and values take that begin with a prefix, counted now: about a second a million keys.
+    ///
+    /// # Errors
+    /// As [`Self::read`]; it is not ready where the deadline comes first.
+    pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
+        let late = || {
+            let why = "what is stored could not be counted within the deadline; allow more with quorate-timeout";
+            ReadError::NotReady(why.into())
+        };
+        // One at a time: it keeps a disk busy.
+        let _turn = tokio::time::timeout_at(deadline, self.0.counting.lock()).await.map_err(|_| late())?;
+        let (consistency, min_revision, at_revision) = (Consistency::Linearizable, None, None);
+        let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
+        let view = self.read(options).await?.view;
+        let stopping = self.0.stopping.clone();
+        count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
+    }
+
+    /// Counts what was there before a quota, again and again, while this node leads, until it stops.
+    pub(in crate::node) fn count_quotas(&self, raft: &RaftNode) {
+        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
+        let work = async move {
+            let mut declared = raft.quotas();
+            loop {
+                let quotas = declared.borrow_and_update().clone();
+                let uncounted: Vec<_> = quotas.uncounted().map(|(prefix, since)| (prefix.clone(), since)).collect();
+                for (prefix, since) in &uncounted {
+                    if !raft.leads() {
+                        break;
+                    }
+                    if let Err(error) = node.count_quota(&raft, prefix.clone(), *since).await {
+                        tracing::warn!(quota = label(prefix), %error, "a quota that was declared does not hold");
+                    }
+                }
+                if !uncounted.is_empty() {
+                    let _ = tokio::time::timeout(RETRY_PAUSE, declared.changed()).await;
+                } else if declared.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+    }
+
+    async fn count_quota(&self, raft: &RaftNode, prefix: Bytes, since: Revision) -> Result<(), WriteError> {
+        let bytes = match raft.reader().view_at(since) {
+            Ok(view) => {
+                let (raft, stopping) = (raft.clone(), self.0.stopping.clone());
+                let counted = count(view, prefix.clone(), move || !raft.leads() || stopping.is_cancelled()).await;
+                let Some(bytes) = counted.map_err(WriteError::before)? else { return Ok(()) };
+                Some(bytes)
+            }
+            Err(ViewError::Compacted { .. }) => None,
+            Err(ViewError::Future { .. }) => return Ok(()),
+        };
+        let change = QuotaChange::Count { prefix, since, bytes };
+        self.command(Operation::Quota(change), clock::now() + TIMEOUT).await
+    }
+}
+
+async fn count(
+    view: StateView,
+    prefix: Bytes,
+    is_over: impl Fn() -> bool + Send + 'static,
+) -> Result<Option<u64>, ReadError> {
+    let range = KeyRange::prefix(prefix).map_err(|error| ReadError::NotReady(error.to_string()))?;
+    let counted = host::blocking(move || view.bytes(&range, is_over)).await;
+    Ok(counted.map_err(|error| ReadError::NotReady(error.to_string()))??)
+}
+
+/// Quotas that fill up, as the leader tells.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Filling {
+    /// Which of [`LEVELS`] stands.
+    levels: BTreeMap<Bytes, usize>,
+}
+
+impl Filling {
+    pub(in crate::node) fn causes(&mut self, raft: &RaftNode) -> Found {
+        if raft.leads() { self.judge(&raft.reader().applied().quotas) } else { Found::new() }
+    }
+
+    fn judge(&mut self, quotas: &Quotas) -> Found {
+        let mut found = Found::new();
+        let before = std::mem::take(&mut self.levels);
+        for quota in quotas.iter() {
+            let is_above = |at: &usize| {
+                let slack = if before.get(&quota.prefix).is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
+                quota.percent() + slack >= LEVELS[*at].percent
+            };
+            let Some(at) = (0..LEVELS.len()).find(is_above) else { continue };
+            let Quota { prefix, limit_bytes, used_bytes } = quota;
+            let shown = |bytes| bytesize::ByteSize(bytes).display().iec().to_string();
+            let (used, limit) = (shown(used_bytes.unwrap_or_default()), shown(limit_bytes));
+            let detail = format!("{used} of the {limit} are used that the quota allows");
+            let Level { name, action, .. } = LEVELS[at];
+            found.push((label(&prefix), Cause { name, since: None, detail, action }));
+            self.levels.insert(prefix, at);
+        }
+        found
+    }
+}
+
+/// What a quota is called in figures and alarms.
+fn label(prefix: &[u8]) -> String {
+    if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
+}
+
+/// Tells how quotas stand, at each scrape, as long as the node is there.
+pub(in crate::node) struct QuotaCollector(Weak<Inner>);
+
+/// What a metric tells of a quota.
+type Figure = fn(&Quota) -> Option<u64>;
+
+impl QuotaCollector {
+    pub(in crate::node) fn new(node: &Node) -> Self {
+        Self(Arc::downgrade(&node.0))
+    }
+}
+
+impl fmt::Debug for QuotaCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QuotaCollector").finish_non_exhaustive()
+    }
+}
+
+impl Collector for QuotaCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let Some(node) = self.0.upgrade() else { return Ok(()) };
+        let quotas = Node::from_inner(node).quotas_here();
+        let figures: [(_, _, Figure); 2] = [
+            ("quota_limit", "What a quota allows", |quota| Some(quota.limit_bytes)),
+            ("quota_used", "Keys and values that it counts", |quota| quota.used_bytes),
+        ];
+        for (name, help, figure) in figures {
+            let kind = ConstGauge::new(0.0_f64).metric_type();
+            let mut family = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), kind)?;
+            for quota in quotas.iter() {
+                let Some(bytes) = figure(&quota) else { continue };
+                let labels = [("prefix", label(&quota.prefix))];
+                ConstGauge::new(bytes as f64).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Principal, StateConfig, StateMachine, Txn, TxnOp};
+    use crate::storage::MemoryEngine;
+    use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
+
+    #[test]
+    fn a_quota_that_fills_up_is_told_in_time_and_again_when_it_is_full() {
+        let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+        let mut index = 0;
+        let mut apply = |operation| {
+            let (proposed_at, principal) = (WallTime::ZERO, Principal::System);
+            let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
+            let command = Command { proposed_at, principal, request: None, operation };
+            machine.apply(position, &[command]).unwrap()[0].clone().unwrap();
+            index += 1;
+            machine.applied().quotas.clone()
+        };
+        let prefix = Bytes::from("k");
+        apply(Operation::Raise(Format::QUOTAS));
+        let uncounted =
+            apply(Operation::Quota(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 100, force: false }));
+        let mut filling = Filling::default();
+        assert_eq!(filling.judge(&uncounted), Found::new());
+        apply(Operation::Quota(QuotaChange::Count { prefix, since: Revision::ZERO, bytes: Some(0) }));
+        let mut told = |percent: usize| {
+            let value = vec![b'x'; percent - 1].into();
+            let put = TxnOp::Put { key: Key::new("k").unwrap(), value, lease: LeaseId::ZERO };
+            let found = filling.judge(&apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() })));
+            found.first().map_or("", |(subject, cause)| {
+                assert_eq!(subject, "k");
+                cause.name
+            })
+        };
+        let (nearly, full) = ("quota_nearly_full", "quota_full");
+        let all = [79, 80, 78, 77, 98, 99, 100, 97, 96, 77].map(&mut told);
+        assert_eq!(all, ["", nearly, nearly, "", nearly, full, full, full, nearly, ""]);
+    }
+}

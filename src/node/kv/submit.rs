@@ -1,0 +1,125 @@
+//! Proposes a command for its caller, with the same authorization at every format level.
+//!
+//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` decides. Below that level the
+//! log cannot hold a credential, so this node confirms that its state is current and runs the same checks before it proposes.
+//! A revocation that commits between those checks and the command then does not stop the command.
+
+use std::sync::Arc;
+
+use super::read::barrier_error;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::Node;
+use crate::node::request::{ReadError, WriteError};
+use crate::raft::RaftNode;
+use crate::state::{
+    Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, StateView,
+};
+use crate::storage;
+
+impl Node {
+    /// Authorizes and proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
+    pub(in crate::node) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
+        let raft = self.raft().map_err(WriteError::NotReady)?;
+        command.principal = command.principal.for_level(Level::CHECKED_APPLY);
+        if needs_check_before_proposing(&raft.reader().applied(), &command) {
+            return Box::pin(self.check_and_propose(raft, command, deadline)).await;
+        }
+        self.propose(command, deadline).await
+    }
+
+    async fn check_and_propose(
+        &self,
+        raft: &RaftNode,
+        mut command: Command,
+        deadline: Instant,
+    ) -> Result<Reply, WriteError> {
+        let applied = current_state(raft, deadline).await?;
+        if applied.level >= Level::CHECKED_APPLY {
+            return self.propose(command, deadline).await;
+        }
+        let view = raft.reader().view();
+        authorize(&view, &applied, &command).await?;
+        if let Some(request) = &mut command.request {
+            // Under the name of its earlier attempt, `apply` recognizes the request at every level.
+            match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
+                (Err(error), _) => return Err(unreadable(error)),
+                (Ok(Some(name)), _) => request.key = name,
+                (Ok(None), Some(user)) => self.check_response_share(raft, &view, user, deadline).await?,
+                (Ok(None), None) => {}
+            }
+        }
+        drop(view);
+        let logged = Command { principal: command.principal.clone().for_level(applied.level), ..command.clone() };
+        match self.propose(logged, deadline).await {
+            Err(WriteError::Rejected(Rejection::Denied(Denial::NotSignedIn))) => {
+                // The level may have been raised in between. Nothing was changed, so the command can be sent again.
+                if current_state(raft, deadline).await?.level < Level::CHECKED_APPLY {
+                    return Err(Rejection::Denied(Denial::NotSignedIn).into());
+                }
+                self.propose(command, deadline).await
+            }
+            Err(WriteError::Rejected(rejection)) => {
+                Err(raft.reader().applied().users.redact(&command.principal, rejection).into())
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Rejects a request with a new idempotency key if the user has used up their share of the stored responses.
+    async fn check_response_share(
+        &self,
+        raft: &RaftNode,
+        view: &StateView,
+        user: &str,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
+        if !view.are_responses_nearly_full().map_err(unreadable)? {
+            return Ok(());
+        }
+        let check = async {
+            let mut usage = Arc::clone(&self.0.response_usage).lock_owned().await;
+            // Taken under the lock, so that the count never sees an older view after a newer one.
+            let (view, user, now) = (raft.reader().view(), user.to_owned(), clock::wall());
+            host::blocking(move || usage.check(&view, &user, now)).await
+        };
+        match tokio::time::timeout_at(deadline, check).await {
+            Ok(Ok(checked)) => Ok(checked.map_err(unreadable)??),
+            Ok(Err(error)) => Err(WriteError::NotReady(format!("counting the stored responses failed: {error}"))),
+            Err(_) => Err(WriteError::NotReady("it is still counting the stored responses".to_owned())),
+        }
+    }
+}
+
+/// The check of a revocation reads thousands of keys, so a costly transaction is checked on a blocking thread.
+async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Result<(), WriteError> {
+    let now = clock::wall();
+    let checked = if matches!(&command.operation, Operation::Txn(txn) if txn.cost() > INLINE_COST_MAX) {
+        let (view, users, command) = (view.clone(), applied.users.clone(), command.clone());
+        let checking = host::blocking(move || view.authorize(&users, &command, now));
+        checking.await.map_err(|error| WriteError::NotReady(format!("authorizing the request failed: {error}")))?
+    } else {
+        view.authorize(&applied.users, command, now)
+    };
+    Ok(checked.map_err(unreadable)??)
+}
+
+/// Whether `apply` at the level known here would miss a check that the command needs.
+fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
+    if applied.level >= Level::CHECKED_APPLY || command.principal == Principal::System {
+        return false;
+    }
+    // Every level with users rejects this once authentication is enabled. But it may repeat the request of a user.
+    let is_anonymous_txn = command.principal == Principal::Anonymous && matches!(command.operation, Operation::Txn(_));
+    !is_anonymous_txn || command.request.is_some() && applied.users.users().next().is_some()
+}
+
+/// A state that includes every command acknowledged before this call.
+async fn current_state(raft: &RaftNode, deadline: Instant) -> Result<Arc<Applied>, WriteError> {
+    raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+    Ok(raft.reader().applied())
+}
+
+fn unreadable(error: storage::Error) -> WriteError {
+    WriteError::before(ReadError::from(error))
+}

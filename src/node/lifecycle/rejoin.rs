@@ -1,0 +1,162 @@
+//! Coming back as a new member, where what this node had is damaged or gone.
+//!
+//! A node may not vote with a log it can't vouch for, and ids are never used again. But a group that has a quorum without this
+//! node needs nothing of what was lost: so the node asks to be taken in anew, in its own place, as an operator would have it
+//! do. The leader hands it a new id only once an entry was committed without it; only then does its old data go aside
+//! (`aside`). It catches up as a learner, and the change that gives it its vote takes that of its old id. A quorum that is
+//! lost hands out nothing, so there everything stays as it is, for a person to decide on.
+//!
+//! Guarantees: nothing on the disk is touched before the group has a quorum without it; a crash at any point is gone on from
+//! at the next start; a node that was removed does not come back by itself, unless its directory is empty and it is started as
+//! a first member: then it joins like any other, as it does a cluster that was made of a backup. Leaves out: what the leader looks at
+//! (`membership::adding`), and damage that shows while the node runs: that ends it, and its next start comes here.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use super::start::{NodeConfig, Origin, StartError};
+use crate::host;
+use crate::node::Node;
+use crate::node::datadir::directory::Identity;
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::datadir::quarantine;
+use crate::node::membership::{self, Join};
+use crate::raft::RaftNode;
+use crate::types::{ClusterId, Wish};
+
+/// How long the group is asked. The others may be starting as well, or electing; whoever starts this node again after it has
+/// ended has it ask on.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// So many folders with damaged data, without the node having stood in its group since: this disk damages what it is given.
+const FOLDERS_MAX: usize = 3;
+
+impl Node {
+    /// Has the group give this node a new identity in the place of what it `lost`.
+    ///
+    /// # Errors
+    /// What was lost, and why the group did not take it in anew if it was asked.
+    pub(super) async fn rejoin(&self, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
+        let (returning, cluster) = way_back(config, self.0.desk.identity().as_ref(), lost.cluster());
+        if !config.rejoins {
+            return Err(StartError::stays_out(lost));
+        }
+        let refused = |lost: StartError, why: String| Err(StartError::NotTakenAnew { lost: Box::new(lost), why });
+        if returning.addresses.is_empty() {
+            return refused(
+                lost,
+                "it knows no other member that could take it in anew; if there is one, name it with --join".into(),
+            );
+        }
+        match quarantine::folders(&config.data_dir) {
+            Ok(folders) if folders.len() < FOLDERS_MAX => {}
+            Ok(folders) => {
+                let why = format!(
+                    "this has happened {} times without the node having caught up since, so it does not ask to be taken in \
+                     anew: look at the disk, then remove the folders damaged-*",
+                    folders.len()
+                );
+                return refused(lost, why);
+            }
+            Err(error) => return refused(lost, error.to_string()),
+        }
+        // An empty directory does not tell whether it ever was a member: the cluster may be one that was made of a backup.
+        let ways = if lost.cluster().is_some() {
+            tracing::warn!(why = %lost, "this node has nothing; it asks to be taken in");
+            ways(config, returning)
+        } else {
+            tracing::error!(why = %lost, "what this node had is damaged or gone; it asks to be taken in anew");
+            vec![returning]
+        };
+        self.0.desk.give_up(cluster);
+        match membership::join(&self.0.desk, &self.0.transport, &ways, Some(PATIENCE)).await {
+            Ok(()) => {
+                self.make_room(&config.data_dir);
+                Ok(())
+            }
+            Err(error) => refused(lost, error.to_string()),
+        }
+    }
+
+    /// Removes what takes the room of this node's next life, at each start: a crash may have come before. Nobody waits for it, as it
+    /// may be large.
+    pub(in crate::node) fn make_room(&self, dir: &Path) {
+        let dir = dir.to_owned();
+        host::spawn(&self.0.background, async move {
+            if let Ok(Err(error)) = host::blocking(move || quarantine::make_room(&dir)).await {
+                tracing::warn!(%error, "the damaged state is still there");
+            }
+        });
+    }
+
+    /// What a node with an id asks with that is not known to be a member, one after the other. It may be one, and then stays what it
+    /// is; the flags of its first day count only where it never was.
+    pub(in crate::node) fn joining(&self, config: &NodeConfig, identity: &Identity) -> Vec<Join> {
+        ways(config, way_back(config, Some(identity), None).0)
+    }
+
+    /// Removes what nobody needs of damaged data that lies aside, once this node stands in its group again.
+    pub(super) fn tidy_aside(&self, dir: &Path, raft: &RaftNode) {
+        if !quarantine::folders(dir).is_ok_and(|folders| !folders.is_empty()) {
+            return;
+        }
+        tracing::warn!(dir = %dir.display(), "damaged data lies in damaged-*: look at the disk, then remove it");
+        let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), self.0.stopping.clone());
+        host::spawn(&self.0.background, async move {
+            let mut changes = raft.changes();
+            let stands = || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == Wish::Stay);
+            while !stands() {
+                if stopping.run_until_cancelled(changes.changed()).await.is_none() {
+                    return;
+                }
+            }
+            let tidying = host::blocking(move || quarantine::tidy(&dir));
+            if let Ok(Err(error)) = tidying.await {
+                tracing::warn!(%error, "damaged data of earlier lives is still there");
+            }
+        });
+    }
+}
+
+/// Counts, at each scrape, the folders with damaged data that wait for somebody to look at them.
+#[derive(Debug)]
+pub(super) struct AsideCollector(pub(in crate::node) PathBuf);
+
+impl Collector for AsideCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let Ok(folders) = quarantine::folders(&self.0) else { return Ok(()) };
+        let gauge = ConstGauge::new(i64::try_from(folders.len()).unwrap_or(i64::MAX));
+        let help = "Folders with damaged data of this node that wait for somebody to look at them";
+        gauge.encode(encoder.encode_descriptor("node_damaged_folders", help, None, gauge.metric_type())?)
+    }
+}
+
+/// What a node asks with that may have been a member: to be what it was, and then to join as its flags say.
+fn ways(config: &NodeConfig, returning: Join) -> Vec<Join> {
+    let given = match &config.origin {
+        Origin::Directory => None,
+        Origin::FirstMembers(_) => Some(Join { replaces: None, ..returning.clone() }),
+        Origin::Join(join) => Some(join.clone()),
+    };
+    [returning].into_iter().chain(given).filter(|join| !join.addresses.is_empty()).collect()
+}
+
+/// Whom a node without its data asks, and the cluster it was in where that is known. What the directory tells of the others is
+/// newer than what the node was started with.
+fn way_back(config: &NodeConfig, identity: Option<&Identity>, told: Option<ClusterId>) -> (Join, Option<ClusterId>) {
+    let cluster = identity.map(|identity| identity.cluster).or(told);
+    let noted = LastMembers::read(&config.data_dir).filter(|noted| cluster.is_none_or(|mine| mine == noted.cluster));
+    let cluster = cluster.or(noted.as_ref().map(|noted| noted.cluster));
+    let mut addresses = noted.map(|noted| noted.peer_addrs).unwrap_or_default();
+    for address in config.addresses_of_others() {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    (Join::returning(addresses, &config.member.name), cluster)
+}

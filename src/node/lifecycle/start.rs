@@ -1,0 +1,432 @@
+//! Starting a node: directory, identity, forming, Raft, in this order.
+//!
+//! Guarantees: nothing is served before the identity is settled; the existence of the log is recorded before the log can
+//! hold a vote, so that a lost log is noticed. Where what was there is damaged or gone, the node comes back as a new member
+//! if its group can do without it (`rejoining`), and does not start otherwise. Leaves out: listeners, which are the
+//! caller's: the peer listener must answer with [`Node::peer_handler`] before [`Node::start`] is called.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::bootstrap::{self, FirstMembers, Formed, FormingDesk, FormingError};
+use super::rejoin::AsideCollector;
+use crate::host;
+use crate::node::Node;
+use crate::node::archiving::{ArchiveConfig, Archiving};
+use crate::node::cluster::leader_transfer::Transfers;
+use crate::node::cluster::view::GroupDesk;
+use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
+use crate::node::datadir::free_space::OwnRoom;
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::datadir::quarantine;
+use crate::node::datadir::swap;
+use crate::node::kv::leases::LeaseDesk;
+use crate::node::membership::{self, Join, MemberPolicy, Membership, Removal, follow_own_entry, keep, watch_removal};
+use crate::node::peer_rpc::PeerDesk;
+use crate::raft::{Fatal, LogStore, OpenError, RaftConfig, RaftIdentity, RaftNode};
+use crate::telemetry::Metrics;
+use crate::transport::Transport;
+use crate::types::limits::FIRST_IDS;
+use crate::types::{ClusterId, Member, NodeId};
+
+/// What a node is started with.
+#[derive(Debug, Clone)]
+pub struct NodeConfig {
+    /// Its directory.
+    pub data_dir: PathBuf,
+    /// Its name and addresses, as others see them.
+    pub member: Member,
+    /// Where its identity comes from, if its directory has none yet.
+    pub origin: Origin,
+    /// Whether it asks to be taken in anew where its data is damaged or gone.
+    pub rejoins: bool,
+    /// What it does about the members when it leads.
+    pub policy: MemberPolicy,
+    /// Consensus and state.
+    pub raft: RaftConfig,
+    /// Off-site copies.
+    pub archive: ArchiveConfig,
+}
+
+/// Where the identity of a node comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    /// From its directory; a node without one can't start.
+    Directory,
+    /// From the cluster that these first members form, this one among them.
+    FirstMembers(FirstMembers),
+    /// From the cluster that it joins.
+    Join(Join),
+}
+
+impl Origin {
+    fn first_members(&self) -> Option<&FirstMembers> {
+        if let Self::FirstMembers(first) = self { Some(first) } else { None }
+    }
+}
+
+impl NodeConfig {
+    /// Where other members are, as far as this node was told when it was started.
+    pub(in crate::node) fn addresses_of_others(&self) -> Vec<String> {
+        let mut given: Vec<String> = match &self.origin {
+            Origin::Directory => Vec::new(),
+            Origin::FirstMembers(members) => members.values().cloned().collect(),
+            Origin::Join(join) => join.addresses.clone(),
+        };
+        given.retain(|address| *address != self.member.peer_addr);
+        given
+    }
+}
+
+/// Why a node can't start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The directory can't be used.
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    /// There is nothing to start from.
+    #[error("{0} has no identity; give --initial-cluster to form a cluster, or --join to join one")]
+    NoIdentity(PathBuf),
+    /// The cluster can't be formed.
+    #[error(transparent)]
+    Forming(#[from] FormingError),
+    /// Consensus can't start.
+    #[error(transparent)]
+    Raft(#[from] OpenError),
+    /// What was there is damaged or gone, and the group did not take this node in anew.
+    #[error("{lost}; {why}")]
+    NotTakenAnew {
+        /// What was found.
+        lost: Box<StartError>,
+        /// Why the group did not.
+        why: String,
+    },
+}
+
+impl StartError {
+    /// For a node that may not come back as another member.
+    pub(super) fn stays_out(lost: Self) -> Self {
+        let why = "it does not come back by itself, as --rejoin=false says: start it without that, or remove this member, put \
+                   its directory aside, and let it join again";
+        Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
+    }
+
+    /// Whether data is damaged, or this machine failed, rather than the way it is used being wrong.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Directory(error) => error.is_damage(),
+            Self::Raft(error) => error.is_damage(),
+            Self::NotTakenAnew { lost, .. } => lost.is_damage(),
+            Self::NoIdentity(_) | Self::Forming(_) => false,
+        }
+    }
+
+    /// The cluster that this node was in, where the error tells.
+    pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
+        if let Self::Forming(FormingError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
+    }
+}
+
+impl Node {
+    /// Opens the directory and settles what can be settled without others. The node answers from now on, mostly with "not
+    /// ready"; [`Node::start`] brings it up.
+    ///
+    /// # Errors
+    /// [`StartError::Directory`] or [`StartError::NoIdentity`].
+    pub fn open(config: &NodeConfig, transport: Arc<dyn Transport>) -> Result<Self, StartError> {
+        let directory = Arc::new(Directory::open(&config.data_dir)?);
+        quarantine::finish(&config.data_dir)?;
+        let last = LastMembers::read(&config.data_dir);
+        let (identity, lost) = match directory.identity(&config.member.name) {
+            Ok(identity) => (identity, None),
+            Err(error) if error.is_damage() && config.rejoins => (None, Some(error)),
+            Err(error) if error.is_damage() => return Err(StartError::stays_out(error.into())),
+            Err(error) => return Err(error.into()),
+        };
+        swap::remove_leftovers(&config.data_dir)?;
+        let was_member = config.rejoins && last.is_some();
+        if identity.is_none() && lost.is_none() && config.origin == Origin::Directory && !was_member {
+            return Err(StartError::NoIdentity(config.data_dir.clone()));
+        }
+        let member = config.member.clone();
+        let desk =
+            Arc::new(FormingDesk::new(member.clone(), config.origin.first_members().cloned(), directory, identity));
+        if lost.is_some() {
+            // From the first question on: it must not be taken for a first member that has nothing yet.
+            desk.give_up(last.map(|last| last.cluster));
+        }
+        let room = OwnRoom::default();
+        // An identity without a log may be what an older program has left.
+        let is_new = AtomicBool::new(desk.identity().is_none());
+        let inner = crate::node::Inner {
+            member,
+            lost: Mutex::new(lost),
+            timers: config.raft.timers,
+            peer_desk: Arc::new(PeerDesk::new(desk.clone(), room.clone())),
+            desk,
+            transport,
+            fatal: Fatal::default(),
+            raft: OnceLock::new(),
+            membership: OnceLock::new(),
+            archiving: OnceLock::new(),
+            alarms: crate::node::alarms::Board::default(),
+            files: Mutex::new(crate::node::OpenFiles::new(config.raft.log.chunk_bytes)),
+            removal: Removal::default(),
+            background: TaskTracker::new(),
+            stopping: CancellationToken::new(),
+            syncs: crate::node::cluster::probes::Syncs::default(),
+            told: crate::node::cluster::probes::Told::default(),
+            room,
+            group: crate::node::cluster::view::LastView::default(),
+            is_new,
+            sources: crate::node::mirrors::SourcesSeen::default(),
+            changes: OnceLock::new(),
+            leases: OnceLock::new(),
+            counting: tokio::sync::Mutex::default(),
+            response_usage: Arc::default(),
+            audit: OnceLock::new(),
+            is_exposed: AtomicBool::new(false),
+            auth_confirmed: crate::watch::Sender::new(false),
+        };
+        Ok(Self::from_inner(Arc::new(inner)))
+    }
+
+    /// Forms the cluster if that was not done yet (waiting for the other first members as long as it takes), then starts
+    /// Raft.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
+        self.make_room(&config.data_dir);
+        let first = self.settle_identity(config).await?;
+        let (identity, raft) = match self.open_raft(config, metrics).await {
+            Err(StartError::Raft(error)) if error.is_loss() => {
+                self.rejoin(config, error.into()).await?;
+                self.open_raft(config, metrics).await?
+            }
+            opened => opened?,
+        };
+        // Known from here on, so that stopping ends it however far the start comes. Set once: a node is started once.
+        let raft = self.0.raft.get_or_init(|| raft);
+        let initialized = raft.is_initialized().await?;
+        // One that did not form the group may have an id, and even a log, and be no member: the leader that gave it the id
+        // may have failed before anybody else knew.
+        let came_later = identity.id.get() > FIRST_IDS;
+        let is_member = raft.committed_roster().members.contains_key(&identity.id);
+        let belongs = if came_later { is_member || self.0.desk.was_member() } else { initialized };
+        self.0.desk.set_initialized(belongs);
+        let transport = self.0.transport.clone();
+        let silence = config.raft.timers.leader_silence();
+        let group = GroupDesk::new(identity.cluster, raft.clone(), transport.clone(), silence);
+        let transfers = Transfers {
+            cluster: identity.cluster,
+            raft: raft.clone(),
+            transport: transport.clone(),
+            timers: config.raft.timers,
+        };
+        let membership = self.0.membership.get_or_init(|| Membership::new(transfers));
+        let archiving = self.0.archiving.get_or_init(|| self.archiving_of(config, &identity, raft, metrics));
+        let leases = self.0.leases.get_or_init(|| LeaseDesk::new(identity.cluster, raft.clone()));
+        self.0.peer_desk.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
+        self.0.is_new.fetch_and(!came_later && !initialized, Ordering::Relaxed);
+        if came_later && !is_member {
+            self.go_on_joining(config, &identity, raft);
+        } else if !came_later && !initialized {
+            self.initialize(&transport, &config.origin, first, &identity, raft).await?;
+        }
+        if config.origin == Origin::Directory && !belongs && !came_later {
+            tracing::warn!(
+                "this node has an identity, but no entry of the log yet; if nobody takes it in, start it with --join"
+            );
+        }
+        self.tidy_aside(&config.data_dir, raft);
+        metrics.register(|registry| {
+            registry.register_collector(Box::new(AsideCollector(config.data_dir.clone())));
+        });
+        let (background, stopping) = (&self.0.background, &self.0.stopping);
+        host::spawn(background, keep(membership.clone(), config.policy.clone(), stopping.clone()));
+        let following = follow_own_entry(identity.cluster, raft.clone(), self.0.desk.clone(), stopping.clone());
+        host::spawn(background, following);
+        let (me, removal) = (self.0.member.clone(), self.0.removal.clone());
+        host::spawn(background, watch_removal(membership.clone(), me, removal, stopping.clone()));
+        self.mark_levels(raft);
+        self.keep_auth_current(raft);
+        self.count_quotas(raft);
+        self.end_leases(leases);
+        self.tell_changes(raft);
+        self.watch_neighbours(raft, config.data_dir.clone());
+        self.watch_alarms(raft, &config.data_dir, metrics);
+        let audit = self.0.audit.get().cloned();
+        archiving.spawn((&identity.name, audit), &config.data_dir.join("verify"), background, stopping);
+        tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
+        Ok(())
+    }
+
+    /// Sees to an identity: the one in the directory, or a new one from the first members or from the group. Returns the first
+    /// members if this node is to write the first membership.
+    async fn settle_identity(&self, config: &NodeConfig) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
+        let lost = self.0.lost.lock().take();
+        if let Some(lost) = lost {
+            return self.rejoin(config, lost.into()).await.map(|()| None);
+        }
+        if self.0.desk.identity().is_some() {
+            return Ok(None);
+        }
+        match &config.origin {
+            // Nothing is left but what it knew of the others.
+            Origin::Directory => {
+                let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
+                let wiped = FormingError::Wiped { name: config.member.name.clone(), cluster };
+                self.rejoin(config, wiped.into()).await.map(|()| None)
+            }
+            Origin::FirstMembers(members) => match self.form(&self.0.transport, members).await {
+                Ok(formed) => Ok(formed.members),
+                Err(StartError::Forming(wiped @ FormingError::Wiped { .. })) => {
+                    self.rejoin(config, wiped.into()).await.map(|()| None)
+                }
+                Err(error) => Err(error),
+            },
+            Origin::Join(join) => {
+                tracing::info!(addresses = join.addresses.join(","), "asking to be taken in");
+                membership::join(&self.0.desk, &self.0.transport, std::slice::from_ref(join), None).await?;
+                Ok(None)
+            }
+        }
+    }
+
+    async fn open_raft(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(Identity, RaftNode), StartError> {
+        let identity = self.settle_log(config).await?;
+        let raft_identity = RaftIdentity {
+            cluster: identity.cluster,
+            me: identity.id,
+            zone: config.member.zone.clone(),
+            transport: self.0.transport.clone(),
+        };
+        let raft = RaftNode::open(&config.raft, raft_identity, metrics, self.0.fatal.clone()).await?;
+        Ok((identity, raft))
+    }
+
+    fn archiving_of(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode, metrics: &Metrics) -> Archiving {
+        let (raft, transport, timers) = (raft.clone(), self.0.transport.clone(), config.raft.timers);
+        let board = self.0.alarms.clone();
+        Archiving::new(&config.archive, identity.cluster, raft, transport, timers, board, metrics)
+    }
+
+    /// Creates the log and then records that there is one, in this order: a crash in between must not look like a loss.
+    /// Recording syncs the node's directory, and with it the log's entry there.
+    async fn settle_log(&self, config: &NodeConfig) -> Result<Identity, StartError> {
+        let no_identity = || StartError::NoIdentity(config.data_dir.clone());
+        if !self.0.desk.identity().ok_or_else(no_identity)?.has_log {
+            let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
+            let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
+            creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
+        }
+        self.0.desk.mark_log()?.ok_or_else(no_identity)
+    }
+
+    async fn form(&self, transport: &Arc<dyn Transport>, first: &FirstMembers) -> Result<Formed, StartError> {
+        let formed = bootstrap::form(&self.0.desk, transport, first).await?;
+        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity settled");
+        Ok(formed)
+    }
+
+    /// Asks on until its own log says that it is a member: the order that gave it an identity may not have come to its end, or it
+    /// may have been removed before it had caught up, which nobody sends it.
+    fn go_on_joining(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode) {
+        let (desk, transport, raft) = (self.0.desk.clone(), self.0.transport.clone(), raft.clone());
+        let (removal, stopping, joins) =
+            (self.0.removal.clone(), self.0.stopping.clone(), self.joining(config, identity));
+        host::spawn(&self.0.background, async move {
+            let is_member = || raft.committed_roster().members.contains_key(&raft.id());
+            let asking = async {
+                while !is_member() && removal.get().is_none() {
+                    // One that a leader has called a member only asks whether it still is.
+                    let was_member = desk.was_member();
+                    let ways = if was_member { &joins[..joins.len().min(1)] } else { &joins };
+                    let refused = match ways {
+                        [] => None,
+                        ways => membership::join(&desk, &transport, ways, None).await.err(),
+                    };
+                    if let Some(error) = refused.filter(|_| !is_member()) {
+                        tracing::error!(%error, was_member, "this node has an identity, but is not taken in");
+                        if was_member {
+                            let _ = removal.set(error.to_string());
+                        }
+                    }
+                    tokio::time::sleep(JOIN_PAUSE).await;
+                }
+                desk.set_initialized(true);
+            };
+            stopping.run_until_cancelled(asking).await;
+        });
+    }
+
+    /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.
+    async fn initialize(
+        &self,
+        transport: &Arc<dyn Transport>,
+        origin: &Origin,
+        known: Option<BTreeMap<NodeId, Member>>,
+        identity: &Identity,
+        raft: &RaftNode,
+    ) -> Result<(), StartError> {
+        let first_members = origin.first_members().filter(|first| first.keys().next() == Some(&identity.name));
+        if let Some(first_members) = first_members {
+            let members = match known {
+                Some(members) => Some(members),
+                None => self.form(transport, first_members).await?.members,
+            };
+            raft.initialize(members.unwrap_or_default()).await?;
+            self.0.desk.set_initialized(true);
+            return Ok(());
+        }
+        let (desk, raft) = (self.0.desk.clone(), raft.clone());
+        // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
+        host::spawn(&self.0.background, async move {
+            raft.wait_initialized().await;
+            desk.set_initialized(true);
+        });
+        Ok(())
+    }
+}
+
+/// Pause before a node with an identity asks again to be taken in.
+const JOIN_PAUSE: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::memory::Network;
+    use crate::types::ClusterId;
+
+    #[tokio::test]
+    async fn a_crash_right_behind_the_record_of_the_log_is_not_taken_for_its_loss() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = Member { name: "n1".into(), ..Member::default() };
+        let config = NodeConfig {
+            data_dir: dir.path().to_owned(),
+            member,
+            origin: Origin::FirstMembers(BTreeMap::from([("n1".into(), "127.0.0.1:1".into())])),
+            rejoins: true,
+            policy: MemberPolicy::default(),
+            raft: RaftConfig::small(dir.path()),
+            archive: ArchiveConfig::default(),
+        };
+        let transport = || Arc::new(Network::new().endpoint("n1"));
+        let node = Node::open(&config, transport()).unwrap();
+        let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
+        node.0.desk.adopt(identity).unwrap();
+        assert!(node.settle_log(&config).await.unwrap().has_log);
+        // The crash.
+        drop(node);
+        assert!(Node::open(&config, transport()).is_ok());
+    }
+}

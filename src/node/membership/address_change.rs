@@ -1,0 +1,186 @@
+//! Has the group know where this node is, after it was started with other addresses or in another data centre.
+//!
+//! It orders the change of its own entry, as `quorate member set` would, through whichever member takes the order on: nobody
+//! can call it yet, but it can call them. The leader changes an address only once this node has answered there.
+//!
+//! Where all members have moved at once, nobody finds anybody, and there is no leader to change anything. Then each looks for the
+//! others at the addresses that it was started with (`--initial-cluster`, `--join`): who answers there says which member it
+//! is, and is called there until the membership has another address for it.
+//!
+//! Guarantees: nothing is ordered while another process runs as this member, a copy of its directory for instance; two that
+//! take each other's address can. Leaves out: what counts as a move (`whereabouts`), and a node that nobody reaches although
+//! it has not moved (`removal`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::joining::{ORDER_TIMEOUT, order_through};
+use super::{Change, ChangeOptions, Changed, MemberError, MemberPatch, Membership};
+use crate::clock;
+use crate::host;
+use crate::node::Node;
+use crate::node::datadir::advertised::Whereabouts;
+use crate::node::lifecycle::bootstrap::{self, FormingDesk, Request, Response};
+use crate::node::lifecycle::start::NodeConfig;
+use crate::raft::Leader;
+use crate::types::{Member, NodeId};
+
+/// Pause before the order is given again; it doubles each time, up to the second one.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// So many orders may fail, as they do while a leader is elected, before the operator is told.
+const QUIET_ATTEMPTS: u32 = 4;
+
+/// How long one look for readiness may take.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// Has the group know where this node is. To be called once, behind [`Node::start`]; what takes time goes on until the node
+    /// stops.
+    pub fn make_known(&self, config: &NodeConfig, here: Whereabouts) {
+        let Some(membership) = self.0.membership.get().cloned() else { return };
+        let (desk, others) = (self.0.desk.clone(), config.addresses_of_others());
+        let (stopping, looking) = (self.0.stopping.clone(), membership.clone());
+        let addresses = others.clone();
+        host::spawn(&self.0.background, async move {
+            stopping.run_until_cancelled(membership.make_known(&desk, here, &addresses)).await;
+        });
+        let stopping = self.0.stopping.clone();
+        host::spawn(&self.0.background, async move {
+            stopping.run_until_cancelled(looking.look_for_others(&others)).await;
+        });
+    }
+}
+
+impl Membership {
+    async fn make_known(&self, desk: &Arc<FormingDesk>, here: Whereabouts, others: &[String]) {
+        let last = Whereabouts::read(desk.directory().path());
+        // Without a memory nobody can tell which is newer: these settings, or what the group has.
+        let news = last.as_ref().map(|last| here.news_since(last)).unwrap_or_default();
+        if news != MemberPatch::default() {
+            self.move_to(desk, &news, others).await;
+        }
+        let now = here.clone().or(last.clone().unwrap_or_default());
+        if last.as_ref() != Some(&now) {
+            let desk = desk.clone();
+            let written = host::blocking(move || now.write(desk.directory().path())).await;
+            if let Ok(Err(error)) = written {
+                tracing::warn!(%error, "where this node is can't be noted");
+            }
+        }
+        self.tell_difference(desk.member(), &here).await;
+    }
+
+    /// Orders the change until it is made.
+    async fn move_to(&self, desk: &FormingDesk, news: &MemberPatch, others: &[String]) {
+        let change = Change::Update(self.raft().id(), news.clone());
+        let mut pause = PAUSE_MIN;
+        for attempt in 1_u32.. {
+            let Err(why) = self.order(desk, &change, others).await else {
+                tracing::info!(news = settings(news), "the members know now where this node is");
+                return;
+            };
+            if matches!(why, MemberError::Conflict(_)) || attempt == QUIET_ATTEMPTS {
+                let command = command(&desk.member().name, news);
+                tracing::warn!(%why, command, "the members do not know yet where this node is now; it asks again, and the command does the same");
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Gives an order here if there is a leader for it, and otherwise to one member after the other.
+    async fn order(&self, desk: &FormingDesk, change: &Change, others: &[String]) -> Result<Changed, MemberError> {
+        self.check_alone(desk).await?;
+        let silence = self.transfers.timers.leader_silence();
+        let mut result = match self.raft().leader_heard(silence) {
+            Leader::None => Err(MemberError::NoLeader),
+            _ => self.carry_out(change, ChangeOptions::default(), clock::now() + ORDER_TIMEOUT).await,
+        };
+        let roster = self.raft().roster();
+        let members = roster.members.iter().filter(|(id, _)| **id != self.raft().id());
+        for address in members.map(|(_, member)| &member.peer_addr).chain(others) {
+            if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
+                break;
+            }
+            let asked = order_through(&*self.transfers.transport, address, Some(self.transfers.cluster), change).await;
+            result = asked.unwrap_or_else(|why| Err(MemberError::Unreachable(format!("{address}: {why}"))));
+        }
+        result
+    }
+
+    /// Refuses to speak for a member in whose name another process answers where the group looks for it.
+    async fn check_alone(&self, desk: &FormingDesk) -> Result<(), MemberError> {
+        let roster = self.raft().roster();
+        let Some(known) = roster.members.get(&self.raft().id()).map(|member| &member.peer_addr) else { return Ok(()) };
+        match self.who_is_at(known).await {
+            Some((id, theirs)) if id == self.raft().id() && theirs != *desk.member() => {
+                Err(MemberError::Conflict(format!(
+                    "another process runs at {known} as member {id}, as if one had a copy of the directory of the other; stop one"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The member of this cluster that answers at an address, and what it was started with.
+    async fn who_is_at(&self, address: &str) -> Option<(NodeId, Member)> {
+        match bootstrap::ask(&*self.transfers.transport, address, &Request::Probe).await {
+            Ok(Response::Identified { member, identity, .. }) if identity.cluster == self.transfers.cluster => {
+                Some((identity.id, member))
+            }
+            _ => None,
+        }
+    }
+
+    /// Tells the operator what the group has otherwise than this node was started with.
+    async fn tell_difference(&self, started: &Member, here: &Whereabouts) {
+        // Its own log may be of an earlier time.
+        while self.raft().read_barrier(clock::now() + LOOK_TIMEOUT).await.is_err() {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+        let members = self.raft().roster().members;
+        let other = members.get(&self.raft().id()).map(|known| here.missing_in(known)).unwrap_or_default();
+        if other != MemberPatch::default() {
+            let command = command(&started.name, &other);
+            tracing::warn!(
+                command,
+                "the members have another place for this node than it was started with, and that stays; the command changes it"
+            );
+        }
+    }
+
+    /// Looks for members that are not where the membership has them, for as long as nobody leads.
+    async fn look_for_others(&self, addresses: &[String]) {
+        let silence = self.transfers.timers.leader_silence();
+        loop {
+            tokio::time::sleep(silence).await;
+            if self.raft().leader_heard(silence) != Leader::None {
+                continue;
+            }
+            let members = self.raft().roster().members;
+            for address in addresses {
+                let Some((id, _)) = self.who_is_at(address).await.filter(|(id, _)| *id != self.raft().id()) else {
+                    continue;
+                };
+                let Some(known) = members.get(&id).map(|member| &member.peer_addr) else { continue };
+                if known != address && self.who_is_at(known).await.is_none_or(|(other, _)| other != id) {
+                    self.raft().found_at(id, address);
+                }
+            }
+        }
+    }
+}
+
+/// The command that brings a change of a member about.
+pub(super) fn command(name: &str, patch: &MemberPatch) -> String {
+    format!("quorate member set {name} {}", settings(patch))
+}
+
+fn settings(patch: &MemberPatch) -> String {
+    let MemberPatch { peer_addr, client_url, zone, .. } = patch;
+    let settings = [("--peer-addr", peer_addr), ("--client-url", client_url), ("--zone", zone)];
+    let given = settings.into_iter().filter_map(|(flag, value)| Some(format!("{flag} {}", value.as_ref()?)));
+    given.collect::<Vec<_>>().join(" ")
+}

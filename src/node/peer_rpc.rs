@@ -1,0 +1,119 @@
+//! Where calls of other members arrive: forming messages from the first moment on, Raft's once it runs.
+//!
+//! The first byte tells them apart: Raft's messages begin with their format version, which stays below 128, forming
+//! messages with [`FORMING`], questions about the group with [`GROUP`], orders to hand over with [`TRANSFER`], to change
+//! the members with [`MEMBERSHIP`], news of off-site copies with [`ARCHIVE`], questions about leases with [`LEASE`], news of
+//! a compaction with [`COMPACTED`].
+//!
+//! Guarantees: where callers have certificates, whoever is no member gets no further than to ask to be taken in; a node can be
+//! asked who it is at any time; Raft messages that come too early are refused without an answer, so that the sender tries again.
+//! Leaves out: what the messages mean (`raft`, `forming`, `group`, `leader_transfer`, `membership`, `archiving`, `leases`,
+//! `history`, `neighbours`).
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::archiving::{ARCHIVE, Archiving};
+use super::cluster::leader_transfer::TRANSFER;
+use super::cluster::probes::{self, ECHO};
+use super::cluster::view::{GROUP, GroupDesk};
+use super::datadir::free_space::OwnRoom;
+use super::kv::compaction::{COMPACTED, Commanded};
+use super::kv::leases::{LEASE, LeaseDesk};
+use super::lifecycle::bootstrap::{FORMING, FormingDesk};
+use super::membership::{self, MEMBERSHIP, Membership};
+use crate::transport::{BoxFuture, Channel, PeerHandler};
+
+/// Who answers once Raft runs.
+struct Running {
+    raft: Arc<dyn PeerHandler>,
+    group: GroupDesk,
+    membership: Membership,
+    archiving: Archiving,
+    leases: LeaseDesk,
+}
+
+/// Answers other members.
+pub(super) struct PeerDesk {
+    forming: Arc<FormingDesk>,
+    room: OwnRoom,
+    raft: OnceLock<Running>,
+    pub(super) commanded: Commanded,
+}
+
+impl PeerDesk {
+    pub(super) fn new(forming: Arc<FormingDesk>, room: OwnRoom) -> Self {
+        Self { forming, room, raft: OnceLock::new(), commanded: Commanded::default() }
+    }
+
+    /// From now on Raft's messages, questions about the group and orders are answered, too.
+    pub(super) fn open(
+        &self,
+        raft: Arc<dyn PeerHandler>,
+        group: GroupDesk,
+        membership: Membership,
+        archiving: Archiving,
+        leases: LeaseDesk,
+    ) {
+        // Opened once, at the end of the start.
+        let _ = self.raft.set(Running { raft, group, membership, archiving, leases });
+    }
+}
+
+impl PeerHandler for PeerDesk {
+    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        self.pass_on(None, channel, request)
+    }
+
+    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
+        let is_for_members = matches!(request.first(), Some(&(TRANSFER | LEASE | ARCHIVE | COMPACTED)));
+        if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
+            tracing::debug!(caller, "refused a message: the caller is no member");
+            return Box::pin(std::future::ready(None));
+        }
+        self.pass_on(Some(caller), channel, request)
+    }
+}
+
+impl PeerDesk {
+    /// Hands a request to whom it is for. `caller` is the name in the caller's certificate, if it has one.
+    fn pass_on(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        match (request.first(), self.raft.get()) {
+            (Some(&FORMING), _) => {
+                // Adopting an identity writes and syncs a small file, once in the life of a node.
+                let answer = self.forming.handle(&request);
+                Box::pin(std::future::ready(answer))
+            }
+            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.room.is_short()))),
+            (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
+            (Some(&TRANSFER), Some(running)) => {
+                Box::pin(async move { running.membership.transfers.handle(&request).await })
+            }
+            (Some(&MEMBERSHIP), Some(running)) => {
+                let caller = caller.map(str::to_owned);
+                Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
+            }
+            (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
+            (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),
+            (Some(&COMPACTED), Some(running)) => {
+                Box::pin(std::future::ready(self.commanded.hear(running.membership.transfers.cluster, request)))
+            }
+            (Some(_), Some(running)) => match caller {
+                Some(caller) => running.raft.handle_of(caller, channel, request),
+                None => running.raft.handle(channel, request),
+            },
+            // Who asks to be taken in reads this.
+            (Some(&MEMBERSHIP), None) => {
+                let why = if self.forming.has_given_up() {
+                    "what it had is damaged or gone as well"
+                } else {
+                    "it is starting"
+                };
+                Box::pin(std::future::ready(Some(membership::not_ready(why))))
+            }
+            _ => Box::pin(std::future::ready(None)),
+        }
+    }
+}

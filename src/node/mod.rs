@@ -16,8 +16,8 @@ mod mirrors;
 mod peer_rpc;
 mod request;
 mod status;
+mod tasks;
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 pub use alarms::Alarm;
@@ -52,17 +52,14 @@ pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
 
-use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-
 use self::lifecycle::bootstrap::FormingDesk;
 use self::peer_rpc::PeerDesk;
+use self::tasks::Tasks;
 use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::{Fatal, Leader, RaftNode, SnapshotHandle, Timers};
-use crate::state::{Principal, ResponseUsage};
+use crate::state::Principal;
 use crate::transport::{PeerHandler, Transport};
 use crate::types::{Member, NodeId, Revision};
 
@@ -74,49 +71,61 @@ pub struct Node(
     Option<Arc<Principal>>,
 );
 
+/// The parts of a node. Each keeps its state private to its own module.
 struct Inner {
     member: Member,
-    /// What was found when the directory was opened, if it can't be used.
-    lost: Mutex<Option<DirectoryError>>,
     timers: Timers,
     desk: Arc<FormingDesk>,
     peer_desk: Arc<PeerDesk>,
     transport: Arc<dyn Transport>,
     fatal: Fatal,
     raft: OnceLock<RaftNode>,
-    membership: OnceLock<membership::Membership>,
+    tasks: Tasks,
+    membership: membership::LocalMembership,
     archiving: OnceLock<archiving::Archiving>,
     alarms: alarms::Board,
-    files: Mutex<OpenFiles>,
-    removal: membership::Removal,
-    background: TaskTracker,
-    /// Ends what runs in `background`.
-    stopping: CancellationToken,
-    syncs: cluster::probes::Syncs,
-    told: cluster::probes::Told,
-    room: datadir::free_space::OwnRoom,
-    group: cluster::view::LastView,
-    /// Whether the cluster was formed in this life of the process, and by members that all know the newest format level.
-    is_new: AtomicBool,
-    /// What is known of the sources of mirrors that this node brings further.
-    sources: mirrors::SourcesSeen,
-    /// What changes, once Raft runs.
+    datadir: datadir::DataDir,
+    cluster: cluster::ClusterMonitor,
+    mirrors: mirrors::SourcesSeen,
     changes: OnceLock<changes::Changes>,
-    /// How the leases stand, once Raft runs.
-    leases: OnceLock<kv::leases::LeaseDesk>,
-    /// Held by who counts what is stored.
-    counting: tokio::sync::Mutex<()>,
-    /// Each user's stored responses, counted here while the format level has no shares.
-    response_usage: Arc<tokio::sync::Mutex<ResponseUsage>>,
-    /// Where it is recorded who did what, if anywhere.
+    kv: kv::KvState,
+    auth: auth::AuthState,
     audit: OnceLock<AuditLog>,
-    /// Whether clients are served on another address than loopback.
-    is_exposed: std::sync::atomic::AtomicBool,
-    /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
-    auth_confirmed: crate::watch::Sender<bool>,
 }
 
 impl Node {
+    /// Creates the parts of a node whose directory is open. `open_error` is the corruption found there, if any.
+    fn assemble(
+        config: &NodeConfig,
+        transport: Arc<dyn Transport>,
+        desk: Arc<FormingDesk>,
+        open_error: Option<DirectoryError>,
+    ) -> Self {
+        let datadir = datadir::DataDir::new(open_error, config.raft.log.chunk_bytes);
+        // An identity without a log may have been left by an older version, so only a node without identity counts as new.
+        let cluster = cluster::ClusterMonitor::new(desk.identity().is_none());
+        Self::from_inner(Arc::new(Inner {
+            member: config.member.clone(),
+            timers: config.raft.timers,
+            peer_desk: Arc::new(PeerDesk::new(desk.clone(), datadir.free_space().clone())),
+            desk,
+            transport,
+            fatal: Fatal::default(),
+            raft: OnceLock::new(),
+            tasks: Tasks::default(),
+            membership: membership::LocalMembership::default(),
+            archiving: OnceLock::new(),
+            alarms: alarms::Board::default(),
+            datadir,
+            cluster,
+            mirrors: mirrors::SourcesSeen::default(),
+            changes: OnceLock::new(),
+            kv: kv::KvState::default(),
+            auth: auth::AuthState::new(),
+            audit: OnceLock::new(),
+        }))
+    }
+
     /// A handle for the node's own work.
     const fn from_inner(inner: Arc<Inner>) -> Self {
         Self(inner, None)
@@ -134,7 +143,7 @@ impl Node {
 
     /// Raft, once it runs and as long as this is a member; otherwise why not.
     fn raft(&self) -> Result<&RaftNode, String> {
-        if let Some(why) = self.0.removal.get() {
+        if let Some(why) = self.0.membership.removal().get() {
             return Err(why.clone());
         }
         self.0.raft.get().ok_or_else(|| match self.0.desk.identity() {
@@ -154,7 +163,7 @@ impl Node {
 
     /// Other machines can reach its client port, whatever URL it tells.
     pub(crate) fn mark_exposed(&self) {
-        self.0.is_exposed.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.0.auth.mark_exposed();
     }
 
     /// Answers the calls of other members, from the first moment on.
@@ -225,12 +234,11 @@ impl Node {
 
     /// Stops. What was acknowledged is on disk already.
     pub async fn stop(&self) {
-        self.0.stopping.cancel();
+        self.0.tasks.stopping().cancel();
         if let Some(raft) = self.0.raft.get() {
             raft.stop().await;
         }
-        self.0.background.close();
-        self.0.background.wait().await;
+        self.0.tasks.wait().await;
         if let Some(audit) = self.0.audit.get() {
             audit.end().await;
         }

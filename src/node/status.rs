@@ -226,7 +226,7 @@ impl Node {
         status.role = match role(&of_raft) {
             // Without a quorum it leads nobody, whatever Raft calls it until it hears of the next leader.
             Role::Leader if !raft.leads() => Role::Follower,
-            _ if self.0.removal.get().is_some() => Role::Removed,
+            _ if self.0.membership.removal().get().is_some() => Role::Removed,
             role => role,
         };
         status.leader = self.leader();
@@ -250,7 +250,7 @@ impl Node {
         if let Some(reason) = self.0.fatal.reason() {
             return Err(reason);
         }
-        if let Some(reason) = self.0.removal.get() {
+        if let Some(reason) = self.0.membership.removal().get() {
             return Err(reason.clone());
         }
         if status.leader.is_none() && raft.role() == RaftRole::Leader {

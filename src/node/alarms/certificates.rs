@@ -5,16 +5,16 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::{Cause, Found, INTERVAL, Watcher};
+use crate::clock;
 use crate::node::Node;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
 use crate::types::WallTime;
-use crate::{clock, host};
 
 impl Node {
     /// Raises and ends the alarm `certificate_expiring` until the node stops.
     pub(crate) fn watch_certificates(&self, tls: NodeTls) {
-        let (board, stopping) = (self.0.alarms.clone(), self.0.stopping.clone());
-        host::spawn(&self.0.background, async move {
+        let (board, stopping) = (self.0.alarms.clone(), self.0.tasks.stopping().clone());
+        self.0.tasks.spawn(async move {
             while !stopping.is_cancelled() {
                 board.update(Watcher::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
                 stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;

@@ -29,7 +29,6 @@ use super::Node;
 use super::kv::quotas::{Filling, QuotaCollector};
 use super::mirrors::MirrorCollector;
 use crate::clock;
-use crate::host;
 use crate::host::files;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
@@ -153,7 +152,7 @@ fn open_access(node: &Node) -> Option<(String, Cause)> {
         action: "give the programs tokens and serve users alone ('quorate auth enable'), as docs/security.md tells",
     };
     let url = node.0.member.client_url.as_str();
-    let is_exposed = node.0.is_exposed.load(std::sync::atomic::Ordering::Relaxed) || !(url.is_empty() || is_local(url));
+    let is_exposed = node.0.auth.is_exposed() || !(url.is_empty() || is_local(url));
     (is_exposed && !node.asks_for_users()).then(|| ("clients".into(), cause()))
 }
 
@@ -210,10 +209,7 @@ impl Node {
             registry.register_collector(Box::new(QuotaCollector::new(self)));
             registry.register_collector(Box::new(MirrorCollector::new(self)));
         });
-        let (board, stopping) = (self.0.alarms.clone(), self.0.stopping.clone());
-        host::spawn(&self.0.background, async move {
-            stopping.run_until_cancelled(look.run(board)).await;
-        });
+        self.0.tasks.spawn_until_stopped(look.run(self.0.alarms.clone()));
     }
 }
 

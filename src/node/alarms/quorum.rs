@@ -95,7 +95,7 @@ impl Group {
     pub(super) fn causes(&mut self, node: &Node, raft: &RaftNode) -> Found {
         let me = raft.id();
         let roster = raft.roster();
-        if node.0.removal.get().is_some() || !roster.members.contains_key(&me) {
+        if node.0.membership.removal().get().is_some() || !roster.members.contains_key(&me) {
             // It is no member any more, or none yet.
             *self.figures.lock() = None;
             *self = Self { figures: Arc::clone(&self.figures), ..Self::default() };

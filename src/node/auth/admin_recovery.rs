@@ -152,8 +152,8 @@ fn next_request(data_dir: &Path) -> Option<(RequestFiles, io::Result<Request>)> 
 impl Node {
     /// Serves the requests of `quorate auth recover` until the node stops. To be called once, after [`Self::start`].
     pub(crate) fn serve_admin_recovery(&self, data_dir: PathBuf) {
-        let (node, stopping) = (self.clone(), self.0.stopping.clone());
-        host::spawn(&self.0.background, async move {
+        let (node, stopping) = (self.clone(), self.0.tasks.stopping().clone());
+        self.0.tasks.spawn(async move {
             while stopping.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
                 let data_dir = data_dir.clone();
                 let Ok(Some((files, request))) = host::blocking(move || next_request(&data_dir)).await else {

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::node::Node;
 use crate::node::request::ReadError;
 use crate::raft::{BarrierError, RaftNode};
@@ -59,7 +58,7 @@ impl Node {
             AuthStatus::Enabled
         } else if raft.enables_auth_after(applied.position) {
             AuthStatus::Unknown(Uncertainty::BeingEnabled)
-        } else if self.0.removal.get().is_some() {
+        } else if self.0.membership.removal().get().is_some() {
             AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.is_auth_confirmed(raft) {
             AuthStatus::Disabled
@@ -74,7 +73,7 @@ impl Node {
     }
 
     fn is_auth_confirmed(&self, raft: &RaftNode) -> bool {
-        *self.0.auth_confirmed.borrow() || raft.staleness().is_some()
+        *self.0.auth.confirmed.borrow() || raft.staleness().is_some()
     }
 
     /// Whether the node's state is more than a replay of history from before it became a member.
@@ -100,7 +99,7 @@ impl Node {
 
     async fn await_auth_status(&self, deadline: Instant) -> AuthStatus {
         let Some(raft) = self.0.raft.get() else { return self.auth_status() };
-        let (mut applied, mut confirmed) = (raft.applied(), self.0.auth_confirmed.subscribe());
+        let (mut applied, mut confirmed) = (raft.applied(), self.0.auth.confirmed.subscribe());
         while matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::BeingEnabled)) {
             tokio::select! {
                 biased;
@@ -160,7 +159,7 @@ impl Node {
 
     /// Confirms the authentication status after the start, then keeps the permissions current until the node stops.
     pub(in crate::node) fn keep_auth_current(&self, raft: &RaftNode) {
-        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
+        let (node, raft) = (self.clone(), raft.clone());
         let work = async move {
             let patience = node.0.timers.leader_silence();
             loop {
@@ -171,7 +170,7 @@ impl Node {
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }
-            node.0.auth_confirmed.send_replace(true);
+            node.0.auth.confirmed.send_replace(true);
             let mut users = raft.users().clone();
             while users.wait_for(crate::state::Users::are_asked).await.is_ok() {
                 if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
@@ -181,6 +180,6 @@ impl Node {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }
         };
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+        self.0.tasks.spawn_until_stopped(work);
     }
 }

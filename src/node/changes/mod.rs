@@ -24,6 +24,7 @@ use self::previous::{Previous, Slot};
 use self::watchers::{Followers, Mark};
 use super::Node;
 use super::request::ReadError;
+use super::tasks::Tasks;
 use crate::host;
 use crate::raft::{AppliedTo, RaftNode};
 use crate::state::{Change, Record, StateReader, VersionedRecord, ViewError};
@@ -221,6 +222,14 @@ impl Drop for Follower {
 }
 
 impl Changes {
+    /// Creates the change feed of a node, and spawns the task that wakes its watchers.
+    pub(super) fn start(tasks: &Tasks, raft: &RaftNode) -> Self {
+        let source = raft.clone();
+        let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone());
+        tasks.spawn_until_stopped(changes.clone().tell());
+        changes
+    }
+
     fn new(
         reader: impl Fn() -> Arc<StateReader> + Send + Sync + 'static,
         applied: watch::Receiver<AppliedTo>,
@@ -434,17 +443,6 @@ impl Node {
     #[must_use]
     pub fn follows_no_more(&self) -> Option<String> {
         self.raft().err()
-    }
-
-    pub(super) fn tell_changes(&self, raft: &RaftNode) {
-        let source = raft.clone();
-        let changes = self
-            .0
-            .changes
-            .get_or_init(|| Changes::new(move || source.reader(), raft.applied(), self.0.background.clone()))
-            .clone();
-        let stopping = self.0.stopping.clone();
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(changes.tell()).await });
     }
 }
 

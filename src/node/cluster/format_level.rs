@@ -7,15 +7,16 @@
 //!
 //! Guarantees: nothing is raised that a member does not know, or that is silent. Leaves out: what a level stands for (`state`).
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::probes::silence;
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::node::Node;
 use crate::node::kv::read::barrier_error;
+use crate::node::lifecycle::bootstrap::FormingDesk;
 use crate::node::request::WriteError;
+use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
 use crate::state::{Level, Operation, Rejection};
 use crate::types::NodeId;
@@ -70,7 +71,7 @@ impl Node {
 
     fn levels_up_to(&self, newest: Level) -> Levels {
         let silence = silence(self.0.timers);
-        self.levels_by(newest, |id| self.0.told.lately(id, silence).map(|said| said.level))
+        self.levels_by(newest, |id| self.0.cluster.probe_replies.lately(id, silence).map(|said| said.level))
     }
 
     fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> Levels {
@@ -123,14 +124,9 @@ impl Node {
     fn note_older(&self, levels: &Levels) -> bool {
         let is_any_older = levels.held_back_by.iter().any(|(_, knows)| knows.is_some());
         if is_any_older {
-            self.0.is_new.store(false, Ordering::Relaxed);
+            self.0.cluster.mark_established();
         }
         is_any_older
-    }
-
-    /// Whether this node has seen the cluster being formed, and the level is still to be raised for it.
-    pub(super) fn is_in_a_new_cluster(&self) -> bool {
-        self.0.is_new.load(Ordering::Relaxed)
     }
 
     /// Raises the level once this node has seen for long enough that all know it, if it leads.
@@ -143,35 +139,35 @@ impl Node {
         let Levels { level, newest, held_back_by } = &levels;
         let (level, newest) = (*level, *newest);
         if level >= newest || self.note_older(&levels) {
-            self.0.is_new.store(false, Ordering::Relaxed);
+            self.0.cluster.mark_established();
             *known_since = None;
             return;
         }
         // One that is silent for a while changes nothing, but all must be there when it counts.
         if held_back_by.is_empty()
-            && (known_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.is_in_a_new_cluster())
+            && (known_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.0.cluster.is_new())
             && raft.leads()
             && let Err(error) = self.raise_level(newest, clock::now() + TIMEOUT).await
         {
             tracing::debug!(%error, "the format level was not raised");
         }
     }
+}
 
-    /// Marks the directory with the level that the state is at, as soon as it is, so that older programs refuse it.
-    pub(in crate::node) fn mark_levels(&self, raft: &RaftNode) {
-        let (desk, mut levels, stopping) = (self.0.desk.clone(), raft.levels(), self.0.stopping.clone());
-        let work = async move {
-            loop {
-                let level = *levels.borrow_and_update();
-                while let Err(error) = desk.mark_level(level) {
-                    tracing::warn!(%error, "can't mark the directory with the format level; it is tried again");
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                if levels.changed().await.is_err() {
-                    return;
-                }
+/// Records the applied format level in the identity file whenever it rises, so that older versions refuse the directory.
+pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, desk: Arc<FormingDesk>) {
+    let mut levels = raft.levels();
+    let work = async move {
+        loop {
+            let level = *levels.borrow_and_update();
+            while let Err(error) = desk.mark_level(level) {
+                tracing::warn!(%error, "can't mark the directory with the format level; it is tried again");
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
-        };
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
-    }
+            if levels.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    tasks.spawn_until_stopped(work);
 }

@@ -26,7 +26,6 @@ use parking_lot::Mutex;
 
 use super::format_level;
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::node::Node;
 use crate::raft::{ClockReading, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
@@ -69,7 +68,7 @@ pub struct Neighbour {
 
 /// How long the log's syncs take, of late.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Syncs(Mutex<Seen>);
+pub(super) struct Syncs(Mutex<Seen>);
 
 #[derive(Debug, Default)]
 struct Seen {
@@ -176,27 +175,24 @@ impl Node {
     /// How long one sync of the log takes on this node, of late; `None` before the first.
     #[must_use]
     pub fn sync_time(&self) -> Option<Duration> {
-        self.0.syncs.mean()
+        self.0.cluster.fsyncs.mean()
     }
 
     /// Asks all others again and again, until the node stops.
-    pub(in crate::node) fn watch_neighbours(&self, raft: &RaftNode, data_dir: PathBuf) {
-        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
-        host::spawn(&self.0.background, async move {
-            stopping.run_until_cancelled(node.ask_again_and_again(&raft, data_dir)).await;
-        });
+    pub(in crate::node) fn spawn_probes(&self, raft: &RaftNode, data_dir: PathBuf) {
+        let (node, raft) = (self.clone(), raft.clone());
+        self.0.tasks.spawn_until_stopped(async move { node.probe_repeatedly(&raft, data_dir).await });
     }
 
-    async fn ask_again_and_again(&self, raft: &RaftNode, data_dir: PathBuf) {
+    async fn probe_repeatedly(&self, raft: &RaftNode, data_dir: PathBuf) {
         let (mut warned, mut known_since) = (false, None);
         for look in 0_u64.. {
-            self.0.syncs.note(raft.syncs());
-            self.0.files.lock().keep(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
-            self.0.room.look(&data_dir);
+            self.0.cluster.fsyncs.note(raft.syncs());
+            self.0.datadir.refresh(raft, &data_dir);
             self.ask_others(raft, clock::now() + self.0.timers.election_min).await;
             warned = self.warn(warned);
             self.raise_in_time(raft, &mut known_since).await;
-            let is_begun = look >= QUICK_LOOKS || !self.is_in_a_new_cluster();
+            let is_begun = look >= QUICK_LOOKS || !self.0.cluster.is_new();
             tokio::time::sleep(if is_begun { INTERVAL } else { format_level::RETRY_PAUSE }).await;
         }
     }
@@ -220,7 +216,7 @@ impl Node {
         });
         raft.clocks().note(&others, readings);
         let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
-        self.0.told.note(&others, &said);
+        self.0.cluster.probe_replies.note(&others, &said);
         said
     }
 

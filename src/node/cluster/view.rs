@@ -76,7 +76,7 @@ pub(in crate::node) struct Other {
 }
 
 /// The last view of the group, and when its round of questions began. The lock is held while members are asked.
-pub(in crate::node) type LastView = tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>;
+pub(super) type LastView = tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>;
 
 /// Answers the questions of other members.
 pub(in crate::node) struct GroupDesk {
@@ -139,7 +139,7 @@ impl Node {
     pub async fn cluster(&self) -> Result<ClusterStatus, String> {
         let raft = self.raft()?;
         let asked_at = clock::now();
-        let mut last = self.0.group.lock().await;
+        let mut last = self.0.cluster.last_view.lock().await;
         // One that began earlier may have passed a member before the change that the caller has seen acknowledged.
         if let Some((_, view)) = last.as_ref().filter(|(began, _)| *began > asked_at) {
             return Ok(view.clone());

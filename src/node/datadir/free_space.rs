@@ -28,7 +28,7 @@ const RESERVE_PART: u64 = 50;
 pub(in crate::node) struct OwnRoom(Arc<AtomicBool>);
 
 impl OwnRoom {
-    pub(in crate::node) fn look(&self, data_dir: &Path) {
+    pub(super) fn look(&self, data_dir: &Path) {
         self.0.store(host::disk_space(data_dir).is_some_and(is_nearly_full), Ordering::Relaxed);
     }
 
@@ -44,15 +44,20 @@ fn is_nearly_full(DiskSpace { free, size }: DiskSpace) -> bool {
 impl Node {
     /// Refuses a transaction that may make the data grow, where too few have room for it.
     pub(in crate::node) fn check_room(&self, raft: &RaftNode, txn: &Txn, is_named: bool) -> Result<(), WriteError> {
-        let own = self.0.room.is_short();
+        let own = self.0.datadir.free_space().is_short();
         // Mostly there is room everywhere, and nothing more to look at.
-        if !own && !self.0.told.is_any_short() {
+        if !own && !self.0.cluster.probe_replies().is_any_short() {
             return Ok(());
         }
         let (roster, silence) = (raft.roster(), silence(self.0.timers));
         // Who is away can't stand in for one that ends.
-        let is_short =
-            |id| if id == raft.id() { own } else { self.0.told.lately(id, silence).is_none_or(|said| said.is_short) };
+        let is_short = |id| {
+            if id == raft.id() {
+                own
+            } else {
+                self.0.cluster.probe_replies().lately(id, silence).is_none_or(|said| said.is_short)
+            }
+        };
         let short: Vec<_> = roster.voters.iter().copied().filter(|id| is_short(*id)).collect();
         // The answer to one that has a name is kept, and a delete has a short one.
         let answers_much = |op: &TxnOp| matches!(op, TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Take { .. });

@@ -3,6 +3,7 @@
 //! The log, the state and the snapshots inside it belong to `raft`.
 
 pub(super) mod advertised;
+pub(super) mod cleanup;
 pub(super) mod directory;
 pub(super) mod free_space;
 pub(super) mod last_members;
@@ -10,3 +11,44 @@ pub(super) mod open_files;
 pub(super) mod quarantine;
 pub(super) mod swap;
 pub(super) mod unlocking;
+
+use std::path::Path;
+
+use parking_lot::Mutex;
+
+use self::directory::DirectoryError;
+use self::free_space::OwnRoom;
+use self::open_files::OpenFiles;
+use crate::raft::RaftNode;
+
+/// What a running node tracks about its data directory.
+pub(super) struct DataDir {
+    /// The corruption found when the directory was opened, until the start has handled it.
+    open_error: Mutex<Option<DirectoryError>>,
+    open_files: Mutex<OpenFiles>,
+    free_space: OwnRoom,
+}
+
+impl DataDir {
+    pub(super) fn new(open_error: Option<DirectoryError>, log_file_bytes: u64) -> Self {
+        Self {
+            open_error: Mutex::new(open_error),
+            open_files: Mutex::new(OpenFiles::new(log_file_bytes)),
+            free_space: OwnRoom::default(),
+        }
+    }
+
+    pub(super) fn take_open_error(&self) -> Option<DirectoryError> {
+        self.open_error.lock().take()
+    }
+
+    pub(super) fn free_space(&self) -> &OwnRoom {
+        &self.free_space
+    }
+
+    /// Adjusts the reserved file descriptors to the log and the membership, and measures the free disk space.
+    pub(super) fn refresh(&self, raft: &RaftNode, path: &Path) {
+        self.open_files.lock().keep(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
+        self.free_space.look(path);
+    }
+}

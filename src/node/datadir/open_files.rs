@@ -43,7 +43,7 @@ impl OpenFiles {
     }
 
     /// Sets aside what a node needs whose log is so large, in a group with so many other members.
-    pub(in crate::node) fn keep(&mut self, log_bytes: u64, others: usize) {
+    pub(super) fn keep(&mut self, log_bytes: u64, others: usize) {
         let log = usize::try_from(log_bytes / self.log_file_bytes.max(1)).unwrap_or(usize::MAX);
         let log = LOG_FILES.max(log.saturating_add(log / LOG_GROWTH_PART));
         let connections = others.max(OTHERS) * CONNECTIONS_PER_MEMBER;

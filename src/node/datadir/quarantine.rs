@@ -84,12 +84,12 @@ pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, Director
 }
 
 /// Removes what is made of the rest from all folders: it takes the room that the node's next life needs.
-pub(in crate::node) fn make_room(dir: &Path) -> Result<(), DirectoryError> {
+pub(super) fn make_room(dir: &Path) -> Result<(), DirectoryError> {
     folders(dir)?.iter().try_for_each(|folder| remove(&folder.join(REBUILT)))
 }
 
 /// Removes what nobody needs once the node stands in its group again: all but the newest folder.
-pub(in crate::node) fn tidy(dir: &Path) -> Result<(), DirectoryError> {
+pub(super) fn tidy(dir: &Path) -> Result<(), DirectoryError> {
     let folders = folders(dir)?;
     folders.iter().rev().skip(1).try_for_each(|folder| remove(folder))
 }

@@ -174,7 +174,7 @@ impl Node {
     /// without it all is kept.
     pub fn keep_history(&self, history: History, held: Held, data_dir: PathBuf) {
         let Some(raft) = self.0.raft.get().cloned() else { return };
-        let (node, stopping) = (self.clone(), self.0.stopping.clone());
+        let node = self.clone();
         let work = async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
@@ -192,7 +192,7 @@ impl Node {
                 }
             }
         };
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+        self.0.tasks.spawn_until_stopped(work);
     }
 }
 

@@ -213,7 +213,7 @@ pub(in crate::node) struct LeaseDesk {
 }
 
 impl LeaseDesk {
-    pub(in crate::node) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
+    pub(super) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
         Self { cluster, raft, book: Arc::default(), reducing_backlog: Arc::default() }
     }
 
@@ -331,7 +331,7 @@ impl Node {
 
     async fn ask_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Result<LeaseTime, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
-        let desk = self.0.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
+        let desk = self.0.kv.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
         if raft.reader().applied().level < Level::LEASES {
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             if raft.reader().applied().level < Level::LEASES {
@@ -365,8 +365,8 @@ impl Node {
     }
 
     /// Ends the leases that have run out, again and again, while this node leads, until it stops.
-    pub(in crate::node) fn end_leases(&self, desk: &LeaseDesk) {
-        let (node, desk, stopping) = (self.clone(), desk.clone(), self.0.stopping.clone());
+    pub(super) fn end_leases(&self, desk: &LeaseDesk) {
+        let (node, desk) = (self.clone(), desk.clone());
         let work = async move {
             let (mut turns, mut looked) = (desk.raft.turns(), clock::now());
             loop {
@@ -389,7 +389,7 @@ impl Node {
                 }
             }
         };
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+        self.0.tasks.spawn_until_stopped(work);
     }
 
     async fn end_now(&self, desk: &LeaseDesk, Ended { leases, term, turn }: Ended) {

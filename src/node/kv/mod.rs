@@ -6,3 +6,37 @@ pub(super) mod quotas;
 pub(super) mod read;
 mod submit;
 mod write;
+
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::Mutex;
+
+use self::leases::LeaseDesk;
+use super::Node;
+use crate::raft::RaftNode;
+use crate::state::ResponseUsage;
+use crate::types::ClusterId;
+
+/// The local, unreplicated state of key-value operations.
+#[derive(Default)]
+pub(super) struct KvState {
+    /// Set once Raft runs.
+    leases: OnceLock<LeaseDesk>,
+    /// Held while the bytes under a prefix are counted.
+    counting: Mutex<()>,
+    /// Each user's stored responses, counted here while the format level has no shares.
+    response_usage: Arc<Mutex<ResponseUsage>>,
+}
+
+impl KvState {
+    /// Creates the lease manager, once Raft runs.
+    pub(super) fn open_leases(&self, cluster: ClusterId, raft: &RaftNode) -> &LeaseDesk {
+        self.leases.get_or_init(|| LeaseDesk::new(cluster, raft.clone()))
+    }
+}
+
+/// Spawns the leader's quota counting and lease expiry. Both propose commands, so they need the node.
+pub(super) fn spawn_tasks(node: &Node, raft: &RaftNode, leases: &LeaseDesk) {
+    node.count_quotas(raft);
+    node.end_leases(leases);
+}

@@ -152,17 +152,17 @@ impl Node {
             ReadError::NotReady(why.into())
         };
         // One at a time: it keeps a disk busy.
-        let _turn = tokio::time::timeout_at(deadline, self.0.counting.lock()).await.map_err(|_| late())?;
+        let _turn = tokio::time::timeout_at(deadline, self.0.kv.counting.lock()).await.map_err(|_| late())?;
         let (consistency, min_revision, at_revision) = (Consistency::Linearizable, None, None);
         let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
         let view = self.read(options).await?.view;
-        let stopping = self.0.stopping.clone();
+        let stopping = self.0.tasks.stopping().clone();
         count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
     }
 
     /// Counts what was there before a quota, again and again, while this node leads, until it stops.
-    pub(in crate::node) fn count_quotas(&self, raft: &RaftNode) {
-        let (node, raft, stopping) = (self.clone(), raft.clone(), self.0.stopping.clone());
+    pub(super) fn count_quotas(&self, raft: &RaftNode) {
+        let (node, raft) = (self.clone(), raft.clone());
         let work = async move {
             let mut declared = raft.quotas();
             loop {
@@ -183,13 +183,13 @@ impl Node {
                 }
             }
         };
-        host::spawn(&self.0.background, async move { stopping.run_until_cancelled(work).await });
+        self.0.tasks.spawn_until_stopped(work);
     }
 
     async fn count_quota(&self, raft: &RaftNode, prefix: Bytes, since: Revision) -> Result<(), WriteError> {
         let bytes = match raft.reader().view_at(since) {
             Ok(view) => {
-                let (raft, stopping) = (raft.clone(), self.0.stopping.clone());
+                let (raft, stopping) = (raft.clone(), self.0.tasks.stopping().clone());
                 let counted = count(view, prefix.clone(), move || !raft.leads() || stopping.is_cancelled()).await;
                 let Some(bytes) = counted.map_err(WriteError::before)? else { return Ok(()) };
                 Some(bytes)

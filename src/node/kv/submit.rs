@@ -78,7 +78,7 @@ impl Node {
             return Ok(());
         }
         let check = async {
-            let mut usage = Arc::clone(&self.0.response_usage).lock_owned().await;
+            let mut usage = Arc::clone(&self.0.kv.response_usage).lock_owned().await;
             // Taken under the lock, so that the count never sees an older view after a newer one.
             let (view, user, now) = (raft.reader().view(), user.to_owned(), clock::wall());
             host::blocking(move || usage.check(&view, &user, now)).await

@@ -12,7 +12,7 @@
 //! (`membership::adding`), and damage that shows while the node runs: that ends it, and its next start comes here.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use prometheus_client::collector::Collector;
@@ -20,14 +20,12 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::start::{NodeConfig, Origin, StartError};
-use crate::host;
 use crate::node::Node;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::quarantine;
+use crate::node::datadir::{cleanup, quarantine};
 use crate::node::membership::{self, Join};
-use crate::raft::RaftNode;
-use crate::types::{ClusterId, Wish};
+use crate::types::ClusterId;
 
 /// How long the group is asked. The others may be starting as well, or electing; whoever starts this node again after it has
 /// ended has it ask on.
@@ -76,50 +74,17 @@ impl Node {
         self.0.desk.give_up(cluster);
         match membership::join(&self.0.desk, &self.0.transport, &ways, Some(PATIENCE)).await {
             Ok(()) => {
-                self.make_room(&config.data_dir);
+                cleanup::remove_quarantined_state(&self.0.tasks, &config.data_dir);
                 Ok(())
             }
             Err(error) => refused(lost, error.to_string()),
         }
     }
 
-    /// Removes what takes the room of this node's next life, at each start: a crash may have come before. Nobody waits for it, as it
-    /// may be large.
-    pub(in crate::node) fn make_room(&self, dir: &Path) {
-        let dir = dir.to_owned();
-        host::spawn(&self.0.background, async move {
-            if let Ok(Err(error)) = host::blocking(move || quarantine::make_room(&dir)).await {
-                tracing::warn!(%error, "the damaged state is still there");
-            }
-        });
-    }
-
     /// What a node with an id asks with that is not known to be a member, one after the other. It may be one, and then stays what it
     /// is; the flags of its first day count only where it never was.
     pub(in crate::node) fn joining(&self, config: &NodeConfig, identity: &Identity) -> Vec<Join> {
         ways(config, way_back(config, Some(identity), None).0)
-    }
-
-    /// Removes what nobody needs of damaged data that lies aside, once this node stands in its group again.
-    pub(super) fn tidy_aside(&self, dir: &Path, raft: &RaftNode) {
-        if !quarantine::folders(dir).is_ok_and(|folders| !folders.is_empty()) {
-            return;
-        }
-        tracing::warn!(dir = %dir.display(), "damaged data lies in damaged-*: look at the disk, then remove it");
-        let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), self.0.stopping.clone());
-        host::spawn(&self.0.background, async move {
-            let mut changes = raft.changes();
-            let stands = || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == Wish::Stay);
-            while !stands() {
-                if stopping.run_until_cancelled(changes.changed()).await.is_none() {
-                    return;
-                }
-            }
-            let tidying = host::blocking(move || quarantine::tidy(&dir));
-            if let Ok(Err(error)) = tidying.await {
-                tracing::warn!(%error, "damaged data of earlier lives is still there");
-            }
-        });
     }
 }
 

@@ -7,30 +7,23 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
-
-use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::bootstrap::{self, FirstMembers, Formed, FormingDesk, FormingError};
 use super::rejoin::AsideCollector;
 use crate::host;
-use crate::node::Node;
 use crate::node::archiving::{ArchiveConfig, Archiving};
+use crate::node::changes::Changes;
+use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::view::GroupDesk;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
-use crate::node::datadir::free_space::OwnRoom;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::quarantine;
-use crate::node::datadir::swap;
-use crate::node::kv::leases::LeaseDesk;
-use crate::node::membership::{self, Join, MemberPolicy, Membership, Removal, follow_own_entry, keep, watch_removal};
-use crate::node::peer_rpc::PeerDesk;
-use crate::raft::{Fatal, LogStore, OpenError, RaftConfig, RaftIdentity, RaftNode};
+use crate::node::datadir::{cleanup, quarantine, swap};
+use crate::node::membership::{self, Join, MemberPolicy};
+use crate::node::{Node, kv};
+use crate::raft::{LogStore, OpenError, RaftConfig, RaftIdentity, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
@@ -156,47 +149,13 @@ impl Node {
         if identity.is_none() && lost.is_none() && config.origin == Origin::Directory && !was_member {
             return Err(StartError::NoIdentity(config.data_dir.clone()));
         }
-        let member = config.member.clone();
-        let desk =
-            Arc::new(FormingDesk::new(member.clone(), config.origin.first_members().cloned(), directory, identity));
+        let first_members = config.origin.first_members().cloned();
+        let desk = Arc::new(FormingDesk::new(config.member.clone(), first_members, directory, identity));
         if lost.is_some() {
             // From the first question on: it must not be taken for a first member that has nothing yet.
             desk.give_up(last.map(|last| last.cluster));
         }
-        let room = OwnRoom::default();
-        // An identity without a log may be what an older program has left.
-        let is_new = AtomicBool::new(desk.identity().is_none());
-        let inner = crate::node::Inner {
-            member,
-            lost: Mutex::new(lost),
-            timers: config.raft.timers,
-            peer_desk: Arc::new(PeerDesk::new(desk.clone(), room.clone())),
-            desk,
-            transport,
-            fatal: Fatal::default(),
-            raft: OnceLock::new(),
-            membership: OnceLock::new(),
-            archiving: OnceLock::new(),
-            alarms: crate::node::alarms::Board::default(),
-            files: Mutex::new(crate::node::OpenFiles::new(config.raft.log.chunk_bytes)),
-            removal: Removal::default(),
-            background: TaskTracker::new(),
-            stopping: CancellationToken::new(),
-            syncs: crate::node::cluster::probes::Syncs::default(),
-            told: crate::node::cluster::probes::Told::default(),
-            room,
-            group: crate::node::cluster::view::LastView::default(),
-            is_new,
-            sources: crate::node::mirrors::SourcesSeen::default(),
-            changes: OnceLock::new(),
-            leases: OnceLock::new(),
-            counting: tokio::sync::Mutex::default(),
-            response_usage: Arc::default(),
-            audit: OnceLock::new(),
-            is_exposed: AtomicBool::new(false),
-            auth_confirmed: crate::watch::Sender::new(false),
-        };
-        Ok(Self::from_inner(Arc::new(inner)))
+        Ok(Self::assemble(config, transport, desk, lost))
     }
 
     /// Forms the cluster if that was not done yet (waiting for the other first members as long as it takes), then starts
@@ -205,7 +164,7 @@ impl Node {
     /// # Errors
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
-        self.make_room(&config.data_dir);
+        cleanup::remove_quarantined_state(&self.0.tasks, &config.data_dir);
         let first = self.settle_identity(config).await?;
         let (identity, raft) = match self.open_raft(config, metrics).await {
             Err(StartError::Raft(error)) if error.is_loss() => {
@@ -232,11 +191,13 @@ impl Node {
             transport: transport.clone(),
             timers: config.raft.timers,
         };
-        let membership = self.0.membership.get_or_init(|| Membership::new(transfers));
+        let membership = self.0.membership.open(transfers);
         let archiving = self.0.archiving.get_or_init(|| self.archiving_of(config, &identity, raft, metrics));
-        let leases = self.0.leases.get_or_init(|| LeaseDesk::new(identity.cluster, raft.clone()));
+        let leases = self.0.kv.open_leases(identity.cluster, raft);
         self.0.peer_desk.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
-        self.0.is_new.fetch_and(!came_later && !initialized, Ordering::Relaxed);
+        if came_later || initialized {
+            self.0.cluster.mark_established();
+        }
         if came_later && !is_member {
             self.go_on_joining(config, &identity, raft);
         } else if !came_later && !initialized {
@@ -247,25 +208,20 @@ impl Node {
                 "this node has an identity, but no entry of the log yet; if nobody takes it in, start it with --join"
             );
         }
-        self.tidy_aside(&config.data_dir, raft);
+        let tasks = &self.0.tasks;
+        cleanup::prune_quarantine(tasks, &config.data_dir, raft);
         metrics.register(|registry| {
             registry.register_collector(Box::new(AsideCollector(config.data_dir.clone())));
         });
-        let (background, stopping) = (&self.0.background, &self.0.stopping);
-        host::spawn(background, keep(membership.clone(), config.policy.clone(), stopping.clone()));
-        let following = follow_own_entry(identity.cluster, raft.clone(), self.0.desk.clone(), stopping.clone());
-        host::spawn(background, following);
-        let (me, removal) = (self.0.member.clone(), self.0.removal.clone());
-        host::spawn(background, watch_removal(membership.clone(), me, removal, stopping.clone()));
-        self.mark_levels(raft);
+        self.0.membership.spawn_tasks(tasks, &config.policy, &self.0.desk);
+        format_level::spawn_level_marker(tasks, raft, self.0.desk.clone());
         self.keep_auth_current(raft);
-        self.count_quotas(raft);
-        self.end_leases(leases);
-        self.tell_changes(raft);
-        self.watch_neighbours(raft, config.data_dir.clone());
+        kv::spawn_tasks(self, raft, leases);
+        self.0.changes.get_or_init(|| Changes::start(tasks, raft));
+        self.spawn_probes(raft, config.data_dir.clone());
         self.watch_alarms(raft, &config.data_dir, metrics);
         let audit = self.0.audit.get().cloned();
-        archiving.spawn((&identity.name, audit), &config.data_dir.join("verify"), background, stopping);
+        archiving.spawn((&identity.name, audit), &config.data_dir.join("verify"), tasks.tracker(), tasks.stopping());
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
     }
@@ -273,7 +229,7 @@ impl Node {
     /// Sees to an identity: the one in the directory, or a new one from the first members or from the group. Returns the first
     /// members if this node is to write the first membership.
     async fn settle_identity(&self, config: &NodeConfig) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
-        let lost = self.0.lost.lock().take();
+        let lost = self.0.datadir.take_open_error();
         if let Some(lost) = lost {
             return self.rejoin(config, lost.into()).await.map(|()| None);
         }
@@ -343,8 +299,8 @@ impl Node {
     fn go_on_joining(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode) {
         let (desk, transport, raft) = (self.0.desk.clone(), self.0.transport.clone(), raft.clone());
         let (removal, stopping, joins) =
-            (self.0.removal.clone(), self.0.stopping.clone(), self.joining(config, identity));
-        host::spawn(&self.0.background, async move {
+            (self.0.membership.removal().clone(), self.0.tasks.stopping().clone(), self.joining(config, identity));
+        self.0.tasks.spawn(async move {
             let is_member = || raft.committed_roster().members.contains_key(&raft.id());
             let asking = async {
                 while !is_member() && removal.get().is_none() {
@@ -390,7 +346,7 @@ impl Node {
         }
         let (desk, raft) = (self.0.desk.clone(), raft.clone());
         // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
-        host::spawn(&self.0.background, async move {
+        self.0.tasks.spawn(async move {
             raft.wait_initialized().await;
             desk.set_initialized(true);
         });

@@ -41,15 +41,9 @@ impl Node {
     pub fn make_known(&self, config: &NodeConfig, here: Whereabouts) {
         let Some(membership) = self.0.membership.get().cloned() else { return };
         let (desk, others) = (self.0.desk.clone(), config.addresses_of_others());
-        let (stopping, looking) = (self.0.stopping.clone(), membership.clone());
-        let addresses = others.clone();
-        host::spawn(&self.0.background, async move {
-            stopping.run_until_cancelled(membership.make_known(&desk, here, &addresses)).await;
-        });
-        let stopping = self.0.stopping.clone();
-        host::spawn(&self.0.background, async move {
-            stopping.run_until_cancelled(looking.look_for_others(&others)).await;
-        });
+        let (looking, addresses) = (membership.clone(), others.clone());
+        self.0.tasks.spawn_until_stopped(async move { membership.make_known(&desk, here, &addresses).await });
+        self.0.tasks.spawn_until_stopped(async move { looking.look_for_others(&others).await });
     }
 }
 

@@ -15,6 +15,7 @@
 mod adding;
 mod address_change;
 mod joining;
+mod local;
 mod own_entry;
 mod plan;
 mod reconciler;
@@ -31,11 +32,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
 pub(super) use self::joining::join;
-pub(super) use self::own_entry::follow_own_entry;
+pub(super) use self::local::LocalMembership;
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
 use self::plan::{Plan, Refusal};
-pub(super) use self::reconciler::keep;
-pub(super) use self::removal::{Removal, watch_removal};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::Node;
 use super::cluster::leader_transfer::Transfers;
@@ -174,7 +173,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub(super) fn new(transfers: Transfers) -> Self {
+    fn new(transfers: Transfers) -> Self {
         Self { transfers, turn: Arc::default(), since: Arc::default(), unreached: Arc::default() }
     }
 

@@ -15,7 +15,7 @@ use crate::raft::RaftNode;
 use crate::types::ClusterId;
 
 /// Follows the membership until `shutdown`.
-pub(in crate::node) async fn follow_own_entry(
+pub(super) async fn follow_own_entry(
     cluster: ClusterId,
     raft: RaftNode,
     desk: Arc<FormingDesk>,

@@ -41,7 +41,7 @@ struct Memory {
 }
 
 /// Keeps the members in order while this node leads, until `shutdown`.
-pub(in crate::node) async fn keep(membership: Membership, policy: MemberPolicy, shutdown: CancellationToken) {
+pub(super) async fn keep(membership: Membership, policy: MemberPolicy, shutdown: CancellationToken) {
     let mut changes = membership.raft().changes();
     let mut memory = None;
     // Not forgotten with the leadership: it may come back at once.

@@ -27,12 +27,7 @@ pub(in crate::node) type Removal = Arc<OnceLock<String>>;
 
 /// Finds out whether this node, which was started as `me`, was taken out, until it was or until `shutdown`; and tells if a leader
 /// does not reach it.
-pub(in crate::node) async fn watch_removal(
-    membership: Membership,
-    me: Member,
-    removal: Removal,
-    shutdown: CancellationToken,
-) {
+pub(super) async fn watch_removal(membership: Membership, me: Member, removal: Removal, shutdown: CancellationToken) {
     let raft = membership.raft().clone();
     let silence = membership.transfers.timers.leader_silence();
     let mut changes = raft.changes();

@@ -47,12 +47,12 @@ pub(super) struct Health {
 impl Node {
     /// Installs the function that runs checks.
     pub(crate) fn set_sync_checker(&self, checker: Checker) {
-        let _ = self.0.sources.health.checker.set(checker);
+        let _ = self.0.mirrors.health.checker.set(checker);
     }
 
     /// Runs a check. A node that runs no syncs has none.
     pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
-        let Some(checker) = self.0.sources.health.checker.get() else { return Ok(()) };
+        let Some(checker) = self.0.mirrors.health.checker.get() else { return Ok(()) };
         let time = deadline.saturating_duration_since(clock::now()).saturating_sub(ANSWER_TIME);
         let checked = tokio::time::timeout(time.max(ANSWER_TIME), checker(self.clone(), check.clone())).await;
         let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
@@ -69,12 +69,12 @@ impl Node {
 
     /// Replaces the list of syncs whose files this node cannot use.
     pub(crate) fn note_sync_file_problems(&self, problems: BTreeMap<String, String>) {
-        *self.0.sources.health.file_problems.lock() = problems;
+        *self.0.mirrors.health.file_problems.lock() = problems;
     }
 
     /// Records why a switchover was rolled back; `None` clears the record.
     pub(crate) fn note_failed_switch(&self, name: &str, reason: Option<String>) {
-        let mut failed = self.0.sources.health.failed_switches.lock();
+        let mut failed = self.0.mirrors.health.failed_switches.lock();
         match reason {
             Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
             None => drop(failed.remove(name)),
@@ -84,7 +84,7 @@ impl Node {
     /// Why this node recently rolled back a switchover.
     pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
         let mirrors = self.mirrors();
-        let mut failed = self.0.sources.health.failed_switches.lock();
+        let mut failed = self.0.mirrors.health.failed_switches.lock();
         failed.retain(|name, (at, _)| at.elapsed() < FAILURE_REPORTED_FOR && mirrors.get(name).is_some());
         failed.get(name).map(|(_, reason)| reason.clone())
     }
@@ -101,7 +101,7 @@ pub(in crate::node) fn causes(node: &Node) -> Found {
         if let Some(trouble) = node.source_seen(name).and_then(|seen| seen.trouble) {
             raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
         }
-        if let Some(problem) = node.0.sources.health.file_problems.lock().get(name) {
+        if let Some(problem) = node.0.mirrors.health.file_problems.lock().get(name) {
             let action = "copy the sync's files from another member to this node's sync-files directory (--sync-files)";
             raise("sync_files_missing", &format!("the sync would stop if this node became leader: {problem}"), action);
         }

@@ -213,12 +213,12 @@ impl Node {
     /// What is known here of the source of a mirror; `None` if another node brings it further.
     #[must_use]
     pub fn source_seen(&self, mirror: &str) -> Option<SourceSeen> {
-        self.leads().then(|| self.0.sources.by_name.lock().get(mirror).cloned()).flatten()
+        self.leads().then(|| self.0.mirrors.by_name.lock().get(mirror).cloned()).flatten()
     }
 
     /// Takes note of the source of a mirror; `None` once another node brings it further.
     pub fn note_source(&self, mirror: &str, seen: Option<SourceSeen>) {
-        let mut sources = self.0.sources.by_name.lock();
+        let mut sources = self.0.mirrors.by_name.lock();
         match seen {
             Some(seen) => drop(sources.insert(mirror.to_owned(), seen)),
             None => drop(sources.remove(mirror)),

@@ -1,0 +1,41 @@
+//! Background tasks that remove quarantined data once it is no longer needed.
+
+use std::path::Path;
+
+use super::quarantine;
+use crate::host;
+use crate::node::tasks::Tasks;
+use crate::raft::RaftNode;
+use crate::types::Wish;
+
+/// Frees the disk space of quarantined state. Runs at every start, because a crash may have interrupted it. Nothing waits for it,
+/// because the state may be large.
+pub(in crate::node) fn remove_quarantined_state(tasks: &Tasks, dir: &Path) {
+    let dir = dir.to_owned();
+    tasks.spawn(async move {
+        if let Ok(Err(error)) = host::blocking(move || quarantine::make_room(&dir)).await {
+            tracing::warn!(%error, "the damaged state is still there");
+        }
+    });
+}
+
+/// Removes all quarantine folders but the newest, once this node is a full member again.
+pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNode) {
+    if !quarantine::folders(dir).is_ok_and(|folders| !folders.is_empty()) {
+        return;
+    }
+    tracing::warn!(dir = %dir.display(), "damaged data lies in damaged-*: look at the disk, then remove it");
+    let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), tasks.stopping().clone());
+    tasks.spawn(async move {
+        let mut changes = raft.changes();
+        let is_member = || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == Wish::Stay);
+        while !is_member() {
+            if stopping.run_until_cancelled(changes.changed()).await.is_none() {
+                return;
+            }
+        }
+        if let Ok(Err(error)) = host::blocking(move || quarantine::tidy(&dir)).await {
+            tracing::warn!(%error, "damaged data of earlier lives is still there");
+        }
+    });
+}

@@ -26,34 +26,43 @@ pub use archiving::{
     DrillOrder, Full, OffsiteRule, PlaceStatus, Proofs, Tried, Trouble,
 };
 pub(crate) use auth::admin_recovery;
-pub use changes::{Follower, Found, KeyChange, Lost, Wanted};
+pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub use cluster::format_level::Levels;
-pub use cluster::leader_transfer::{Moved, TransferError};
-pub use cluster::probes::{Neighbour, advised_rtt};
-pub use datadir::advertised::{Said, Whereabouts};
+pub use cluster::leader_transfer::{TransferError, TransferOutcome};
+pub use cluster::probes::{PeerLatency, advised_rtt};
+pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, DirectoryError, Identity};
 pub use datadir::open_files::OpenFiles;
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
-pub use kv::compaction::{Held, History};
+pub use kv::compaction::{History, MirrorRetention};
 pub use kv::leases::LeaseTime;
-pub use lifecycle::bootstrap::{FirstMembers, FormingError};
+pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::recover::{
-    Founding, NewCluster, Opened, RecoverError, RecoverError as RefoundingError, Survivor, Unfinished,
+    NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor, Unfinished,
 };
-pub use lifecycle::restore::{BuildMemory, Emptied, Restorable, RestoreError, Restored, state_at};
+pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, Restored, state_at};
 pub use lifecycle::start::{NodeConfig, Origin, StartError};
 pub use membership::{
-    Change, ChangeOptions, Changed, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef, NewMember,
-    Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
+    Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,
+    NewMember, Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
 };
-pub use mirrors::SourceSeen;
+pub use mirrors::SourceStatus;
 pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
 
-use self::lifecycle::bootstrap::FormingDesk;
-use self::peer_rpc::PeerDesk;
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{
+    AdvertisedAddress as Said, AdvertisedLocation as Whereabouts, BootstrapError as FormingError, ChangeBatch as Found,
+    ChangeOutcome as Changed, MirrorRetention as Held, PeerLatency as Neighbour, RecoverOptions as Founding,
+    RecoverySource as Opened, RestoreDirectory as Emptied, SourceStatus as SourceSeen, TransferOutcome as Moved,
+    WatchError as Lost, WatchSpec as Wanted, Watcher as Follower,
+};
+
+use self::lifecycle::bootstrap::LocalIdentity;
+use self::peer_rpc::PeerRouter;
 use self::tasks::Tasks;
 use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
@@ -75,8 +84,8 @@ pub struct Node(
 struct Inner {
     member: Member,
     timers: Timers,
-    desk: Arc<FormingDesk>,
-    peer_desk: Arc<PeerDesk>,
+    local: Arc<LocalIdentity>,
+    peer_router: Arc<PeerRouter>,
     transport: Arc<dyn Transport>,
     fatal: Fatal,
     raft: OnceLock<RaftNode>,
@@ -86,7 +95,7 @@ struct Inner {
     alarms: alarms::Board,
     datadir: datadir::DataDir,
     cluster: cluster::ClusterMonitor,
-    mirrors: mirrors::SourcesSeen,
+    mirrors: mirrors::MirrorState,
     changes: OnceLock<changes::Changes>,
     kv: kv::KvState,
     auth: auth::AuthState,
@@ -98,17 +107,17 @@ impl Node {
     fn assemble(
         config: &NodeConfig,
         transport: Arc<dyn Transport>,
-        desk: Arc<FormingDesk>,
+        local: Arc<LocalIdentity>,
         open_error: Option<DirectoryError>,
     ) -> Self {
         let datadir = datadir::DataDir::new(open_error, config.raft.log.chunk_bytes);
         // An identity without a log may have been left by an older version, so only a node without identity counts as new.
-        let cluster = cluster::ClusterMonitor::new(desk.identity().is_none());
+        let cluster = cluster::ClusterMonitor::new(local.identity().is_none());
         Self::from_inner(Arc::new(Inner {
             member: config.member.clone(),
             timers: config.raft.timers,
-            peer_desk: Arc::new(PeerDesk::new(desk.clone(), datadir.free_space().clone())),
-            desk,
+            peer_router: Arc::new(PeerRouter::new(local.clone(), datadir.free_space().clone())),
+            local,
             transport,
             fatal: Fatal::default(),
             raft: OnceLock::new(),
@@ -118,7 +127,7 @@ impl Node {
             alarms: alarms::Board::default(),
             datadir,
             cluster,
-            mirrors: mirrors::SourcesSeen::default(),
+            mirrors: mirrors::MirrorState::default(),
             changes: OnceLock::new(),
             kv: kv::KvState::default(),
             auth: auth::AuthState::new(),
@@ -146,9 +155,9 @@ impl Node {
         if let Some(why) = self.0.membership.removal().get() {
             return Err(why.clone());
         }
-        self.0.raft.get().ok_or_else(|| match self.0.desk.identity() {
+        self.0.raft.get().ok_or_else(|| match self.0.local.identity() {
             Some(_) => "it is starting".into(),
-            None if self.0.desk.has_given_up() => {
+            None if self.0.local.has_given_up() => {
                 "what it had is damaged or gone, and it asks to be taken in anew; its log tells more".into()
             }
             None => "the cluster is not formed yet".into(),
@@ -169,7 +178,7 @@ impl Node {
     /// Answers the calls of other members, from the first moment on.
     #[must_use]
     pub fn peer_handler(&self) -> Arc<dyn PeerHandler> {
-        self.0.peer_desk.clone()
+        self.0.peer_router.clone()
     }
 
     /// Whether linearizable reads can be served, proven now by a read barrier.

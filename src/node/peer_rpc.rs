@@ -1,7 +1,7 @@
 //! Where calls of other members arrive: forming messages from the first moment on, Raft's once it runs.
 //!
 //! The first byte tells them apart: Raft's messages begin with their format version, which stays below 128, forming
-//! messages with [`FORMING`], questions about the group with [`GROUP`], orders to hand over with [`TRANSFER`], to change
+//! messages with [`BOOTSTRAP`], questions about the group with [`GROUP`], orders to hand over with [`TRANSFER`], to change
 //! the members with [`MEMBERSHIP`], news of off-site copies with [`ARCHIVE`], questions about leases with [`LEASE`], news of
 //! a compaction with [`COMPACTED`].
 //!
@@ -17,51 +17,51 @@ use bytes::Bytes;
 use super::archiving::{ARCHIVE, Archiving};
 use super::cluster::leader_transfer::TRANSFER;
 use super::cluster::probes::{self, ECHO};
-use super::cluster::view::{GROUP, GroupDesk};
-use super::datadir::free_space::OwnRoom;
-use super::kv::compaction::{COMPACTED, Commanded};
-use super::kv::leases::{LEASE, LeaseDesk};
-use super::lifecycle::bootstrap::{FORMING, FormingDesk};
+use super::cluster::view::{GROUP, ViewHandler};
+use super::datadir::free_space::FreeSpace;
+use super::kv::compaction::{COMPACTED, ManualCompaction};
+use super::kv::leases::{LEASE, LeaseManager};
+use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
 use super::membership::{self, MEMBERSHIP, Membership};
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
 /// Who answers once Raft runs.
 struct Running {
     raft: Arc<dyn PeerHandler>,
-    group: GroupDesk,
+    group: ViewHandler,
     membership: Membership,
     archiving: Archiving,
-    leases: LeaseDesk,
+    leases: LeaseManager,
 }
 
 /// Answers other members.
-pub(super) struct PeerDesk {
-    forming: Arc<FormingDesk>,
-    room: OwnRoom,
+pub(super) struct PeerRouter {
+    forming: Arc<LocalIdentity>,
+    room: FreeSpace,
     raft: OnceLock<Running>,
-    pub(super) commanded: Commanded,
+    pub(super) commanded: ManualCompaction,
 }
 
-impl PeerDesk {
-    pub(super) fn new(forming: Arc<FormingDesk>, room: OwnRoom) -> Self {
-        Self { forming, room, raft: OnceLock::new(), commanded: Commanded::default() }
+impl PeerRouter {
+    pub(super) fn new(forming: Arc<LocalIdentity>, room: FreeSpace) -> Self {
+        Self { forming, room, raft: OnceLock::new(), commanded: ManualCompaction::default() }
     }
 
     /// From now on Raft's messages, questions about the group and orders are answered, too.
     pub(super) fn open(
         &self,
         raft: Arc<dyn PeerHandler>,
-        group: GroupDesk,
+        group: ViewHandler,
         membership: Membership,
         archiving: Archiving,
-        leases: LeaseDesk,
+        leases: LeaseManager,
     ) {
         // Opened once, at the end of the start.
         let _ = self.raft.set(Running { raft, group, membership, archiving, leases });
     }
 }
 
-impl PeerHandler for PeerDesk {
+impl PeerHandler for PeerRouter {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         self.pass_on(None, channel, request)
     }
@@ -77,11 +77,11 @@ impl PeerHandler for PeerDesk {
     }
 }
 
-impl PeerDesk {
+impl PeerRouter {
     /// Hands a request to whom it is for. `caller` is the name in the caller's certificate, if it has one.
     fn pass_on(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         match (request.first(), self.raft.get()) {
-            (Some(&FORMING), _) => {
+            (Some(&BOOTSTRAP), _) => {
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
                 let answer = self.forming.handle(&request);
                 Box::pin(std::future::ready(answer))

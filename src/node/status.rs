@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Node;
 use super::alarms::Alarm;
 use super::cluster::format_level::Levels;
-use super::cluster::probes::Neighbour;
+use super::cluster::probes::PeerLatency;
 use crate::clock;
 use crate::raft::SnapshotHandle;
 use crate::raft::{RaftNode, RaftRole, RaftStatus};
@@ -76,7 +76,7 @@ pub struct NodeStatus {
     /// The round-trip time that they were made for, in milliseconds.
     pub timers_rtt_ms: u64,
     /// The other members, and how far away they are.
-    pub neighbours: Vec<Neighbour>,
+    pub neighbours: Vec<PeerLatency>,
     /// How long one sync of the log takes, of late.
     pub sync_time: Option<Duration>,
     /// The wall clock here.
@@ -183,7 +183,7 @@ impl Node {
     fn status_with(&self, sizes: fn(&RaftNode) -> Sizes) -> NodeStatus {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let timers = self.0.timers;
-        let identity = self.0.desk.identity();
+        let identity = self.0.local.identity();
         let mut status = NodeStatus {
             id: identity.as_ref().map_or(NodeId::ZERO, |identity| identity.id),
             cluster_id: identity.as_ref().map_or(ClusterId::ZERO, |identity| identity.cluster),

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{Cause, Found, INTERVAL, Watcher};
+use super::{AlarmSource, Cause, Causes, INTERVAL};
 use crate::clock;
 use crate::node::Node;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
@@ -16,16 +16,16 @@ impl Node {
         let (board, stopping) = (self.0.alarms.clone(), self.0.tasks.stopping().clone());
         self.0.tasks.spawn(async move {
             while !stopping.is_cancelled() {
-                board.update(Watcher::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
+                board.update(AlarmSource::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
                 stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
             }
         });
     }
 }
 
-fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Found {
+fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Causes {
     if !expiry.is_soon(now) {
-        return Found::new();
+        return Causes::new();
     }
     let (subject, file) = match expiry.link {
         ChainLink::Node => ("node", &files.certificate),

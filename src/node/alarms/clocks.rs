@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use super::{Cause, Found};
+use super::{Cause, Causes};
 use crate::raft::{ClockError, RaftNode};
 
-pub(super) fn causes(raft: &RaftNode) -> Found {
-    let Some(error) = raft.clocks().own_error() else { return Found::new() };
+pub(super) fn causes(raft: &RaftNode) -> Causes {
+    let Some(error) = raft.clocks().own_error() else { return Causes::new() };
     let name = raft.roster().members.remove(&raft.id()).map_or_else(|| raft.id().to_string(), |member| member.name);
     vec![(name, differs(error))]
 }

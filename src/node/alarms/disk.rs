@@ -11,7 +11,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-use super::{Cause, Found};
+use super::{Cause, Causes};
 use crate::host::{self, DiskSpace};
 
 /// An alarm that stands while less than so much of the disk is free.
@@ -51,11 +51,11 @@ impl Disk {
         Self { data_dir: data_dir.to_owned(), level: None }
     }
 
-    pub(super) fn figures(&self) -> impl Collector + use<> {
+    pub(super) fn metrics(&self) -> impl Collector + use<> {
         DiskCollector(self.data_dir.clone())
     }
 
-    pub(super) fn causes(&mut self) -> Found {
+    pub(super) fn causes(&mut self) -> Causes {
         let space = host::disk_space(&self.data_dir);
         let cause = space.and_then(|space| self.judge(space));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()

@@ -1,7 +1,7 @@
 //! What an operator should look at on this node, and since when.
 //!
 //! Whoever looks tells all that it finds, again and again, and what it does not find any more is over. Backups are looked at
-//! by `archiving`, everything else by [`Look`]: a new alarm is a function that returns its causes, and a line there.
+//! by `archiving`, everything else by [`AlarmChecks`]: a new alarm is a function that returns its causes, and a line there.
 //!
 //! Guarantees: an alarm stands as long as its cause does, under one name, with the time at which it began, and says what to
 //! do; the log tells once that it is raised and once that it is over. Leaves out: telling others (`archiving`, `api`).
@@ -24,9 +24,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 
 use self::disk::Disk;
-use self::quorum::Group;
+use self::quorum::QuorumAlarms;
 use super::Node;
-use super::kv::quotas::{Filling, QuotaCollector};
+use super::kv::quotas::{QuotaAlarms, QuotaCollector};
 use super::mirrors::MirrorCollector;
 use crate::clock;
 use crate::host::files;
@@ -34,7 +34,10 @@ use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::types::WallTime;
 
-/// How often is looked.
+// The names that `archiving` uses.
+pub(super) use self::{AlarmSource as Watcher, Causes as Found};
+
+/// How often the alarms are evaluated.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Something that an operator should look at.
@@ -63,12 +66,12 @@ pub(super) struct Cause {
 }
 
 /// What was found, each with what it is about.
-pub(super) type Found = Vec<(String, Cause)>;
+pub(super) type Causes = Vec<(String, Cause)>;
 
 /// Who looks: what one does not find may well be found by another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Watcher {
-    /// [`Look`].
+pub(super) enum AlarmSource {
+    /// [`AlarmChecks`].
     Node,
     /// `archiving`.
     Backups,
@@ -77,18 +80,18 @@ pub(super) enum Watcher {
 }
 
 /// The alarms of one watcher, by name and subject.
-type Standing = BTreeMap<(&'static str, String), Alarm>;
+type ActiveAlarms = BTreeMap<(&'static str, String), Alarm>;
 
 /// The alarms of this node. Clones are the same.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Board(Arc<Mutex<BTreeMap<Watcher, Standing>>>);
+pub(super) struct Board(Arc<Mutex<BTreeMap<AlarmSource, ActiveAlarms>>>);
 
 impl Board {
     /// Takes note of all that a watcher finds now.
-    pub(super) fn update(&self, watcher: Watcher, found: Found) {
+    pub(super) fn update(&self, source: AlarmSource, found: Causes) {
         let mut board = self.0.lock();
-        let before = board.entry(watcher).or_default();
-        let mut now = Standing::new();
+        let before = board.entry(source).or_default();
+        let mut now = ActiveAlarms::new();
         for (subject, cause) in found {
             let key = (cause.name, subject.clone());
             let since = before.get(&key).map(|before| before.since).or(cause.since).unwrap_or_else(clock::wall);
@@ -110,17 +113,17 @@ impl Board {
 }
 
 /// What is looked at beside backups.
-struct Look {
+struct AlarmChecks {
     node: Node,
     raft: RaftNode,
-    group: Group,
+    group: QuorumAlarms,
     disk: Disk,
-    quotas: Filling,
+    quotas: QuotaAlarms,
 }
 
-impl Look {
+impl AlarmChecks {
     /// All that is found now.
-    fn causes(&mut self) -> Found {
+    fn causes(&mut self) -> Causes {
         let mut found = self.group.causes(&self.node, &self.raft);
         found.extend(self.disk.causes());
         found.extend(self.quotas.causes(&self.raft));
@@ -135,7 +138,7 @@ impl Look {
     /// Looks again and again.
     async fn run(mut self, board: Board) {
         loop {
-            board.update(Watcher::Node, self.causes());
+            board.update(AlarmSource::Node, self.causes());
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -200,12 +203,12 @@ impl Node {
 
     /// Raises and ends alarms until the node stops.
     pub(super) fn watch_alarms(&self, raft: &RaftNode, data_dir: &Path, metrics: &Metrics) {
-        let (node, raft, quotas) = (self.clone(), raft.clone(), Filling::default());
-        let look = Look { node, raft, group: Group::default(), disk: Disk::new(data_dir), quotas };
+        let (node, raft, quotas) = (self.clone(), raft.clone(), QuotaAlarms::default());
+        let look = AlarmChecks { node, raft, group: QuorumAlarms::default(), disk: Disk::new(data_dir), quotas };
         metrics.register(|registry| {
             registry.register_collector(Box::new(AlarmCollector(self.0.alarms.clone())));
-            registry.register_collector(Box::new(look.group.figures()));
-            registry.register_collector(Box::new(look.disk.figures()));
+            registry.register_collector(Box::new(look.group.metrics()));
+            registry.register_collector(Box::new(look.disk.metrics()));
             registry.register_collector(Box::new(QuotaCollector::new(self)));
             registry.register_collector(Box::new(MirrorCollector::new(self)));
         });
@@ -241,10 +244,10 @@ mod tests {
     fn an_alarm_keeps_the_time_at_which_it_began_and_ends_with_its_cause() {
         let (board, began) = (Board::default(), WallTime::new(7));
         let standing = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
-        board.update(Watcher::Node, vec![cause("a", Some(began))]);
-        board.update(Watcher::Node, vec![cause("a", Some(WallTime::new(9)))]);
+        board.update(AlarmSource::Node, vec![cause("a", Some(began))]);
+        board.update(AlarmSource::Node, vec![cause("a", Some(WallTime::new(9)))]);
         assert_eq!(standing(), [("a".to_owned(), began)]);
-        board.update(Watcher::Node, Vec::new());
+        board.update(AlarmSource::Node, Vec::new());
         assert_eq!(standing(), []);
     }
 
@@ -261,9 +264,9 @@ mod tests {
     #[test]
     fn what_one_watcher_does_not_find_another_still_does() {
         let board = Board::default();
-        board.update(Watcher::Backups, vec![cause("b", None)]);
-        board.update(Watcher::Node, vec![cause("a", None)]);
-        board.update(Watcher::Node, Vec::new());
+        board.update(AlarmSource::Backups, vec![cause("b", None)]);
+        board.update(AlarmSource::Node, vec![cause("a", None)]);
+        board.update(AlarmSource::Node, Vec::new());
         assert_eq!(board.all().into_iter().map(|alarm| alarm.name).collect::<Vec<_>>(), ["b"]);
     }
 }

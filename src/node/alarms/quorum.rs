@@ -16,7 +16,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::{Cause, Found, Node};
+use super::{Cause, Causes, Node};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes;
 use crate::raft::{Forgetful, RaftNode, Roster};
@@ -71,35 +71,35 @@ impl View {
 
 /// The group as this node has seen it so far.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct QuorumAlarms {
     silent: BTreeMap<NodeId, Since>,
     leaderless: Option<Since>,
     /// Since when enough voters answer for a quorum.
     quorate: Option<Since>,
-    figures: Arc<Mutex<Option<Figures>>>,
+    metrics: Arc<Mutex<Option<QuorumMetrics>>>,
 }
 
 /// What was seen last, for whoever asks for figures.
 #[derive(Debug)]
-struct Figures {
+struct QuorumMetrics {
     /// The members by name, and whether each is reachable.
     members: BTreeMap<String, bool>,
     has_quorum: bool,
 }
 
-impl Group {
-    pub(super) fn figures(&self) -> impl Collector + use<> {
-        GroupCollector(Arc::clone(&self.figures))
+impl QuorumAlarms {
+    pub(super) fn metrics(&self) -> impl Collector + use<> {
+        QuorumCollector(Arc::clone(&self.metrics))
     }
 
-    pub(super) fn causes(&mut self, node: &Node, raft: &RaftNode) -> Found {
+    pub(super) fn causes(&mut self, node: &Node, raft: &RaftNode) -> Causes {
         let me = raft.id();
         let roster = raft.roster();
         if node.0.membership.removal().get().is_some() || !roster.members.contains_key(&me) {
             // It is no member any more, or none yet.
-            *self.figures.lock() = None;
-            *self = Self { figures: Arc::clone(&self.figures), ..Self::default() };
-            return Found::new();
+            *self.metrics.lock() = None;
+            *self = Self { metrics: Arc::clone(&self.metrics), ..Self::default() };
+            return Causes::new();
         }
         let answering = node.neighbours().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
         let reachable = answering.chain([me]).collect();
@@ -111,7 +111,7 @@ impl Group {
     }
 
     /// What a view gives cause for, where there may be no leader for as long as `patience`.
-    fn judge(&mut self, view: &View, patience: Duration) -> Found {
+    fn judge(&mut self, view: &View, patience: Duration) -> Causes {
         let others = view.roster.members.keys().filter(|id| **id != view.me);
         let missing: BTreeSet<NodeId> = others.copied().filter(|id| !view.reachable.contains(id)).collect();
         self.silent.retain(|id, _| missing.contains(id));
@@ -121,7 +121,7 @@ impl Group {
         let members = view.roster.members.iter();
         let members = members.map(|(id, member)| (member.name.clone(), view.reachable.contains(id))).collect();
         let has_quorum = view.has_quorum();
-        *self.figures.lock() = Some(Figures { members, has_quorum });
+        *self.metrics.lock() = Some(QuorumMetrics { members, has_quorum });
         self.quorate = has_quorum.then(|| self.quorate.unwrap_or_else(Since::now));
         if view.leader.is_none() {
             let Since(begun, since) = *self.leaderless.get_or_insert_with(Since::now);
@@ -186,21 +186,21 @@ fn forgot(one: &Forgetful) -> Cause {
 
 /// Tells at each scrape what was seen last; nothing before that.
 #[derive(Debug)]
-struct GroupCollector(Arc<Mutex<Option<Figures>>>);
+struct QuorumCollector(Arc<Mutex<Option<QuorumMetrics>>>);
 
-impl Collector for GroupCollector {
+impl Collector for QuorumCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let figures = self.0.lock();
+        let metrics = self.0.lock();
         let gauge = |is: bool| ConstGauge::new(i64::from(is));
         let of_type = gauge(false).metric_type();
         let help = "Whether enough voters answer this node for a quorum";
         let quorum = encoder.encode_descriptor("raft_has_quorum", help, None, of_type)?;
-        if let Some(figures) = &*figures {
-            gauge(figures.has_quorum).encode(quorum)?;
+        if let Some(metrics) = &*metrics {
+            gauge(metrics.has_quorum).encode(quorum)?;
         }
         let help = "Whether a member has answered this node lately";
         let mut family = encoder.encode_descriptor("member_reachable", help, None, of_type)?;
-        for (member, reachable) in figures.iter().flat_map(|figures| &figures.members) {
+        for (member, reachable) in metrics.iter().flat_map(|metrics| &metrics.members) {
             gauge(*reachable).encode(family.encode_family(&[("member", member.as_str())])?)?;
         }
         Ok(())
@@ -230,14 +230,14 @@ mod tests {
         View { me: ID[0], roster, reachable: reachable.iter().copied().collect(), leader }
     }
 
-    fn told(group: &mut Group, view: &View) -> Vec<(String, &'static str)> {
+    fn told(group: &mut QuorumAlarms, view: &View) -> Vec<(String, &'static str)> {
         let found = group.judge(view, PATIENCE);
         found.into_iter().map(|(subject, cause)| (subject, cause.name)).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_member_is_missed_by_the_leader_once_it_was_gone_for_longer_than_a_restart() {
-        let (mut leader, mut follower) = (Group::default(), Group::default());
+        let (mut leader, mut follower) = (QuorumAlarms::default(), QuorumAlarms::default());
         let (whole, without) = (view(&ID, Some(ID[0])), view(&ID[..2], Some(ID[0])));
         let led = view(&ID[..2], Some(ID[1]));
         assert_eq!(told(&mut leader, &without), []);
@@ -253,7 +253,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_quorum_that_is_lost_is_told_soon_with_who_is_missing_and_an_election_is_not() {
-        let mut group = Group::default();
+        let mut group = QuorumAlarms::default();
         let alone = view(&ID[..1], None);
         assert_eq!(told(&mut group, &alone), []);
         tokio::time::advance(PATIENCE).await;

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use self::previous::{Previous, Slot};
-use self::watchers::{Followers, Mark};
+use self::watchers::{Wakeup, WatcherIndex};
 use super::Node;
 use super::request::ReadError;
 use super::tasks::Tasks;
@@ -66,7 +66,7 @@ impl KeyChange {
 
 /// All changes behind a revision, up to another one.
 #[derive(Debug)]
-struct Stretch {
+struct Segment {
     behind: Revision,
     to: Revision,
     changes: Vec<KeyChange>,
@@ -77,42 +77,42 @@ struct Stretch {
 
 /// Stretches that were read, by where they begin.
 #[derive(Debug, Default)]
-struct Shelf {
-    stretches: BTreeMap<Revision, Arc<Stretch>>,
+struct SegmentCache {
+    segments: BTreeMap<Revision, Arc<Segment>>,
     bytes: usize,
 }
 
-impl Shelf {
+impl SegmentCache {
     /// The one that has what follows a revision.
-    fn find(&self, behind: Revision) -> Option<Arc<Stretch>> {
-        let (_, stretch) = self.stretches.range(..=behind).next_back()?;
-        (stretch.to > behind).then(|| Arc::clone(stretch))
+    fn find(&self, behind: Revision) -> Option<Arc<Segment>> {
+        let (_, segment) = self.segments.range(..=behind).next_back()?;
+        (segment.to > behind).then(|| Arc::clone(segment))
     }
 
     /// Those who follow go forwards: the oldest makes room, but never what is put.
-    fn put(&mut self, stretch: Arc<Stretch>) {
-        self.bytes += stretch.bytes;
-        let at = stretch.behind;
-        if let Some(replaced) = self.stretches.insert(at, stretch) {
+    fn put(&mut self, segment: Arc<Segment>) {
+        self.bytes += segment.bytes;
+        let at = segment.behind;
+        if let Some(replaced) = self.segments.insert(at, segment) {
             self.bytes -= replaced.bytes;
         }
-        while self.bytes > KEPT_BYTES && self.stretches.len() > 1 {
-            let is_first = self.stretches.first_key_value().is_some_and(|(first, _)| *first == at);
-            let gone = if is_first { self.stretches.pop_last() } else { self.stretches.pop_first() };
+        while self.bytes > KEPT_BYTES && self.segments.len() > 1 {
+            let is_first = self.segments.first_key_value().is_some_and(|(first, _)| *first == at);
+            let gone = if is_first { self.segments.pop_last() } else { self.segments.pop_first() };
             self.bytes -= gone.map_or(0, |(_, gone)| gone.bytes);
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct Dispatch {
     /// Up to which revision followers were told of changes.
     to: Revision,
-    followers: Followers,
+    watchers: WatcherIndex,
     /// Those of the watchers that want previous values.
-    wanting_previous: Followers,
-    newest: Shelf,
-    older: Shelf,
+    wanting_previous: WatcherIndex,
+    newest: SegmentCache,
+    older: SegmentCache,
 }
 
 /// The changes of this node. Cheap to clone.
@@ -123,7 +123,7 @@ struct Inner {
     /// Gives the state: another one where it was replaced by a snapshot.
     reader: Box<dyn Fn() -> Arc<StateReader> + Send + Sync>,
     applied: watch::Receiver<AppliedTo>,
-    told: Mutex<Told>,
+    dispatch: Mutex<Dispatch>,
     /// Somebody has begun to follow.
     began: Notify,
     /// Held while older changes are read: others who stand there wait, and find them read.
@@ -134,7 +134,7 @@ struct Inner {
 
 /// Why a follower is given nothing more.
 #[derive(Debug, thiserror::Error)]
-pub enum Lost {
+pub enum WatchError {
     /// What follows was given up.
     #[error("the changes up to revision {oldest} were given up")]
     Compacted {
@@ -148,7 +148,7 @@ pub enum Lost {
 
 /// Which changes are wanted.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct WatchSpec {
     /// Of which keys.
     pub selector: Selector,
     /// Behind which revision.
@@ -161,23 +161,23 @@ pub struct Wanted {
 
 /// Changes that a follower is given: whole revisions, in order.
 #[derive(Debug)]
-pub struct Found {
-    stretch: Arc<Stretch>,
-    places: Vec<u32>,
+pub struct ChangeBatch {
+    segment: Arc<Segment>,
+    positions: Vec<u32>,
     /// How many there are in the stretch.
     all: usize,
     /// What was there before each of them, if that was asked for.
     previous: Vec<Previous>,
 }
 
-impl Found {
+impl ChangeBatch {
     /// The changes, each with what the key was before: `None` if it was absent, was not asked for, or is missing
     /// ([`Self::is_previous_missing`]).
     pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
-        let change = |(at, place): (usize, &u32)| {
-            (&self.stretch.changes[*place as usize], self.previous.get(at).and_then(Previous::record))
+        let change = |(at, position): (usize, &u32)| {
+            (&self.segment.changes[*position as usize], self.previous.get(at).and_then(Previous::record))
         };
-        self.places.iter().enumerate().map(change)
+        self.positions.iter().enumerate().map(change)
     }
 
     /// What keys and values take, in bytes.
@@ -197,10 +197,10 @@ impl Found {
 }
 
 /// Somebody who follows changes.
-pub struct Follower {
+pub struct Watcher {
     changes: Changes,
-    wanted: Wanted,
-    mark: Arc<Mark>,
+    wanted: WatchSpec,
+    mark: Arc<Wakeup>,
     /// Up to here it was given all.
     given: Revision,
     /// Up to here there may be more for it.
@@ -208,15 +208,15 @@ pub struct Follower {
     /// The compaction revision, if the watch starts before it.
     compacted: Option<Revision>,
     /// What is being read for it. It goes on while nobody waits: a sign of life must not make it begin again.
-    reading: Option<JoinHandle<Result<Found, Lost>>>,
+    reading: Option<JoinHandle<Result<ChangeBatch, WatchError>>>,
 }
 
-impl Drop for Follower {
+impl Drop for Watcher {
     fn drop(&mut self) {
-        let mut told = self.changes.0.told.lock();
-        told.followers.remove(&self.wanted.selector, &self.mark);
+        let mut dispatch = self.changes.0.dispatch.lock();
+        dispatch.watchers.remove(&self.wanted.selector, &self.mark);
         if self.wanted.previous {
-            told.wanting_previous.remove(&self.wanted.selector, &self.mark);
+            dispatch.wanting_previous.remove(&self.wanted.selector, &self.mark);
         }
     }
 }
@@ -226,7 +226,7 @@ impl Changes {
     pub(super) fn start(tasks: &Tasks, raft: &RaftNode) -> Self {
         let source = raft.clone();
         let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone());
-        tasks.spawn_until_stopped(changes.clone().tell());
+        tasks.spawn_until_stopped(changes.clone().notify());
         changes
     }
 
@@ -235,38 +235,38 @@ impl Changes {
         applied: watch::Receiver<AppliedTo>,
         tasks: TaskTracker,
     ) -> Self {
-        let (told, began, reading) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
-        Self(Arc::new(Inner { reader: Box::new(reader), applied, told, began, reading, tasks }))
+        let (dispatch, began, reading) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
+        Self(Arc::new(Inner { reader: Box::new(reader), applied, dispatch, began, reading, tasks }))
     }
 
-    fn follow(&self, wanted: Wanted) -> Follower {
-        let mark = Arc::new(Mark::default());
+    fn follow(&self, wanted: WatchSpec) -> Watcher {
+        let mark = Arc::new(Wakeup::default());
         // The cache may still hold compacted changes. They are for the watchers that were open at the time.
         let compacted = Some((self.0.reader)().applied().compacted).filter(|oldest| wanted.behind < *oldest);
-        let mut told = self.0.told.lock();
-        if told.followers.is_empty() {
+        let mut dispatch = self.0.dispatch.lock();
+        if dispatch.watchers.is_empty() {
             // What happened while nobody followed concerns nobody but this one.
-            told.to = told.to.max((self.0.reader)().applied().revision);
-            told.newest = Shelf::default();
+            dispatch.to = dispatch.to.max((self.0.reader)().applied().revision);
+            dispatch.newest = SegmentCache::default();
             self.0.began.notify_one();
         }
-        told.followers.add(&wanted.selector, mark.clone());
+        dispatch.watchers.add(&wanted.selector, mark.clone());
         if wanted.previous {
-            told.wanting_previous.add(&wanted.selector, mark.clone());
+            dispatch.wanting_previous.add(&wanted.selector, mark.clone());
         }
-        let (given, until) = (wanted.behind, told.to);
-        drop(told);
-        Follower { changes: self.clone(), wanted, mark, given, until, compacted, reading: None }
+        let (given, until) = (wanted.behind, dispatch.to);
+        drop(dispatch);
+        Watcher { changes: self.clone(), wanted, mark, given, until, compacted, reading: None }
     }
 
     /// Reads what is new, and tells those whom it is for, again and again.
-    async fn tell(self) {
+    async fn notify(self) {
         let mut applied = self.0.applied.clone();
         loop {
             let newest = applied.borrow_and_update().revision;
             let (is_idle, behind) = {
-                let told = self.0.told.lock();
-                (told.followers.is_empty(), told.to)
+                let dispatch = self.0.dispatch.lock();
+                (dispatch.watchers.is_empty(), dispatch.to)
             };
             if is_idle {
                 self.0.began.notified().await;
@@ -279,7 +279,7 @@ impl Changes {
                 continue;
             }
             let read = self.read(behind, true).await;
-            if let Err(error) = self.tell_of(behind, read) {
+            if let Err(error) = self.publish(behind, read) {
                 tracing::warn!(%error, "changes can't be read for those who watch; it is tried again");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -287,75 +287,75 @@ impl Changes {
     }
 
     /// Tells followers of what was read behind a revision, unless they were told of something else meanwhile.
-    fn tell_of(&self, behind: Revision, read: Result<Arc<Stretch>, Lost>) -> Result<(), ReadError> {
-        let mut told = self.0.told.lock();
+    fn publish(&self, behind: Revision, read: Result<Arc<Segment>, WatchError>) -> Result<(), ReadError> {
+        let mut dispatch = self.0.dispatch.lock();
         match read {
-            _ if told.to != behind => {}
-            Ok(stretch) => {
-                for change in &stretch.changes {
-                    told.followers.tell(change.record.key.as_bytes(), change.record.revision, stretch.to);
+            _ if dispatch.to != behind => {}
+            Ok(segment) => {
+                for change in &segment.changes {
+                    dispatch.watchers.notify(change.record.key.as_bytes(), change.record.revision, segment.to);
                 }
-                told.to = stretch.to;
-                told.newest.put(stretch);
+                dispatch.to = segment.to;
+                dispatch.newest.put(segment);
             }
             // Each finds out for itself.
-            Err(Lost::Compacted { oldest }) => {
-                told.to = oldest.max(behind);
-                told.followers.tell_all(behind.next());
+            Err(WatchError::Compacted { oldest }) => {
+                dispatch.to = oldest.max(behind);
+                dispatch.watchers.notify_all(behind.next());
             }
-            Err(Lost::Failed(error)) => return Err(error),
+            Err(WatchError::Failed(error)) => return Err(error),
         }
         Ok(())
     }
 
     /// Reads the changes after a revision; new ones together with the previous values that watchers want.
-    async fn read(&self, behind: Revision, is_new: bool) -> Result<Arc<Stretch>, Lost> {
+    async fn read(&self, behind: Revision, is_new: bool) -> Result<Arc<Segment>, WatchError> {
         let changes = self.clone();
         let reading = host::blocking(move || changes.read_blocking(behind, is_new));
         Ok(Arc::new(reading.await.map_err(|error| ReadError::NotReady(error.to_string()))??))
     }
 
-    fn read_blocking(&self, behind: Revision, is_new: bool) -> Result<Stretch, Lost> {
+    fn read_blocking(&self, behind: Revision, is_new: bool) -> Result<Segment, WatchError> {
         let reader = (self.0.reader)();
-        let wants_previous = is_new && !self.0.told.lock().wanting_previous.is_empty();
+        let wants_previous = is_new && !self.0.dispatch.lock().wanting_previous.is_empty();
         // Taken first: the view keeps the previous values readable if a compaction is applied meanwhile.
         let base = wants_previous.then(|| reader.view_at(behind).ok()).flatten();
         let read = reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
         let (records, to) = read.map_err(|gone| match gone {
-            ViewError::Compacted { oldest, .. } => Lost::Compacted { oldest },
+            ViewError::Compacted { oldest, .. } => WatchError::Compacted { oldest },
             ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest }.into(),
         })?;
         let bytes = records.iter().map(|record| 2 * record.payload_len() + OVERHEAD_BYTES).sum();
         let previous = records.iter().map(|_| Slot::default()).collect();
         let changes = records.into_iter().map(|record| KeyChange { record, form: OnceLock::new() }).collect();
-        let mut stretch = Stretch { behind, to, changes, previous, bytes };
+        let mut segment = Segment { behind, to, changes, previous, bytes };
         if let Some(base) = base {
-            stretch.read_previous(&base, |key| self.0.told.lock().wanting_previous.covers(key))?;
+            segment.read_previous(&base, |key| self.0.dispatch.lock().wanting_previous.covers(key))?;
         }
-        Ok(stretch)
+        Ok(segment)
     }
 
     /// The changes behind a revision up to which followers were told: from memory, or read once for all who stand there.
-    async fn stretch(&self, behind: Revision) -> Result<Arc<Stretch>, Lost> {
+    async fn segment(&self, behind: Revision) -> Result<Arc<Segment>, WatchError> {
         let find = || {
-            let told = self.0.told.lock();
-            told.newest.find(behind).or_else(|| told.older.find(behind))
+            let dispatch = self.0.dispatch.lock();
+            dispatch.newest.find(behind).or_else(|| dispatch.older.find(behind))
         };
-        if let Some(stretch) = find() {
-            return Ok(stretch);
+        if let Some(segment) = find() {
+            return Ok(segment);
         }
         let _turn = self.0.reading.lock().await;
-        if let Some(stretch) = find() {
-            return Ok(stretch);
+        if let Some(segment) = find() {
+            return Ok(segment);
         }
-        let stretch = self.read(behind, false).await?;
-        self.0.told.lock().older.put(Arc::clone(&stretch));
-        Ok(stretch)
+        let segment = self.read(behind, false).await?;
+        self.0.dispatch.lock().older.put(Arc::clone(&segment));
+        Ok(segment)
     }
 
     /// What there is for a follower in the next stretch behind a revision.
-    async fn find(&self, wanted: &Wanted, behind: Revision) -> Result<Found, Lost> {
-        let stretch = self.stretch(behind).await?;
+    async fn find(&self, wanted: &WatchSpec, behind: Revision) -> Result<ChangeBatch, WatchError> {
+        let segment = self.segment(behind).await?;
         let is_wanted = |change: &KeyChange| {
             let key = &change.record.key;
             let is_its = match &wanted.selector {
@@ -366,10 +366,10 @@ impl Changes {
                 && change.record.revision > behind
                 && wanted.deletes.is_none_or(|deletes| deletes == change.is_delete())
         };
-        let all = (0..).zip(&stretch.changes).filter(|(_, change)| is_wanted(change));
-        let places: Vec<u32> = all.map(|(place, _)| place).collect();
-        let found = Found { all: places.len(), stretch, places, previous: Vec::new() };
-        if !wanted.previous || found.places.is_empty() {
+        let all = (0..).zip(&segment.changes).filter(|(_, change)| is_wanted(change));
+        let positions: Vec<u32> = all.map(|(position, _)| position).collect();
+        let found = ChangeBatch { all: positions.len(), segment, positions, previous: Vec::new() };
+        if !wanted.previous || found.positions.is_empty() {
             return Ok(found);
         }
         let reader = (self.0.reader)();
@@ -381,21 +381,21 @@ impl Changes {
     }
 }
 
-impl Follower {
+impl Watcher {
     /// The next changes of its keys, as soon as there are some. May be given up at any time without a loss.
     ///
     /// # Errors
-    /// [`Lost`].
-    pub async fn next(&mut self) -> Result<Found, Lost> {
+    /// [`WatchError`].
+    pub async fn next(&mut self) -> Result<ChangeBatch, WatchError> {
         if let Some(oldest) = self.compacted {
-            return Err(Lost::Compacted { oldest });
+            return Err(WatchError::Compacted { oldest });
         }
         loop {
             if self.given >= self.until {
                 let first = self.mark.take().await;
                 // Nothing before it is for this one. What comes meanwhile sets the mark again.
                 self.given = self.given.max(Revision::new(first.get() - 1));
-                self.until = self.changes.0.told.lock().to;
+                self.until = self.changes.0.dispatch.lock().to;
                 continue;
             }
             let reading = self.reading.get_or_insert_with(|| {
@@ -406,10 +406,10 @@ impl Follower {
             self.reading = None;
             let found = found.map_err(|error| ReadError::NotReady(error.to_string()))??;
             // Where what was there before is much, the rest comes next.
-            let is_cut = found.places.len() < found.all;
-            let last = found.places.last().map(|place| found.stretch.changes[*place as usize].record.revision);
-            self.given = self.given.max(if is_cut { last.unwrap_or_default() } else { found.stretch.to });
-            if !found.places.is_empty() {
+            let is_cut = found.positions.len() < found.all;
+            let last = found.positions.last().map(|position| found.segment.changes[*position as usize].record.revision);
+            self.given = self.given.max(if is_cut { last.unwrap_or_default() } else { found.segment.to });
+            if !found.positions.is_empty() {
                 return Ok(found);
             }
         }
@@ -419,9 +419,9 @@ impl Follower {
     pub fn given(&mut self) -> Revision {
         if self.given >= self.until && self.compacted.is_none() {
             // In this order: whatever it was told of up to there has set the mark.
-            let told = self.changes.0.told.lock().to;
+            let dispatch = self.changes.0.dispatch.lock().to;
             if !self.mark.is_set() {
-                self.given = self.given.max(told);
+                self.given = self.given.max(dispatch);
             }
         }
         self.given
@@ -433,7 +433,7 @@ impl Node {
     ///
     /// # Errors
     /// This node is not ready.
-    pub fn follow(&self, wanted: Wanted) -> Result<Follower, ReadError> {
+    pub fn follow(&self, wanted: WatchSpec) -> Result<Watcher, ReadError> {
         self.raft().map_err(ReadError::NotReady)?;
         let changes = self.0.changes.get().ok_or_else(|| ReadError::NotReady("it is starting".into()))?;
         Ok(changes.follow(wanted))

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::{BYTES_AT_ONCE, Found, OVERHEAD_BYTES, Stretch};
+use super::{BYTES_AT_ONCE, ChangeBatch, OVERHEAD_BYTES, Segment};
 use crate::node::ReadError;
 use crate::state::{Change, Record, RecordMeta, StateReader, StateView, VersionedRecord};
 use crate::types::Revision;
@@ -59,7 +59,7 @@ fn record_after(change: &VersionedRecord) -> Option<Record> {
     Some(Record { key: change.key.clone(), value, meta })
 }
 
-impl Stretch {
+impl Segment {
     /// Reads the previous values of the keys that are wanted. `base` is the state before the first change.
     pub(super) fn read_previous(
         &mut self,
@@ -87,8 +87,8 @@ impl Stretch {
     }
 
     /// The previous value of a change. With `is_full` a key that certainly had one is not read. Blocks on the disk.
-    fn previous_of(&self, place: usize, reader: &StateReader, is_full: bool) -> Result<Previous, ReadError> {
-        let (change, slot) = (&self.changes[place].record, &self.previous[place]);
+    fn previous_of(&self, position: usize, reader: &StateReader, is_full: bool) -> Result<Previous, ReadError> {
+        let (change, slot) = (&self.changes[position].record, &self.previous[position]);
         if let Some(kept) = &slot.kept {
             return Ok(kept.clone());
         }
@@ -109,26 +109,26 @@ impl Stretch {
     }
 }
 
-impl Found {
+impl ChangeBatch {
     /// Whether [`Self::with_previous`] needs no disk.
     pub(super) fn has_previous_in_memory(&self) -> bool {
-        self.places.iter().all(|place| self.stretch.previous[*place as usize].kept.is_some())
+        self.positions.iter().all(|position| self.segment.previous[*position as usize].kept.is_some())
     }
 
     /// Adds the previous values. Once they are large, the following revisions are left for the next batch.
     pub(super) fn with_previous(mut self, reader: &StateReader) -> Result<Self, ReadError> {
         let (mut total, mut of_revision, mut last) = (0, 0, None);
-        for (at, place) in self.places.iter().enumerate() {
-            let revision = self.stretch.changes[*place as usize].record.revision;
+        for (at, position) in self.positions.iter().enumerate() {
+            let revision = self.segment.changes[*position as usize].record.revision;
             if last.replace(revision) != Some(revision) {
                 if total >= BYTES_AT_ONCE {
-                    self.places.truncate(at);
+                    self.positions.truncate(at);
                     break;
                 }
                 of_revision = 0;
             }
             let is_full = of_revision >= REVISION_BYTES_MAX;
-            let previous = match self.stretch.previous_of(*place as usize, reader, is_full)? {
+            let previous = match self.segment.previous_of(*position as usize, reader, is_full)? {
                 Previous::Value(_) if is_full => Previous::Missing,
                 previous => previous,
             };

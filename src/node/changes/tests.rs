@@ -78,7 +78,7 @@ impl Source {
 }
 
 /// Takes all that there is for a follower.
-async fn take(follower: &mut Follower, newest: Revision) -> Vec<Taken> {
+async fn take(follower: &mut Watcher, newest: Revision) -> Vec<Taken> {
     let mut taken = Vec::new();
     while follower.given() < newest {
         tokio::select! {
@@ -99,9 +99,9 @@ type Taken = (VersionedRecord, Option<Record>);
 async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
     let mut source = Source::new();
     let changes = source.changes();
-    let telling = tokio::spawn(changes.clone().tell());
+    let telling = tokio::spawn(changes.clone().notify());
     // Each with what it began with and was given.
-    let mut followers: Vec<(Follower, Wanted, Vec<Taken>)> = Vec::new();
+    let mut watchers: Vec<(Watcher, WatchSpec, Vec<Taken>)> = Vec::new();
     for step in script.into_iter().chain([Step::Take]) {
         match step {
             Step::Write(keys) => {
@@ -115,21 +115,21 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
             }
             Step::Follow { selector, back, previous, deletes } => {
                 let behind = Revision::new(source.revision().get().saturating_sub(back));
-                let wanted = Wanted { selector, behind, previous, deletes };
-                followers.push((changes.follow(wanted.clone()), wanted, Vec::new()));
+                let wanted = WatchSpec { selector, behind, previous, deletes };
+                watchers.push((changes.follow(wanted.clone()), wanted, Vec::new()));
             }
             Step::Take => {
-                for (follower, _, taken) in &mut followers {
+                for (follower, _, taken) in &mut watchers {
                     taken.extend(take(follower, source.revision()).await);
                 }
             }
-            Step::Leave(which) if !followers.is_empty() => drop(followers.swap_remove(which.index(followers.len()))),
+            Step::Leave(which) if !watchers.is_empty() => drop(watchers.swap_remove(which.index(watchers.len()))),
             Step::Leave(_) => {}
         }
     }
     telling.abort();
     let reader = source.machine.reader();
-    for (_, wanted, taken) in followers {
+    for (_, wanted, taken) in watchers {
         let all = reader.changes(wanted.behind.next(), source.revision(), usize::MAX).unwrap();
         let is_its = |record: &VersionedRecord| {
             let is_delete = record.change == Change::Delete;
@@ -175,10 +175,10 @@ async fn who_comes_too_late_for_a_change_is_told_so() {
     let changes = source.changes();
     let wanted = |behind| {
         let selector = Selector::Key(key(0));
-        Wanted { selector, behind: Revision::new(behind), previous: true, deletes: None }
+        WatchSpec { selector, behind: Revision::new(behind), previous: true, deletes: None }
     };
     let lost = changes.follow(wanted(1)).next().await.unwrap_err();
-    assert!(matches!(lost, Lost::Compacted { oldest } if oldest == Revision::new(2)), "{lost}");
+    assert!(matches!(lost, WatchError::Compacted { oldest } if oldest == Revision::new(2)), "{lost}");
     let mut rest = changes.follow(wanted(2));
     let found = rest.next().await.unwrap();
     let [(only, Some(previous))] = found.iter().collect::<Vec<_>>()[..] else { panic!("{found:?}") };
@@ -195,12 +195,12 @@ fn put(number: u8, bytes: usize) -> TxnOp {
     TxnOp::Put { key: key(number), value: vec![b'v'; bytes].into(), lease: LeaseId::ZERO }
 }
 
-fn everything(after: u64, previous: bool) -> Wanted {
-    Wanted { selector: Selector::Range(KeyRange::all()), behind: Revision::new(after), previous, deletes: None }
+fn everything(after: u64, previous: bool) -> WatchSpec {
+    WatchSpec { selector: Selector::Range(KeyRange::all()), behind: Revision::new(after), previous, deletes: None }
 }
 
 /// For each change the length of its previous value, and whether that is missing.
-fn previous_lengths(found: &Found) -> Vec<(Option<usize>, bool)> {
+fn previous_lengths(found: &ChangeBatch) -> Vec<(Option<usize>, bool)> {
     let lengths = found.iter().map(|(_, previous)| previous.map(|record| record.value.len()));
     lengths.enumerate().map(|(at, length)| (length, found.is_previous_missing(at))).collect()
 }
@@ -215,7 +215,7 @@ async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
     assert_eq!(changes.follow(everything(0, false)).next().await.unwrap().iter().count(), 2);
     source.apply(Operation::Compact(Revision::new(2)));
     let mut late = changes.follow(everything(0, false));
-    assert!(matches!(late.next().await, Err(Lost::Compacted { oldest }) if oldest == Revision::new(2)));
+    assert!(matches!(late.next().await, Err(WatchError::Compacted { oldest }) if oldest == Revision::new(2)));
     assert_eq!(late.given(), Revision::ZERO);
     assert_eq!(open.next().await.unwrap().iter().count(), 2, "an open watch loses nothing that is still cached");
 }
@@ -228,7 +228,7 @@ async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_c
     let (mut slow, mut quick) = (changes.follow(everything(1, true)), changes.follow(everything(1, false)));
     source.write(vec![put(0, 2), put(1, 1)]);
     source.write(vec![put(0, 3)]);
-    let telling = tokio::spawn(changes.clone().tell());
+    let telling = tokio::spawn(changes.clone().notify());
     quick.next().await.unwrap();
     source.apply(Operation::Compact(Revision::new(3)));
     assert_eq!(previous_lengths(&slow.next().await.unwrap()), [(Some(1), false), (None, false), (Some(2), false)]);

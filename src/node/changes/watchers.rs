@@ -15,13 +15,13 @@ use crate::types::{KeyRange, Revision, Selector, prefixes_of};
 
 /// Where a follower is told.
 #[derive(Debug, Default)]
-pub(super) struct Mark {
+pub(super) struct Wakeup {
     /// The first revision that changes a key of it and that it has not looked at; 0 for none.
     pending: AtomicU64,
     news: Notify,
 }
 
-impl Mark {
+impl Wakeup {
     fn set(&self, revision: Revision) {
         // One that has not looked since the last time will find this as well.
         if self.pending.compare_exchange(0, revision.get(), Ordering::AcqRel, Ordering::Relaxed).is_ok() {
@@ -48,21 +48,21 @@ impl Mark {
 /// Those who follow the same keys.
 #[derive(Debug, Default)]
 struct Group {
-    marks: Vec<Arc<Mark>>,
+    marks: Vec<Arc<Wakeup>>,
     /// Up to which revision they were told of changes: all of them at once.
-    told: Revision,
+    dispatch: Revision,
 }
 
 impl Group {
     /// `to` is the last revision of those that are told of now.
-    fn tell(&mut self, revision: Revision, to: Revision) {
-        if self.told < revision {
-            self.told = to;
+    fn notify(&mut self, revision: Revision, to: Revision) {
+        if self.dispatch < revision {
+            self.dispatch = to;
             self.marks.iter().for_each(|mark| mark.set(revision));
         }
     }
 
-    fn remove(&mut self, mark: &Arc<Mark>) {
+    fn remove(&mut self, mark: &Arc<Wakeup>) {
         if let Some(at) = self.marks.iter().position(|other| Arc::ptr_eq(other, mark)) {
             self.marks.swap_remove(at);
         }
@@ -71,7 +71,7 @@ impl Group {
 
 /// All followers, by what they follow.
 #[derive(Debug, Default)]
-pub(super) struct Followers {
+pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, Group>,
     prefixes: BTreeMap<Bytes, Group>,
     /// Ranges that are no prefix.
@@ -84,12 +84,12 @@ fn prefix_of(range: &KeyRange) -> Option<&Bytes> {
     KeyRange::prefix(range.start().clone()).is_ok_and(|prefix| prefix == *range).then(|| range.start())
 }
 
-impl Followers {
+impl WatcherIndex {
     pub(super) fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    pub(super) fn add(&mut self, selector: &Selector, mark: Arc<Mark>) {
+    pub(super) fn add(&mut self, selector: &Selector, mark: Arc<Wakeup>) {
         self.count += 1;
         let group = match selector {
             Selector::Key(key) => self.keys.entry(key.as_bytes().clone()).or_default(),
@@ -108,7 +108,7 @@ impl Followers {
         group.marks.push(mark);
     }
 
-    pub(super) fn remove(&mut self, selector: &Selector, mark: &Arc<Mark>) {
+    pub(super) fn remove(&mut self, selector: &Selector, mark: &Arc<Wakeup>) {
         self.count -= 1;
         match selector {
             Selector::Key(key) => {
@@ -157,27 +157,27 @@ impl Followers {
     }
 
     /// Tells whoever follows a key that it was changed. `to` is the last revision that is told of at the same time.
-    pub(super) fn tell(&mut self, key: &[u8], revision: Revision, to: Revision) {
+    pub(super) fn notify(&mut self, key: &[u8], revision: Revision, to: Revision) {
         if let Some(group) = self.keys.get_mut(key) {
-            group.tell(revision, to);
+            group.notify(revision, to);
         }
         for prefix in self.prefixes_of(key) {
             if let Some(group) = self.prefixes.get_mut(&prefix) {
-                group.tell(revision, to);
+                group.notify(revision, to);
             }
         }
         for (range, group) in &mut self.ranges {
             if range.contains(key) {
-                group.tell(revision, to);
+                group.notify(revision, to);
             }
         }
     }
 
     /// Has all look for themselves from a revision on.
-    pub(super) fn tell_all(&mut self, revision: Revision) {
+    pub(super) fn notify_all(&mut self, revision: Revision) {
         let groups = self.keys.values_mut().chain(self.prefixes.values_mut());
         for group in groups.chain(self.ranges.iter_mut().map(|(_, group)| group)) {
-            group.tell(revision, revision);
+            group.notify(revision, revision);
         }
     }
 }
@@ -208,17 +208,17 @@ mod tests {
             all in prop::collection::vec((selectors(), any::<bool>()), 0..12),
             key in "[ab]{1,4}",
         ) {
-            let mut followers = Followers::default();
-            let marks: Vec<Arc<Mark>> = all.iter().map(|_| Arc::default()).collect();
+            let mut watchers = WatcherIndex::default();
+            let marks: Vec<Arc<Wakeup>> = all.iter().map(|_| Arc::default()).collect();
             for ((selector, _), mark) in all.iter().zip(&marks) {
-                followers.add(selector, mark.clone());
+                watchers.add(selector, mark.clone());
             }
             for ((selector, stays), mark) in all.iter().zip(&marks) {
                 if !stays {
-                    followers.remove(selector, mark);
+                    watchers.remove(selector, mark);
                 }
             }
-            followers.tell(key.as_bytes(), Revision::new(5), Revision::new(7));
+            watchers.notify(key.as_bytes(), Revision::new(5), Revision::new(7));
             for ((selector, stays), mark) in all.iter().zip(&marks) {
                 let is_meant = match selector {
                     Selector::Key(wanted) => wanted.as_bytes() == key.as_bytes(),
@@ -228,11 +228,11 @@ mod tests {
             }
             for ((selector, stays), mark) in all.iter().zip(&marks) {
                 if *stays {
-                    followers.remove(selector, mark);
+                    watchers.remove(selector, mark);
                 }
             }
-            prop_assert!(followers.is_empty());
-            prop_assert!(followers.keys.is_empty() && followers.prefixes.is_empty() && followers.ranges.is_empty());
+            prop_assert!(watchers.is_empty());
+            prop_assert!(watchers.keys.is_empty() && watchers.prefixes.is_empty() && watchers.ranges.is_empty());
         }
     }
 }

@@ -14,7 +14,7 @@ use super::probes::silence;
 use crate::clock::{self, Instant};
 use crate::node::Node;
 use crate::node::kv::read::barrier_error;
-use crate::node::lifecycle::bootstrap::FormingDesk;
+use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::request::WriteError;
 use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
@@ -155,12 +155,12 @@ impl Node {
 }
 
 /// Records the applied format level in the identity file whenever it rises, so that older versions refuse the directory.
-pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, desk: Arc<FormingDesk>) {
+pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, local: Arc<LocalIdentity>) {
     let mut levels = raft.levels();
     let work = async move {
         loop {
             let level = *levels.borrow_and_update();
-            while let Err(error) = desk.mark_level(level) {
+            while let Err(error) = local.mark_level(level) {
                 tracing::warn!(%error, "can't mark the directory with the format level; it is tried again");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

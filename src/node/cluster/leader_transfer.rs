@@ -48,7 +48,7 @@ const ORDER_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The leadership is where it was wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moved {
+pub struct TransferOutcome {
     /// Who leads.
     pub leader: NodeId,
     /// The term.
@@ -123,7 +123,7 @@ pub enum TransferError {
 
 /// Move the leadership to this member.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Order {
+struct TransferRequest {
     cluster: ClusterId,
     to: NodeId,
     target: NodeId,
@@ -142,7 +142,7 @@ pub(in crate::node) struct Transfers {
 impl Transfers {
     /// Answers an order of another member; `None` for what is none to this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let order: Order = decode(message)?;
+        let order: TransferRequest = decode(message)?;
         if (order.cluster, order.to) != (self.cluster, self.raft.id()) {
             return None;
         }
@@ -151,14 +151,14 @@ impl Transfers {
     }
 
     /// Moves the leadership away from this node, if it leads.
-    async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<Moved, TransferError> {
+    async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<TransferOutcome, TransferError> {
         if self.raft.leader() != Leader::Me {
             return Err(TransferError::NotLeader);
         }
         let status = self.raft.status();
         let member = eligible(&status.members(), target)?;
         if target == self.raft.id() {
-            return Ok(Moved { leader: target, term: self.raft.term(), moved: false });
+            return Ok(TransferOutcome { leader: target, term: self.raft.term(), moved: false });
         }
         if !self.raft.leads() {
             return Err(TransferError::NoQuorum);
@@ -178,7 +178,7 @@ impl Transfers {
             return Err(TransferError::Missed { wanted: name, leader: name_of(&status, leader) });
         }
         tracing::info!(to = name, id = target.get(), term = term.get(), "the leadership was handed over");
-        Ok(Moved { leader, term, moved: true })
+        Ok(TransferOutcome { leader, term, moved: true })
     }
 }
 
@@ -219,7 +219,11 @@ impl Node {
     ///
     /// # Errors
     /// [`TransferError`]; only [`TransferError::Unknown`] leaves open who leads.
-    pub async fn transfer_leadership(&self, target: NodeId, deadline: Instant) -> Result<Moved, TransferError> {
+    pub async fn transfer_leadership(
+        &self,
+        target: NodeId,
+        deadline: Instant,
+    ) -> Result<TransferOutcome, TransferError> {
         let transfers = self.transfers().map_err(TransferError::NotReady)?;
         let silence = self.0.timers.leader_silence();
         loop {
@@ -251,11 +255,11 @@ impl Node {
         member: &Member,
         target: NodeId,
         deadline: Instant,
-    ) -> Result<Moved, TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         let left = deadline.saturating_duration_since(clock::now());
         let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
-        let order = Order { cluster: transfers.cluster, to: leader, target, timeout_ms };
+        let order = TransferRequest { cluster: transfers.cluster, to: leader, target, timeout_ms };
         // Not where votes travel: they may be asked for while this waits for its answer.
         let call = transfers.transport.call(&member.peer_addr, Channel::Forward, encode(&order), deadline);
         match call.await {
@@ -272,7 +276,7 @@ impl Node {
     /// The desk for transfers, once Raft runs; otherwise why not.
     pub(in crate::node) fn transfers(&self) -> Result<Transfers, String> {
         let raft = self.raft()?.clone();
-        let identity = self.0.desk.identity().ok_or("it has no identity")?;
+        let identity = self.0.local.identity().ok_or("it has no identity")?;
         Ok(Transfers { cluster: identity.cluster, raft, transport: self.0.transport.clone(), timers: self.0.timers })
     }
 }
@@ -294,15 +298,15 @@ mod tests {
     use super::*;
     use crate::codec::golden;
 
-    type Answer = Result<Moved, TransferError>;
+    type Answer = Result<TransferOutcome, TransferError>;
 
-    fn order() -> Order {
-        Order { cluster: ClusterId::new(7), to: NodeId::new(1), target: NodeId::new(2), timeout_ms: 300 }
+    fn order() -> TransferRequest {
+        TransferRequest { cluster: ClusterId::new(7), to: NodeId::new(1), target: NodeId::new(2), timeout_ms: 300 }
     }
 
     fn answers() -> Vec<(&'static str, Answer)> {
         let (name, voters) = ("n2".to_owned(), "1 (n1)".to_owned());
-        let moved = Moved { leader: NodeId::new(2), term: Term::new(300), moved: true };
+        let moved = TransferOutcome { leader: NodeId::new(2), term: Term::new(300), moved: true };
         vec![
             ("moved", Ok(moved)),
             ("not_ready", Err(TransferError::NotReady("why".into()))),
@@ -324,7 +328,7 @@ mod tests {
         let answers = answers();
         let written = answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec()));
         let stored = golden::check("transfer-messages-v1", written.chain([("order", encode(&order()).to_vec())]));
-        assert_eq!(decode::<Order>(&stored["order"]), Some(order()));
+        assert_eq!(decode::<TransferRequest>(&stored["order"]), Some(order()));
         for (name, answer) in answers {
             assert_eq!(decode::<Answer>(&stored[name]), Some(answer), "{name}");
         }
@@ -346,14 +350,14 @@ mod tests {
         for foreign in
             [&b""[..], &[TRANSFER], &[TRANSFER, VERSION], &[TRANSFER, VERSION + 1, 7, 1, 2, 1], &[0xF1, 1, 7, 1]]
         {
-            assert_eq!(decode::<Order>(foreign), None, "{foreign:?}");
+            assert_eq!(decode::<TransferRequest>(foreign), None, "{foreign:?}");
         }
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
         crate::codec::fuzz::run(crate::codec::golden::read("transfer-messages-v1").values(), |bytes| {
-            decode::<Order>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+            decode::<TransferRequest>(bytes).is_some() | decode::<Answer>(bytes).is_some()
         });
     }
 }

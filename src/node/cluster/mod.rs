@@ -8,13 +8,13 @@ pub(super) mod view;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use self::probes::{Syncs, Told};
+use self::probes::{FsyncLatency, ProbeReplies};
 use self::view::LastView;
 
 /// What this node has observed of the cluster, beyond the replicated state.
 pub(super) struct ClusterMonitor {
-    fsyncs: Syncs,
-    probe_replies: Told,
+    fsyncs: FsyncLatency,
+    probe_replies: ProbeReplies,
     last_view: LastView,
     /// Whether this process took part in the bootstrap, and no member is known to lack the newest format level.
     is_new: AtomicBool,
@@ -23,14 +23,14 @@ pub(super) struct ClusterMonitor {
 impl ClusterMonitor {
     pub(super) fn new(is_new: bool) -> Self {
         Self {
-            fsyncs: Syncs::default(),
-            probe_replies: Told::default(),
+            fsyncs: FsyncLatency::default(),
+            probe_replies: ProbeReplies::default(),
             last_view: LastView::default(),
             is_new: AtomicBool::new(is_new),
         }
     }
 
-    pub(super) fn probe_replies(&self) -> &Told {
+    pub(super) fn probe_replies(&self) -> &ProbeReplies {
         &self.probe_replies
     }
 

@@ -59,7 +59,7 @@ const ADVISED_STEP_MS: u64 = 10;
 
 /// Another member, as far away as this node has measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct PeerLatency {
     /// Its id.
     pub id: NodeId,
     /// The smoothed round-trip time to it; `None` if it has not answered for a while.
@@ -68,16 +68,16 @@ pub struct Neighbour {
 
 /// How long the log's syncs take, of late.
 #[derive(Debug, Default)]
-pub(super) struct Syncs(Mutex<Seen>);
+pub(super) struct FsyncLatency(Mutex<FsyncTotals>);
 
 #[derive(Debug, Default)]
-struct Seen {
+struct FsyncTotals {
     count: u64,
     total: Duration,
     smoothed: Option<Duration>,
 }
 
-impl Syncs {
+impl FsyncLatency {
     /// Takes note of all syncs so far, their number and the time they took.
     fn note(&self, (count, total): (u64, Duration)) {
         let mut seen = self.0.lock();
@@ -99,7 +99,7 @@ impl Syncs {
 
 /// What a member says of itself when it is asked for the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::node) struct Said {
+pub(in crate::node) struct ProbeReply {
     /// What its clock shows; `None` from the first version.
     wall: Option<WallTime>,
     /// The newest format level that it knows.
@@ -108,7 +108,7 @@ pub(in crate::node) struct Said {
     pub(in crate::node) is_short: bool,
 }
 
-impl Said {
+impl ProbeReply {
     /// Reads an answer. The first version sends the question back.
     fn read(answer: &[u8]) -> Self {
         let said = |answer: &[u8]| {
@@ -123,18 +123,18 @@ impl Said {
 
 /// What other members have said last, and when.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Told(Mutex<BTreeMap<NodeId, (Said, Instant)>>);
+pub(in crate::node) struct ProbeReplies(Mutex<BTreeMap<NodeId, (ProbeReply, Instant)>>);
 
-impl Told {
+impl ProbeReplies {
     /// Takes note of what was said; forgets those that are no `others` any more.
-    fn note(&self, others: &BTreeSet<NodeId>, said: &BTreeMap<NodeId, Said>) {
+    fn note(&self, others: &BTreeSet<NodeId>, said: &BTreeMap<NodeId, ProbeReply>) {
         let (now, mut told) = (clock::now(), self.0.lock());
         told.retain(|id, _| others.contains(id));
         told.extend(said.iter().map(|(id, said)| (*id, (*said, now))));
     }
 
     /// What a member has said that was heard from lately.
-    pub(in crate::node) fn lately(&self, id: NodeId, silence: Duration) -> Option<Said> {
+    pub(in crate::node) fn lately(&self, id: NodeId, silence: Duration) -> Option<ProbeReply> {
         let (said, at) = *self.0.lock().get(&id)?;
         (at.elapsed() < silence).then_some(said)
     }
@@ -157,19 +157,19 @@ pub(in crate::node) fn echo(message: &Bytes, is_short: bool) -> Option<Bytes> {
 /// The newest format level that a node knows, whether it is a member or not; `None` if it does not answer.
 pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
     let answer = transport.call(peer, Channel::Control, Bytes::from_static(TIME_QUESTION), deadline).await.ok()?;
-    Some(Said::read(&answer).level)
+    Some(ProbeReply::read(&answer).level)
 }
 
 impl Node {
     /// The other members and how far away they are.
     #[must_use]
-    pub fn neighbours(&self) -> Vec<Neighbour> {
+    pub fn neighbours(&self) -> Vec<PeerLatency> {
         let Some(raft) = self.0.raft.get() else { return Vec::new() };
         let (transport, silence) = (&self.0.transport, silence(self.0.timers));
         let others = raft.status().members().into_iter().filter(|(id, ..)| *id != raft.id());
         let heard = |peer: &str| transport.last_ok(peer).is_some_and(|at| at.elapsed() < silence);
         let rtt = |peer: &str| transport.rtt(peer).filter(|_| heard(peer));
-        others.map(|(id, member, _)| Neighbour { id, rtt: rtt(&member.peer_addr) }).collect()
+        others.map(|(id, member, _)| PeerLatency { id, rtt: rtt(&member.peer_addr) }).collect()
     }
 
     /// How long one sync of the log takes on this node, of late; `None` before the first.
@@ -198,7 +198,7 @@ impl Node {
     }
 
     /// Asks all others once for the time, and returns what they have said by a deadline.
-    pub(super) async fn ask_others(&self, raft: &RaftNode, deadline: Instant) -> BTreeMap<NodeId, Said> {
+    pub(super) async fn ask_others(&self, raft: &RaftNode, deadline: Instant) -> BTreeMap<NodeId, ProbeReply> {
         let transport = &self.0.transport;
         let mut others = raft.roster().members;
         others.remove(&raft.id());
@@ -207,7 +207,7 @@ impl Node {
             let question = Bytes::from_static(TIME_QUESTION);
             // How far away it is shows in what the transport keeps.
             let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
-            Some((*id, Said::read(&answer), asked, clock::now()))
+            Some((*id, ProbeReply::read(&answer), asked, clock::now()))
         });
         let told: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn the_time_of_syncs_is_that_of_late() {
-        let syncs = Syncs::default();
+        let syncs = FsyncLatency::default();
         syncs.note((0, Duration::ZERO));
         assert_eq!(syncs.mean(), None);
         syncs.note((2, Duration::from_millis(8)));
@@ -284,21 +284,25 @@ mod tests {
         let before = clock::wall();
         for is_short in [false, true] {
             let answer = echo(&Bytes::from_static(TIME_QUESTION), is_short).unwrap();
-            let said = Said::read(&answer);
+            let said = ProbeReply::read(&answer);
             assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
             assert_eq!((said.level, said.is_short), (Level::NEWEST, is_short));
             // A later version may say more.
-            assert_eq!(Said::read(&[&answer[..], b"more"].concat()), said);
+            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat()), said);
         }
         for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
-            assert_eq!(Said::read(other), Said { wall: None, level: Level::FIRST, is_short: false }, "{other:?}");
+            assert_eq!(
+                ProbeReply::read(other),
+                ProbeReply { wall: None, level: Level::FIRST, is_short: false },
+                "{other:?}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
-        let (told, silence, id) = (Told::default(), Duration::from_secs(5), NodeId::new(2));
-        let said = |level, is_short| Said { wall: None, level, is_short };
+        let (told, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
+        let said = |level, is_short| ProbeReply { wall: None, level, is_short };
         let level = || told.lately(id, silence).map(|said| said.level);
         assert_eq!(level(), None);
         told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());

@@ -27,7 +27,7 @@ const ASK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A voter that answered when it was asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Heir {
+struct TransferTarget {
     id: NodeId,
     /// How much it is preferred.
     priority: u8,
@@ -37,7 +37,7 @@ struct Heir {
 
 /// The voter of the greatest priority, among equals the one that lacks least, then the one with the lowest id; `None` if all
 /// lack too much.
-fn choose(heirs: impl IntoIterator<Item = Heir>) -> Option<NodeId> {
+fn choose(heirs: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
     let able = heirs.into_iter().filter(|heir| heir.lag <= LAG_ENTRIES_MAX);
     able.min_by_key(|heir| (Reverse(heir.priority), heir.lag, heir.id)).map(|heir| heir.id)
 }
@@ -97,7 +97,7 @@ impl Transfers {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let account = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
             let lag = lag(&self.raft.status(), account.last_log_index.map_or(0, |index| index.get()));
-            Some(Heir { id: *id, priority: member.priority, lag })
+            Some(TransferTarget { id: *id, priority: member.priority, lag })
         });
         choose(join_all(asked).await.into_iter().flatten())
     }
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_heir_is_the_one_that_is_preferred_and_then_the_one_that_lacks_least() {
-        let preferred = |id, lag, priority| Heir { id: NodeId::new(id), priority, lag };
+        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag };
         let heir = |id, lag| preferred(id, lag, 0);
         for (heirs, expected) in [
             (vec![], None),

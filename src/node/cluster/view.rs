@@ -40,19 +40,19 @@ const ASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// How do you see the group?
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Question {
+struct ViewRequest {
     cluster: ClusterId,
     to: NodeId,
 }
 
 /// What one member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node) struct Account {
+pub(in crate::node) struct MemberReport {
     pub(in crate::node) term: Term,
     pub(in crate::node) leads: bool,
     pub(in crate::node) last_log_index: Option<LogIndex>,
     /// Of a leader: how it sees the others.
-    pub(in crate::node) others: Vec<Other>,
+    pub(in crate::node) others: Vec<FollowerReport>,
     /// The newest membership that it knows to be committed.
     pub(in crate::node) roster: Option<KnownMembers>,
     /// The version of its program.
@@ -68,7 +68,7 @@ pub(in crate::node) struct KnownMembers {
 
 /// Another member, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node) struct Other {
+pub(in crate::node) struct FollowerReport {
     id: NodeId,
     reachable: bool,
     matched: Option<LogIndex>,
@@ -79,14 +79,14 @@ pub(in crate::node) struct Other {
 pub(super) type LastView = tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>;
 
 /// Answers the questions of other members.
-pub(in crate::node) struct GroupDesk {
+pub(in crate::node) struct ViewHandler {
     cluster: ClusterId,
     raft: RaftNode,
     transport: Arc<dyn Transport>,
     silence: Duration,
 }
 
-impl GroupDesk {
+impl ViewHandler {
     pub(in crate::node) fn new(
         cluster: ClusterId,
         raft: RaftNode,
@@ -98,20 +98,20 @@ impl GroupDesk {
 
     /// `None` for what is no question to this member.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let asked: Question = decode(message)?;
-        let meant = asked == Question { cluster: self.cluster, to: self.raft.id() };
+        let asked: ViewRequest = decode(message)?;
+        let meant = asked == ViewRequest { cluster: self.cluster, to: self.raft.id() };
         meant.then(|| encode(&account(&self.raft, &*self.transport, self.silence)))
     }
 }
 
 /// What this member knows.
-fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> Account {
+fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> MemberReport {
     let status = raft.status();
     let leads = raft.leads();
     let other = |(id, member, _): (NodeId, Member, bool)| {
         let reachable = status.heard_from(id).is_some_and(|age| age < silence);
         let rtt = transport.rtt(&member.peer_addr).filter(|_| reachable);
-        Other {
+        FollowerReport {
             id,
             reachable,
             matched: status.matched(id).map(|position| position.index),
@@ -121,7 +121,7 @@ fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> Acc
     let roster = raft.roster();
     let others = members(&roster).into_iter().filter(|(id, ..)| leads && *id != raft.id()).map(other).collect();
     let known = |position| KnownMembers { position, members: roster.members.keys().copied().collect() };
-    Account {
+    MemberReport {
         term: status.term(),
         leads,
         last_log_index: status.last_log_index().map(LogIndex::new),
@@ -162,7 +162,7 @@ impl Node {
         }
         let mut accounts = BTreeMap::from([(raft.id(), account(raft, &*self.0.transport, silence))]);
         // Also by a leader: what program they run, they say themselves.
-        let cluster = self.0.desk.identity().map_or(ClusterId::ZERO, |identity| identity.cluster);
+        let cluster = self.0.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster);
         let others = members(&raft.roster()).into_iter().filter(|(id, ..)| *id != raft.id());
         let asked = others.map(|(id, member, _)| async move {
             Some((id, ask(&*self.0.transport, cluster, timers, id, &member.peer_addr).await?))
@@ -171,7 +171,7 @@ impl Node {
         self.view_of(&accounts, &raft.roster())
     }
 
-    fn view_of(&self, accounts: &BTreeMap<NodeId, Account>, roster: &Roster) -> ClusterStatus {
+    fn view_of(&self, accounts: &BTreeMap<NodeId, MemberReport>, roster: &Roster) -> ClusterStatus {
         // One that claims to lead in an older term does not know yet of the next leader.
         let term = accounts.values().map(|account| account.term).max().unwrap_or(Term::ZERO);
         let leader = accounts.iter().find(|(_, account)| account.leads && account.term == term);
@@ -199,7 +199,7 @@ impl Node {
             }
         };
         ClusterStatus {
-            cluster_id: self.0.desk.identity().map_or(ClusterId::ZERO, |identity| identity.cluster),
+            cluster_id: self.0.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster),
             term,
             leader: leader.map(|(id, _)| *id),
             source: if leader.is_some() && known <= roster.position { Source::Leader } else { Source::Local },
@@ -227,8 +227,8 @@ pub(in crate::node) async fn ask(
     timers: Timers,
     id: NodeId,
     peer: &str,
-) -> Option<Account> {
-    let question = Question { cluster, to: id };
+) -> Option<MemberReport> {
+    let question = ViewRequest { cluster, to: id };
     let deadline = clock::now() + ask_timeout(timers);
     let answer = transport.call(peer, Channel::Control, encode(&question), deadline).await;
     decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member gave no account")).ok()?)
@@ -250,10 +250,11 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
 
-    fn account() -> Account {
-        let other = Other { id: NodeId::new(2), reachable: true, matched: Some(LogIndex::new(7)), rtt_us: Some(800) };
+    fn account() -> MemberReport {
+        let other =
+            FollowerReport { id: NodeId::new(2), reachable: true, matched: Some(LogIndex::new(7)), rtt_us: Some(800) };
         let position = LogPosition { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(5) };
-        Account {
+        MemberReport {
             term: Term::new(3),
             leads: true,
             last_log_index: Some(LogIndex::new(9)),
@@ -265,24 +266,24 @@ mod tests {
 
     #[test]
     fn an_account_comes_back_and_foreign_bytes_are_none() {
-        assert_eq!(decode::<Account>(&encode(&account())), Some(account()));
+        assert_eq!(decode::<MemberReport>(&encode(&account())), Some(account()));
         for foreign in [&b""[..], &[GROUP], &[GROUP, VERSION], &[GROUP, VERSION + 1, 0, 0], &[0xF0, VERSION, 7, 1]] {
-            assert_eq!(decode::<Question>(foreign), None, "{foreign:?}");
+            assert_eq!(decode::<ViewRequest>(foreign), None, "{foreign:?}");
         }
     }
 
     #[test]
     fn the_bytes_of_format_two_stay_readable() {
-        let question = Question { cluster: ClusterId::new(7), to: NodeId::new(2) };
+        let question = ViewRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
         assert_eq!(&encode(&question)[..], b"\xF1\x02\x07\x02");
         let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
-        assert_eq!(decode::<Account>(old), Some(account()));
+        assert_eq!(decode::<MemberReport>(old), Some(account()));
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
         crate::codec::fuzz::run([encode(&account())], |bytes| {
-            decode::<Account>(bytes).is_some() | decode::<Question>(bytes).is_some()
+            decode::<MemberReport>(bytes).is_some() | decode::<ViewRequest>(bytes).is_some()
         });
     }
 }

@@ -24,18 +24,18 @@ const FILE: &str = "whereabouts";
 
 /// Where a node is, as far as somebody said it when it was started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Whereabouts {
+pub struct AdvertisedLocation {
     /// `host:port` at which other members reach it.
-    pub peer_addr: Option<Said>,
+    pub peer_addr: Option<AdvertisedAddress>,
     /// The URL under which clients reach it.
-    pub client_url: Option<Said>,
+    pub client_url: Option<AdvertisedAddress>,
     /// Its data centre.
     pub zone: Option<String>,
 }
 
 /// An address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
+pub struct AdvertisedAddress {
     /// The address to call.
     pub address: String,
     /// Whether it was named as that, and does not only follow from where the node listens.
@@ -44,7 +44,7 @@ pub struct Said {
     pub listener: String,
 }
 
-impl Whereabouts {
+impl AdvertisedLocation {
     /// What is said otherwise than the last time.
     pub(in crate::node) fn news_since(&self, last: &Self) -> MemberPatch {
         MemberPatch {
@@ -57,7 +57,7 @@ impl Whereabouts {
 
     /// What the group has otherwise.
     pub(in crate::node) fn missing_in(&self, member: &Member) -> MemberPatch {
-        let address = |said: &Option<Said>, known: &String| {
+        let address = |said: &Option<AdvertisedAddress>, known: &String| {
             said.as_ref().map(|said| &said.address).filter(|address| *address != known).cloned()
         };
         MemberPatch {
@@ -93,9 +93,9 @@ impl Whereabouts {
 
 /// An address that only follows from where the node listens is none as long as it listens there in the same way: the setting that
 /// named another one may have been left out because the group knows it.
-fn moved(now: Option<&Said>, last: Option<&Said>) -> Option<String> {
-    let scheme = |said: &Said| said.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
-    let is_news = |now: &&Said| {
+fn moved(now: Option<&AdvertisedAddress>, last: Option<&AdvertisedAddress>) -> Option<String> {
+    let scheme = |said: &AdvertisedAddress| said.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
+    let is_news = |now: &&AdvertisedAddress| {
         last.is_none_or(|last| {
             last.address != now.address && (now.named || last.listener != now.listener || scheme(last) != scheme(now))
         })
@@ -107,8 +107,8 @@ fn moved(now: Option<&Said>, last: Option<&Said>) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn said(address: &str, named: bool, listener: &str) -> Option<Said> {
-        Some(Said { address: address.into(), named, listener: listener.into() })
+    fn said(address: &str, named: bool, listener: &str) -> Option<AdvertisedAddress> {
+        Some(AdvertisedAddress { address: address.into(), named, listener: listener.into() })
     }
 
     #[test]
@@ -129,17 +129,17 @@ mod tests {
         ] {
             assert_eq!(moved(now.as_ref(), last.as_ref()).as_deref(), expected, "{now:?} after {last:?}");
         }
-        let zoned = |zone: &str| Whereabouts { zone: Some(zone.into()), ..Whereabouts::default() };
+        let zoned = |zone: &str| AdvertisedLocation { zone: Some(zone.into()), ..AdvertisedLocation::default() };
         assert_eq!(zoned("dc2").news_since(&zoned("dc1")).zone.as_deref(), Some("dc2"));
-        assert_eq!(Whereabouts::default().news_since(&zoned("dc1")), MemberPatch::default());
-        assert_eq!(Whereabouts::default().or(zoned("dc1")), zoned("dc1"));
+        assert_eq!(AdvertisedLocation::default().news_since(&zoned("dc1")), MemberPatch::default());
+        assert_eq!(AdvertisedLocation::default().or(zoned("dc1")), zoned("dc1"));
     }
 
     #[test]
     fn what_the_group_has_otherwise_is_told_and_nothing_else() {
         let member = Member { peer_addr: "a:1".into(), client_url: "http://a:2".into(), ..Member::default() };
         let client_url = said("http://b:2", false, "b:2");
-        let here = Whereabouts { peer_addr: said("a:1", true, "a:1"), client_url, zone: None };
+        let here = AdvertisedLocation { peer_addr: said("a:1", true, "a:1"), client_url, zone: None };
         let expected = MemberPatch { client_url: Some("http://b:2".into()), ..MemberPatch::default() };
         assert_eq!(here.missing_in(&member), expected);
     }
@@ -147,14 +147,15 @@ mod tests {
     #[test]
     fn the_bytes_of_format_one_stay_readable_and_what_is_damaged_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Whereabouts::read(dir.path()), None);
-        let here = Whereabouts { peer_addr: said("h2:1", true, "h:1"), client_url: None, zone: Some("dc1".into()) };
+        assert_eq!(AdvertisedLocation::read(dir.path()), None);
+        let here =
+            AdvertisedLocation { peer_addr: said("h2:1", true, "h:1"), client_url: None, zone: Some("dc1".into()) };
         here.write(dir.path()).unwrap();
         let path = dir.path().join(FILE);
         let written = fs::read(&path).unwrap();
         assert_eq!(written, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1"));
-        assert_eq!(Whereabouts::read(dir.path()), Some(here));
+        assert_eq!(AdvertisedLocation::read(dir.path()), Some(here));
         fs::write(&path, &written[..written.len() - 1]).unwrap();
-        assert_eq!(Whereabouts::read(dir.path()), None);
+        assert_eq!(AdvertisedLocation::read(dir.path()), None);
     }
 }

@@ -25,9 +25,9 @@ const RESERVE_PART: u64 = 50;
 
 /// Whether the disk of this node is nearly full, when it was looked at last. Clones are the same.
 #[derive(Debug, Clone, Default)]
-pub(in crate::node) struct OwnRoom(Arc<AtomicBool>);
+pub(in crate::node) struct FreeSpace(Arc<AtomicBool>);
 
-impl OwnRoom {
+impl FreeSpace {
     pub(super) fn look(&self, data_dir: &Path) {
         self.0.store(host::disk_space(data_dir).is_some_and(is_nearly_full), Ordering::Relaxed);
     }
@@ -43,7 +43,12 @@ fn is_nearly_full(DiskSpace { free, size }: DiskSpace) -> bool {
 
 impl Node {
     /// Refuses a transaction that may make the data grow, where too few have room for it.
-    pub(in crate::node) fn check_room(&self, raft: &RaftNode, txn: &Txn, is_named: bool) -> Result<(), WriteError> {
+    pub(in crate::node) fn check_free_space(
+        &self,
+        raft: &RaftNode,
+        txn: &Txn,
+        is_named: bool,
+    ) -> Result<(), WriteError> {
         let own = self.0.datadir.free_space().is_short();
         // Mostly there is room everywhere, and nothing more to look at.
         if !own && !self.0.cluster.probe_replies().is_any_short() {

@@ -17,7 +17,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 
 use self::directory::DirectoryError;
-use self::free_space::OwnRoom;
+use self::free_space::FreeSpace;
 use self::open_files::OpenFiles;
 use crate::raft::RaftNode;
 
@@ -26,7 +26,7 @@ pub(super) struct DataDir {
     /// The corruption found when the directory was opened, until the start has handled it.
     open_error: Mutex<Option<DirectoryError>>,
     open_files: Mutex<OpenFiles>,
-    free_space: OwnRoom,
+    free_space: FreeSpace,
 }
 
 impl DataDir {
@@ -34,7 +34,7 @@ impl DataDir {
         Self {
             open_error: Mutex::new(open_error),
             open_files: Mutex::new(OpenFiles::new(log_file_bytes)),
-            free_space: OwnRoom::default(),
+            free_space: FreeSpace::default(),
         }
     }
 
@@ -42,7 +42,7 @@ impl DataDir {
         self.open_error.lock().take()
     }
 
-    pub(super) fn free_space(&self) -> &OwnRoom {
+    pub(super) fn free_space(&self) -> &FreeSpace {
         &self.free_space
     }
 

@@ -8,7 +8,7 @@
 //!
 //! Each part of the directory changes places by two renames, one after the other; how far this has come can be told from
 //! what is there. Guarantees: until the folder that is to come is complete, nothing of the old is touched; from then on
-//! the node refuses to start, and [`Exchange::finish`] goes on wherever a crash has stopped it. Leaves out: what is
+//! the node refuses to start, and [`Swap::finish`] goes on wherever a crash has stopped it. Leaves out: what is
 //! in it, and the lock, which the caller holds all through.
 
 use std::fs::{self, File};
@@ -43,15 +43,15 @@ pub(in crate::node) struct Preparation {
 
 /// A folder that is complete, and has not taken its place yet.
 #[derive(Debug)]
-pub(in crate::node) struct Exchange {
+pub(in crate::node) struct Swap {
     dir: PathBuf,
     number: u64,
 }
 
 /// The exchange that was begun in a node's directory and not finished; `None` if there is none.
-pub(in crate::node) fn unfinished(dir: &Path) -> Result<Option<Exchange>, DirectoryError> {
+pub(in crate::node) fn unfinished(dir: &Path) -> Result<Option<Swap>, DirectoryError> {
     let number = names(dir)?.iter().filter_map(|name| name.strip_prefix(COMING)?.parse().ok()).max();
-    Ok(number.map(|number| Exchange { dir: dir.to_owned(), number }))
+    Ok(number.map(|number| Swap { dir: dir.to_owned(), number }))
 }
 
 /// Whether a name is that of a folder that was being made when a crash came.
@@ -125,8 +125,8 @@ impl Preparation {
     }
 
     /// Declares it complete. All that is in it must be on disk already, but for the names in the folder itself.
-    pub(in crate::node) fn complete(self) -> Result<Exchange, DirectoryError> {
-        let (made, exchange) = (self.path(), Exchange { dir: self.dir, number: self.number });
+    pub(in crate::node) fn complete(self) -> Result<Swap, DirectoryError> {
+        let (made, exchange) = (self.path(), Swap { dir: self.dir, number: self.number });
         sync(&made)?;
         fs::rename(&made, exchange.coming()).map_err(failed("rename", &made))?;
         sync(&exchange.dir)?;
@@ -134,7 +134,7 @@ impl Preparation {
     }
 }
 
-impl Exchange {
+impl Swap {
     fn coming(&self) -> PathBuf {
         self.dir.join(format!("{COMING}{}", self.number))
     }
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     /// A directory with `old` in each part, and a complete folder with `new` in each.
-    fn begun(parts: &[&str]) -> (tempfile::TempDir, Exchange) {
+    fn begun(parts: &[&str]) -> (tempfile::TempDir, Swap) {
         let dir = tempfile::tempdir().unwrap();
         for part in parts {
             fs::write(dir.path().join(part), "old").unwrap();

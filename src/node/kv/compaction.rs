@@ -56,7 +56,7 @@ pub enum History {
 }
 
 /// What it is decided by.
-struct Facts<'a> {
+struct RetentionInput<'a> {
     applied: &'a Applied,
     /// By the clock that changes are stamped with.
     now: WallTime,
@@ -64,7 +64,7 @@ struct Facts<'a> {
     disk_bytes: Option<u64>,
 }
 
-impl Facts<'_> {
+impl RetentionInput<'_> {
     fn revision_before(&self, age: Duration) -> Option<Revision> {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         self.applied.timeline.revision_at(WallTime::new(self.now.get().saturating_sub(age)), self.applied.revision)
@@ -72,11 +72,11 @@ impl Facts<'_> {
 }
 
 /// Tells how many bytes of history a mirror has kept for it that it does not have yet; `None` if it has none kept.
-pub type Held = fn(&Mirror) -> Option<u64>;
+pub type MirrorRetention = fn(&Mirror) -> Option<u64>;
 
 impl History {
     /// Where history is to begin, if that is later than now.
-    fn begins(self, facts: &Facts<'_>, held: Held) -> Option<Revision> {
+    fn begins(self, facts: &RetentionInput<'_>, held: MirrorRetention) -> Option<Revision> {
         let (newest, timeline) = (facts.applied.revision, &facts.applied.timeline);
         let wanted = match self {
             Self::All => None,
@@ -96,9 +96,9 @@ impl History {
 
 /// The revision below which history was given up on command, as far as this process has heard.
 #[derive(Default)]
-pub(in crate::node) struct Commanded(AtomicU64);
+pub(in crate::node) struct ManualCompaction(AtomicU64);
 
-impl Commanded {
+impl ManualCompaction {
     fn news(cluster: ClusterId, revision: u64) -> Bytes {
         [&[COMPACTED, VERSION][..], &cluster.get().to_le_bytes(), &revision.to_le_bytes()].concat().into()
     }
@@ -121,7 +121,7 @@ impl Node {
     /// [`ReadError::Compacted`] once it was given up on command.
     pub fn may_hold(&self, requested: Revision) -> Result<(), ReadError> {
         let oldest = self.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
-        let commanded = Revision::new(self.0.peer_desk.commanded.0.load(Ordering::Relaxed));
+        let commanded = Revision::new(self.0.peer_router.commanded.0.load(Ordering::Relaxed));
         if requested < oldest.min(commanded) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
     }
 
@@ -131,13 +131,13 @@ impl Node {
     /// # Errors
     /// As [`Self::write`], and as [`Self::raise_level`].
     pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
-        let oldest = self.give_up(revision, deadline).await?;
-        self.0.peer_desk.commanded.0.fetch_max(revision.get(), Ordering::Relaxed);
+        let oldest = self.propose_compaction(revision, deadline).await?;
+        self.0.peer_router.commanded.0.fetch_max(revision.get(), Ordering::Relaxed);
         // Below this level a member may not know such news.
         if self.has_level(Level::COMPACTION).is_ok()
-            && let (Some(raft), Some(identity)) = (self.0.raft.get(), self.0.desk.identity())
+            && let (Some(raft), Some(identity)) = (self.0.raft.get(), self.0.local.identity())
         {
-            let news = Commanded::news(identity.cluster, revision.get());
+            let news = ManualCompaction::news(identity.cluster, revision.get());
             let deadline = deadline.min(clock::now() + self.0.timers.election_min);
             let mut others = raft.roster().members;
             others.remove(&raft.id());
@@ -149,7 +149,7 @@ impl Node {
         Ok(oldest)
     }
 
-    async fn give_up(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+    async fn propose_compaction(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
         let applied = raft.reader().applied();
         if revision <= applied.compacted {
@@ -172,7 +172,7 @@ impl Node {
 
     /// Gives up what is older again and again, while this node leads, until it stops. To be called once, behind [`Self::start`];
     /// without it all is kept.
-    pub fn keep_history(&self, history: History, held: Held, data_dir: PathBuf) {
+    pub fn keep_history(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
         let Some(raft) = self.0.raft.get().cloned() else { return };
         let node = self.clone();
         let work = async move {
@@ -184,9 +184,9 @@ impl Node {
                 }
                 // Some file systems say that they have no size.
                 let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
-                let facts = Facts { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
+                let facts = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
                 let Some(revision) = history.begins(&facts, held) else { continue };
-                match node.give_up(revision, clock::now() + TIMEOUT).await {
+                match node.propose_compaction(revision, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history begins later"),
                     Err(error) => tracing::debug!(%error, "history was not given up"),
                 }
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn as_much_is_kept_as_was_asked_for_and_the_last_minutes_always() {
         let applied = written(100);
-        let facts = |disk_bytes| Facts { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes };
+        let facts = |disk_bytes| RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes };
         let begins = |history: History| history.begins(&facts(None), |_| None).map(Revision::get);
         assert_eq!(begins(History::All), None);
         assert_eq!(begins(History::Share), None);
@@ -258,8 +258,8 @@ mod tests {
     #[test]
     fn a_feed_that_is_behind_has_so_much_kept_as_it_is_to_have() {
         let applied = written(100);
-        let facts = Facts { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes: None };
-        let begins = |held: Held| History::Revisions(1).begins(&facts, held).map(Revision::get);
+        let facts = RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes: None };
+        let begins = |held: MirrorRetention| History::Revisions(1).begins(&facts, held).map(Revision::get);
         assert_eq!(begins(|_| None), Some(90));
         // All behind where it stands, or the newest 30,000 bytes of it.
         assert_eq!(begins(|_| Some(1 << 30)), Some(FEED_AT - 1));

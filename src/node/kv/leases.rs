@@ -70,7 +70,7 @@ pub struct LeaseTime {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Question {
+struct LeaseRequest {
     cluster: ClusterId,
     to: NodeId,
     lease: LeaseId,
@@ -80,7 +80,7 @@ struct Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Answer {
+enum LeaseResponse {
     Time(LeaseTime),
     NoSuchLease,
     /// Ask whoever leads now.
@@ -91,7 +91,7 @@ enum Answer {
 
 /// A lease that is counted down.
 #[derive(Debug)]
-struct Running {
+struct LeaseTimer {
     ttl: Duration,
     ends: Instant,
     /// Its end is proposed.
@@ -99,7 +99,7 @@ struct Running {
 }
 
 /// Leases that have run out, and when that was found.
-struct Ended {
+struct ExpiredLeases {
     leases: Vec<LeaseId>,
     term: Term,
     turn: Turn,
@@ -107,17 +107,17 @@ struct Ended {
 
 /// What the leader knows of the leases.
 #[derive(Debug, Default)]
-struct Book {
+struct LeaseTable {
     /// In which term this node counts.
     term: Option<Term>,
     /// Up to which turn it has read of them.
     turn: Turn,
-    running: HashMap<LeaseId, Running>,
+    running: HashMap<LeaseId, LeaseTimer>,
     /// Those whose end is not proposed, by when it is due.
     due: BTreeSet<(Instant, LeaseId)>,
 }
 
-impl Book {
+impl LeaseTable {
     /// Begins to count: all leases have all of their time.
     fn begin(&mut self, term: Term, turn: Turn, leases: Vec<(LeaseId, Lease)>, now: Instant) {
         *self = Self { term: Some(term), turn, ..Self::default() };
@@ -149,7 +149,7 @@ impl Book {
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
         self.forget(id);
         let ttl = Duration::from_millis(lease.ttl_ms);
-        self.running.insert(id, Running { ttl, ends: now + ttl, is_ending: false });
+        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, is_ending: false });
         self.due.insert((now + ttl, id));
     }
 
@@ -205,21 +205,21 @@ impl Book {
 
 /// How the leases stand, if this node leads. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::node) struct LeaseDesk {
+pub(in crate::node) struct LeaseManager {
     cluster: ClusterId,
     raft: RaftNode,
-    book: Arc<Mutex<Book>>,
+    table: Arc<Mutex<LeaseTable>>,
     reducing_backlog: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl LeaseDesk {
+impl LeaseManager {
     pub(super) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
-        Self { cluster, raft, book: Arc::default(), reducing_backlog: Arc::default() }
+        Self { cluster, raft, table: Arc::default(), reducing_backlog: Arc::default() }
     }
 
     /// Answers another member; `None` for what is no question to this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let question: Question = decode(message)?;
+        let question: LeaseRequest = decode(message)?;
         if (question.cluster, question.to) != (self.cluster, self.raft.id()) {
             return None;
         }
@@ -227,48 +227,48 @@ impl LeaseDesk {
         Some(encode(&self.as_leader(question.lease, question.keep, deadline).await))
     }
 
-    async fn as_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Answer {
+    async fn as_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> LeaseResponse {
         let asked = clock::now();
         if self.raft.leader() != Leader::Me {
-            return Answer::NotLeader;
+            return LeaseResponse::NotLeader;
         }
         // Whoever is elected behind this gives each lease all of its time from then on: no less than is promised here.
         if self.raft.read_barrier(deadline).await.is_err() {
-            return if self.raft.leader() == Leader::Me { Answer::NoQuorum } else { Answer::NotLeader };
+            return if self.raft.leader() == Leader::Me { LeaseResponse::NoQuorum } else { LeaseResponse::NotLeader };
         }
         self.reduce_backlog().await;
-        let mut book = self.book.lock();
-        if !self.raft.leads() || book.term != Some(self.raft.term()) {
-            return Answer::NotLeader;
+        let mut table = self.table.lock();
+        if !self.raft.leads() || table.term != Some(self.raft.term()) {
+            return LeaseResponse::NotLeader;
         }
         // One that was granted since it was asked has its time from now on.
-        let known = book.catch_up(&self.raft, clock::now()).and_then(|()| self.raft.reader().view().lease(lease));
+        let known = table.catch_up(&self.raft, clock::now()).and_then(|()| self.raft.reader().view().lease(lease));
         match known {
-            Ok(Some(_)) => book.ask(lease, keep, asked).map_or(Answer::NoSuchLease, Answer::Time),
+            Ok(Some(_)) => table.ask(lease, keep, asked).map_or(LeaseResponse::NoSuchLease, LeaseResponse::Time),
             // That it has ended may have been forgotten before it was read.
             Ok(None) => {
-                book.forget(lease);
-                Answer::NoSuchLease
+                table.forget(lease);
+                LeaseResponse::NoSuchLease
             }
             Err(error) => {
                 tracing::warn!(%error, "the leases can't be read");
-                Answer::NotLeader
+                LeaseResponse::NotLeader
             }
         }
     }
 
     /// Looks at the leases: begins to count them if this node has come to lead, and finds those that have run out.
-    async fn look(&self, looked: &mut Instant) -> Result<Option<Ended>, String> {
+    async fn look(&self, looked: &mut Instant) -> Result<Option<ExpiredLeases>, String> {
         let (raft, term) = (&self.raft, self.raft.term());
         if !raft.leads() || raft.reader().applied().level < Level::LEASES {
             // A leader that gets its quorum back goes on with what it has: an end that it has proposed may still come about.
-            let mut book = self.book.lock();
-            if book.term != Some(term) {
-                *book = Book::default();
+            let mut table = self.table.lock();
+            if table.term != Some(term) {
+                *table = LeaseTable::default();
             }
             return Ok(None);
         }
-        if self.book.lock().term != Some(term) {
+        if self.table.lock().term != Some(term) {
             // Behind it all is applied that earlier leaders have done.
             raft.read_barrier(clock::now() + TIMEOUT).await.map_err(|error| error.to_string())?;
             let view = raft.reader().view();
@@ -289,26 +289,26 @@ impl LeaseDesk {
                 return Ok(None);
             }
             *looked = clock::now();
-            self.book.lock().begin(term, turn, leases, *looked);
+            self.table.lock().begin(term, turn, leases, *looked);
         }
         self.reduce_backlog().await;
         if !raft.leads() || raft.term() != term {
             return Ok(None);
         }
-        let (mut book, now) = (self.book.lock(), clock::now());
+        let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));
         if apart > APART_MAX {
             // Those who kept them alive meanwhile may not have been heard.
-            book.delay(apart);
+            table.delay(apart);
         }
-        book.catch_up(raft, now).map_err(|error| error.to_string())?;
-        let (leases, turn) = (book.take_due(now), book.turn);
-        Ok((!leases.is_empty()).then_some(Ended { leases, term, turn }))
+        table.catch_up(raft, now).map_err(|error| error.to_string())?;
+        let (leases, turn) = (table.take_due(now), table.turn);
+        Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, turn }))
     }
 
     /// When the next lease runs out; `None` while this node can't end it.
     fn next(&self) -> Option<Instant> {
-        self.raft.leads().then(|| self.book.lock().due.first().map(|(ends, _)| *ends)).flatten()
+        self.raft.leads().then(|| self.table.lock().due.first().map(|(ends, _)| *ends)).flatten()
     }
 }
 
@@ -331,7 +331,7 @@ impl Node {
 
     async fn ask_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Result<LeaseTime, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
-        let desk = self.0.kv.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
+        let manager = self.0.kv.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
         if raft.reader().applied().level < Level::LEASES {
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             if raft.reader().applied().level < Level::LEASES {
@@ -340,41 +340,43 @@ impl Node {
         }
         loop {
             let answer = match raft.leader() {
-                Leader::Me => desk.as_leader(lease, keep, deadline).await,
+                Leader::Me => manager.as_leader(lease, keep, deadline).await,
                 Leader::Other(to, leader) => {
                     let left = deadline.saturating_duration_since(clock::now());
                     let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                    let question = encode(&Question { cluster: desk.cluster, to, lease, keep, timeout_ms });
+                    let question = encode(&LeaseRequest { cluster: manager.cluster, to, lease, keep, timeout_ms });
                     match self.0.transport.call(&leader.peer_addr, Channel::Forward, question, deadline).await {
-                        Ok(answer) => decode(&answer).unwrap_or(Answer::NotLeader),
+                        Ok(answer) => decode(&answer).unwrap_or(LeaseResponse::NotLeader),
                         Err(
                             CallError::NoAnswer { .. } | CallError::Unreachable { .. } | CallError::TooLarge { .. },
-                        ) => Answer::NotLeader,
+                        ) => LeaseResponse::NotLeader,
                     }
                 }
-                Leader::None => Answer::NotLeader,
+                Leader::None => LeaseResponse::NotLeader,
             };
             match answer {
-                Answer::Time(time) => return Ok(time),
-                Answer::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
-                Answer::NoQuorum => return Err(WriteError::NoQuorum),
-                Answer::NotLeader if clock::now() + RETRY_PAUSE < deadline => tokio::time::sleep(RETRY_PAUSE).await,
-                Answer::NotLeader => return Err(WriteError::NoLeader),
+                LeaseResponse::Time(time) => return Ok(time),
+                LeaseResponse::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
+                LeaseResponse::NoQuorum => return Err(WriteError::NoQuorum),
+                LeaseResponse::NotLeader if clock::now() + RETRY_PAUSE < deadline => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                LeaseResponse::NotLeader => return Err(WriteError::NoLeader),
             }
         }
     }
 
     /// Ends the leases that have run out, again and again, while this node leads, until it stops.
-    pub(super) fn end_leases(&self, desk: &LeaseDesk) {
-        let (node, desk) = (self.clone(), desk.clone());
+    pub(super) fn end_leases(&self, manager: &LeaseManager) {
+        let (node, manager) = (self.clone(), manager.clone());
         let work = async move {
-            let (mut turns, mut looked) = (desk.raft.turns(), clock::now());
+            let (mut turns, mut looked) = (manager.raft.turns(), clock::now());
             loop {
                 turns.borrow_and_update();
-                let next = match desk.look(&mut looked).await {
-                    Ok(None) => desk.next(),
+                let next = match manager.look(&mut looked).await {
+                    Ok(None) => manager.next(),
                     Ok(Some(ended)) => {
-                        node.end_now(&desk, ended).await;
+                        node.end_now(&manager, ended).await;
                         continue;
                     }
                     Err(error) => {
@@ -392,7 +394,7 @@ impl Node {
         self.0.tasks.spawn_until_stopped(work);
     }
 
-    async fn end_now(&self, desk: &LeaseDesk, Ended { leases, term, turn }: Ended) {
+    async fn end_now(&self, manager: &LeaseManager, ExpiredLeases { leases, term, turn }: ExpiredLeases) {
         let order = Operation::Expire { leases: leases.clone(), term, turn };
         let ended = self.command(order, clock::now() + TIMEOUT).await;
         if let Err(error) = &ended {
@@ -400,12 +402,12 @@ impl Node {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         // Those that had too many keys for one command are there still, and so are those that were renewed just before.
-        let view = desk.raft.reader().view();
-        let mut book = desk.book.lock();
+        let view = manager.raft.reader().view();
+        let mut table = manager.table.lock();
         for lease in leases {
             match view.lease(lease) {
-                Ok(None) => book.forget(lease),
-                Ok(Some(_)) | Err(_) => book.end_again(lease, clock::now()),
+                Ok(None) => table.forget(lease),
+                Ok(Some(_)) | Err(_) => table.end_again(lease, clock::now()),
             }
         }
     }
@@ -439,45 +441,45 @@ mod tests {
 
     #[test]
     fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
-        let (mut book, start) = (Book::default(), clock::now());
-        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
-        assert_eq!(book.take_due(start + 9 * SECOND), []);
-        assert!(book.ask(id(1), true, start + 9 * SECOND).is_some());
+        let (mut table, start) = (LeaseTable::default(), clock::now());
+        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
+        assert_eq!(table.take_due(start + 9 * SECOND), []);
+        assert!(table.ask(id(1), true, start + 9 * SECOND).is_some());
         // What was asked earlier takes nothing away.
-        assert!(book.ask(id(1), true, start + 5 * SECOND).is_some());
-        assert_eq!(book.take_due(start + 18 * SECOND), []);
-        assert_eq!(book.take_due(start + 19 * SECOND), [id(1)]);
-        assert_eq!(book.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
-        book.end_again(id(1), start + 20 * SECOND);
-        assert_eq!(book.take_due(start + 20 * SECOND), [id(1), id(2)]);
-        book.forget(id(1));
-        book.end_again(id(1), start);
-        assert_eq!(book.take_due(start + 99 * SECOND), []);
+        assert!(table.ask(id(1), true, start + 5 * SECOND).is_some());
+        assert_eq!(table.take_due(start + 18 * SECOND), []);
+        assert_eq!(table.take_due(start + 19 * SECOND), [id(1)]);
+        assert_eq!(table.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
+        table.end_again(id(1), start + 20 * SECOND);
+        assert_eq!(table.take_due(start + 20 * SECOND), [id(1), id(2)]);
+        table.forget(id(1));
+        table.end_again(id(1), start);
+        assert_eq!(table.take_due(start + 99 * SECOND), []);
     }
 
     #[test]
     fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
-        let (mut book, start) = (Book::default(), clock::now());
-        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
-        assert_eq!(book.take_due(start + 10 * SECOND), [id(1)]);
-        book.set(id(1), &lease(10), start + 10 * SECOND);
-        book.end_again(id(1), start + 11 * SECOND);
-        assert_eq!(book.take_due(start + 19 * SECOND), []);
-        assert_eq!(book.take_due(start + 20 * SECOND), [id(1)]);
+        let (mut table, start) = (LeaseTable::default(), clock::now());
+        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
+        table.set(id(1), &lease(10), start + 10 * SECOND);
+        table.end_again(id(1), start + 11 * SECOND);
+        assert_eq!(table.take_due(start + 19 * SECOND), []);
+        assert_eq!(table.take_due(start + 20 * SECOND), [id(1)]);
     }
 
     #[test]
     fn time_in_which_the_leader_stood_still_does_not_count() {
-        let (mut book, start) = (Book::default(), clock::now());
-        book.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
-        book.delay(5 * SECOND);
-        assert_eq!(book.take_due(start + 14 * SECOND), []);
-        assert_eq!(book.take_due(start + 15 * SECOND), [id(1)]);
+        let (mut table, start) = (LeaseTable::default(), clock::now());
+        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        table.delay(5 * SECOND);
+        assert_eq!(table.take_due(start + 14 * SECOND), []);
+        assert_eq!(table.take_due(start + 15 * SECOND), [id(1)]);
     }
 
     #[test]
     fn the_bytes_of_the_messages_stay_as_they_are() {
-        let question = Question {
+        let question = LeaseRequest {
             cluster: ClusterId::new(7),
             to: NodeId::new(1),
             lease: LeaseId::new(300),
@@ -486,18 +488,18 @@ mod tests {
         };
         assert_eq!(&encode(&question)[..], b"\xF5\x01\x07\x01\xAC\x02\x01\x05");
         assert_eq!(decode(&encode(&question)), Some(question));
-        let time = Answer::Time(LeaseTime { ttl: 3 * SECOND, left: SECOND });
+        let time = LeaseResponse::Time(LeaseTime { ttl: 3 * SECOND, left: SECOND });
         assert_eq!(&encode(&time)[..], b"\xF5\x01\x00\x03\x00\x01\x00");
-        for answer in [time, Answer::NoSuchLease, Answer::NotLeader, Answer::NoQuorum] {
+        for answer in [time, LeaseResponse::NoSuchLease, LeaseResponse::NotLeader, LeaseResponse::NoQuorum] {
             assert_eq!(decode(&encode(&answer)), Some(answer));
         }
-        assert_eq!(decode::<Answer>(b"\xF5\x02\x01"), None);
+        assert_eq!(decode::<LeaseResponse>(b"\xF5\x02\x01"), None);
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
         crate::codec::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
-            decode::<Question>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+            decode::<LeaseRequest>(bytes).is_some() | decode::<LeaseResponse>(bytes).is_some()
         });
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
 
-use self::leases::LeaseDesk;
+use self::leases::LeaseManager;
 use super::Node;
 use crate::raft::RaftNode;
 use crate::state::ResponseUsage;
@@ -21,7 +21,7 @@ use crate::types::ClusterId;
 #[derive(Default)]
 pub(super) struct KvState {
     /// Set once Raft runs.
-    leases: OnceLock<LeaseDesk>,
+    leases: OnceLock<LeaseManager>,
     /// Held while the bytes under a prefix are counted.
     counting: Mutex<()>,
     /// Each user's stored responses, counted here while the format level has no shares.
@@ -30,13 +30,13 @@ pub(super) struct KvState {
 
 impl KvState {
     /// Creates the lease manager, once Raft runs.
-    pub(super) fn open_leases(&self, cluster: ClusterId, raft: &RaftNode) -> &LeaseDesk {
-        self.leases.get_or_init(|| LeaseDesk::new(cluster, raft.clone()))
+    pub(super) fn open_leases(&self, cluster: ClusterId, raft: &RaftNode) -> &LeaseManager {
+        self.leases.get_or_init(|| LeaseManager::new(cluster, raft.clone()))
     }
 }
 
 /// Spawns the leader's quota counting and lease expiry. Both propose commands, so they need the node.
-pub(super) fn spawn_tasks(node: &Node, raft: &RaftNode, leases: &LeaseDesk) {
+pub(super) fn spawn_tasks(node: &Node, raft: &RaftNode, leases: &LeaseManager) {
     node.count_quotas(raft);
     node.end_leases(leases);
 }

@@ -18,7 +18,7 @@ use prometheus_client::registry::Unit;
 use super::read::barrier_error;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::alarms::{Cause, Found};
+use crate::node::alarms::{Cause, Causes};
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
 use crate::node::{Inner, Node};
 use crate::raft::RaftNode;
@@ -214,18 +214,18 @@ async fn count(
 
 /// Quotas that fill up, as the leader tells.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Filling {
+pub(in crate::node) struct QuotaAlarms {
     /// Which of [`LEVELS`] stands.
     levels: BTreeMap<Bytes, usize>,
 }
 
-impl Filling {
-    pub(in crate::node) fn causes(&mut self, raft: &RaftNode) -> Found {
-        if raft.leads() { self.judge(&raft.reader().applied().quotas) } else { Found::new() }
+impl QuotaAlarms {
+    pub(in crate::node) fn causes(&mut self, raft: &RaftNode) -> Causes {
+        if raft.leads() { self.judge(&raft.reader().applied().quotas) } else { Causes::new() }
     }
 
-    fn judge(&mut self, quotas: &Quotas) -> Found {
-        let mut found = Found::new();
+    fn judge(&mut self, quotas: &Quotas) -> Causes {
+        let mut found = Causes::new();
         let before = std::mem::take(&mut self.levels);
         for quota in quotas.iter() {
             let is_above = |at: &usize| {
@@ -312,8 +312,8 @@ mod tests {
         apply(Operation::Raise(Format::QUOTAS));
         let uncounted =
             apply(Operation::Quota(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 100, force: false }));
-        let mut filling = Filling::default();
-        assert_eq!(filling.judge(&uncounted), Found::new());
+        let mut filling = QuotaAlarms::default();
+        assert_eq!(filling.judge(&uncounted), Causes::new());
         apply(Operation::Quota(QuotaChange::Count { prefix, since: Revision::ZERO, bytes: Some(0) }));
         let mut told = |percent: usize| {
             let value = vec![b'x'; percent - 1].into();

@@ -40,7 +40,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
         let raft = self.raft().map_err(WriteError::NotReady)?;
-        self.check_room(raft, &txn, request.is_some())?;
+        self.check_free_space(raft, &txn, request.is_some())?;
         if txn.is_wide() || txn.names_lease() || request.is_some() {
             self.prepare_wide(raft, &txn, deadline).await?;
         }

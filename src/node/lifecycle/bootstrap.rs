@@ -34,7 +34,7 @@ use crate::types::{ClusterId, Member, NodeId};
 use crate::watch;
 
 /// The first byte of these messages.
-pub(in crate::node) const FORMING: u8 = 0xF0;
+pub(in crate::node) const BOOTSTRAP: u8 = 0xF0;
 
 /// The newest format of these messages.
 const VERSION: u8 = 2;
@@ -71,7 +71,7 @@ pub(in crate::node) enum Response {
 
 /// Why no cluster is formed or joined.
 #[derive(Debug, thiserror::Error)]
-pub enum FormingError {
+pub enum BootstrapError {
     /// This directory is empty, but the cluster exists and knows this node.
     #[error(
         "cluster {cluster} is formed, and {name} has nothing of it: its directory is empty. If it was a member, its votes and \
@@ -117,7 +117,7 @@ pub enum FormingError {
 }
 
 /// What this node knows of itself while, and after, the cluster is formed. Answers probes for as long as it runs.
-pub(in crate::node) struct FormingDesk {
+pub(in crate::node) struct LocalIdentity {
     member: Member,
     first_members: Option<FirstMembers>,
     directory: Arc<Directory>,
@@ -130,7 +130,7 @@ pub(in crate::node) struct FormingDesk {
     initialized: watch::Sender<Option<bool>>,
 }
 
-impl FormingDesk {
+impl LocalIdentity {
     pub(in crate::node) fn new(
         member: Member,
         first_members: Option<FirstMembers>,
@@ -298,17 +298,17 @@ enum Attempt {
 
 /// Forms the cluster or waits until it is formed.
 pub(in crate::node) async fn form(
-    desk: &FormingDesk,
+    local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
-) -> Result<Formed, FormingError> {
-    let coordinates = first_members.keys().next() == Some(&desk.member.name);
-    let mut identified = desk.identified.subscribe();
+) -> Result<Formed, BootstrapError> {
+    let coordinates = first_members.keys().next() == Some(&local.member.name);
+    let mut identified = local.identified.subscribe();
     for attempt in 1_u32.. {
-        if !coordinates && let Some(identity) = desk.identity() {
+        if !coordinates && let Some(identity) = local.identity() {
             return Ok(Formed { identity, members: None });
         }
-        match attempt_once(desk, transport, first_members, coordinates).await? {
+        match attempt_once(local, transport, first_members, coordinates).await? {
             Attempt::Formed(formed) => return Ok(formed),
             Attempt::Waiting(reason) if attempt % ATTEMPTS_PER_NOTICE == 0 => {
                 tracing::warn!(waiting_for = reason, "the cluster is not formed yet");
@@ -325,21 +325,21 @@ pub(in crate::node) async fn form(
 }
 
 async fn attempt_once(
-    desk: &FormingDesk,
+    local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
     coordinates: bool,
-) -> Result<Attempt, FormingError> {
-    let me = &desk.member.name;
+) -> Result<Attempt, BootstrapError> {
+    let me = &local.member.name;
     let others: Vec<(&String, &String)> = first_members.iter().filter(|(name, _)| *name != me).collect();
     let answers = join_all(others.iter().map(|(_, address)| ask(&**transport, address, &Request::Probe))).await;
 
-    if desk.identity().is_none() {
+    if local.identity().is_none() {
         check_formed(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
     }
 
-    let mut members = BTreeMap::from([(me.clone(), desk.member.clone())]);
-    let mut cluster = desk.identity().map(|identity| identity.cluster);
+    let mut members = BTreeMap::from([(me.clone(), local.member.clone())]);
+    let mut cluster = local.identity().map(|identity| identity.cluster);
     let mut waiting = Vec::new();
     for ((name, address), answer) in others.iter().zip(answers) {
         let member = match answer {
@@ -362,7 +362,7 @@ async fn attempt_once(
         };
         if member.name != **name {
             let (address, found, expected) = ((*address).clone(), member.name, (*name).clone());
-            return Err(FormingError::OtherNode { address, found, expected });
+            return Err(BootstrapError::OtherNode { address, found, expected });
         }
         members.insert(member.name.clone(), member);
     }
@@ -373,21 +373,21 @@ async fn attempt_once(
         let coordinator = first_members.keys().next().map_or("the coordinator", String::as_str);
         return Ok(Attempt::Waiting(format!("{coordinator} to hand out identities")));
     }
-    hand_out(desk, transport, first_members, cluster, members).await
+    hand_out(local, transport, first_members, cluster, members).await
 }
 
 /// The coordinator's part once everybody has answered.
 async fn hand_out(
-    desk: &FormingDesk,
+    local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
     cluster: Option<ClusterId>,
     members: BTreeMap<String, Member>,
-) -> Result<Attempt, FormingError> {
+) -> Result<Attempt, BootstrapError> {
     let cluster = cluster.unwrap_or_else(random_cluster_id);
     let ids: BTreeMap<&String, NodeId> = first_members.keys().zip((1..).map(NodeId::new)).collect();
     let identity = |name: &String| Identity { cluster, id: ids[name], name: name.clone(), has_log: false };
-    let me = &desk.member.name;
+    let me = &local.member.name;
     for (name, address) in first_members.iter().filter(|(name, _)| *name != me) {
         match ask(&**transport, address, &Request::Adopt(identity(name))).await {
             Ok(Response::Identified { identity: theirs, .. }) if theirs.cluster == cluster => {}
@@ -395,10 +395,10 @@ async fn hand_out(
             Err(reason) => return Ok(Attempt::Waiting(format!("{name} at {address}: {reason}"))),
         }
     }
-    if let Err(reason) = desk.adopt(identity(me)) {
+    if let Err(reason) = local.adopt(identity(me)) {
         return Ok(Attempt::Waiting(reason));
     }
-    let Some(mine) = desk.identity() else { return Ok(Attempt::Waiting("this node's own identity".into())) };
+    let Some(mine) = local.identity() else { return Ok(Attempt::Waiting("this node's own identity".into())) };
     let members = members.into_iter().map(|(name, member)| (ids[&name], member)).collect();
     Ok(Attempt::Formed(Formed { identity: mine, members: Some(members) }))
 }
@@ -407,7 +407,7 @@ async fn hand_out(
 fn check_formed<'a>(
     me: &str,
     answers: impl Iterator<Item = (&'a String, &'a Result<Response, String>)>,
-) -> Result<(), FormingError> {
+) -> Result<(), BootstrapError> {
     let formed: BTreeMap<ClusterId, &String> = answers
         .filter_map(|(name, answer)| match answer {
             Ok(Response::Identified { identity, initialized: true, .. }) => Some((identity.cluster, name)),
@@ -416,7 +416,9 @@ fn check_formed<'a>(
         .collect();
     match formed.first_key_value() {
         None => Ok(()),
-        Some((cluster, _)) if formed.len() == 1 => Err(FormingError::Wiped { name: me.to_owned(), cluster: *cluster }),
+        Some((cluster, _)) if formed.len() == 1 => {
+            Err(BootstrapError::Wiped { name: me.to_owned(), cluster: *cluster })
+        }
         // One was made of what the other has left; which one is to go on, only a person knows.
         Some(_) => {
             let members = formed.iter().map(|(cluster, name)| format!("{name} to {cluster}"));
@@ -425,19 +427,19 @@ fn check_formed<'a>(
                  one with --join",
                 members.collect::<Vec<_>>().join(", ")
             );
-            Err(FormingError::NotTaken { name: me.to_owned(), why })
+            Err(BootstrapError::NotTaken { name: me.to_owned(), why })
         }
     }
 }
 
-fn check_list(peer: &str, theirs: &FirstMembers, ours: &FirstMembers) -> Result<(), FormingError> {
+fn check_list(peer: &str, theirs: &FirstMembers, ours: &FirstMembers) -> Result<(), BootstrapError> {
     if theirs == ours {
         return Ok(());
     }
     let show = |list: &FirstMembers| {
         list.iter().map(|(name, address)| format!("{name}={address}")).collect::<Vec<_>>().join(",")
     };
-    Err(FormingError::OtherList { peer: peer.to_owned(), theirs: show(theirs), ours: show(ours) })
+    Err(BootstrapError::OtherList { peer: peer.to_owned(), theirs: show(theirs), ours: show(ours) })
 }
 
 pub(in crate::node) async fn ask(
@@ -456,14 +458,14 @@ pub(super) fn random_cluster_id() -> ClusterId {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![FORMING, VERSION]);
+    let out = postcard::to_io(value, vec![BOOTSTRAP, VERSION]);
     Bytes::from(out.expect("plain data into a growing vector can't fail"))
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match bytes {
-        [FORMING, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|error| error.to_string()),
-        [FORMING, version, ..] => Err(format!(
+        [BOOTSTRAP, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|error| error.to_string()),
+        [BOOTSTRAP, version, ..] => Err(format!(
             "forming message format {version} is not known here (this node speaks {VERSION}); run the same version on all members"
         )),
         _ => Err("not a forming message".into()),

@@ -3,14 +3,14 @@
 //! For the day on which the quorum of the old cluster is lost for good. [`Survivor::open`] takes the directory and looks;
 //! [`Survivor::recover`] makes the new log, snapshot and identity beside the old ones and then exchanges them. Guarantees:
 //! until everything new is complete and on disk nothing old is touched, and what was there is never removed; after a
-//! crash either the old member is as it was, or [`Opened::Unfinished`] goes on to the end. Leaves out: asking the operator
+//! crash either the old member is as it was, or [`RecoverySource::Unfinished`] goes on to the end. Leaves out: asking the operator
 //! (`cli`), and what a log and a snapshot are (`raft`).
 
 use std::path::{Path, PathBuf};
 
 use super::bootstrap::random_cluster_id;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, write_identity};
-use crate::node::datadir::swap::{self, Exchange};
+use crate::node::datadir::swap::{self, Swap};
 use crate::raft::{self, DataSource, Founder, LogConfig, LostEnd, Recovered, Survey};
 use crate::state::Level;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Wish};
@@ -90,7 +90,7 @@ impl RecoverError {
 
 /// What a directory turned out to be.
 #[derive(Debug)]
-pub enum Opened {
+pub enum RecoverySource {
     /// Something to found a cluster anew from.
     Survivor(Box<Survivor>),
     /// An earlier attempt has made all that is new, and was interrupted while it took its place.
@@ -101,7 +101,7 @@ pub enum Opened {
 #[derive(Debug)]
 pub struct Unfinished {
     pub(in crate::node) directory: Directory,
-    pub(in crate::node) exchange: Exchange,
+    pub(in crate::node) exchange: Swap,
 }
 
 /// Something to found a cluster anew from. Its directory stays locked.
@@ -116,7 +116,7 @@ pub struct Survivor {
 
 /// What is decided about the new cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct RecoverOptions {
     /// Name of its member; taken for a snapshot file only, a survivor keeps its own.
     pub name: String,
     /// Where members reach it; a survivor's own if not given.
@@ -145,7 +145,7 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoverError`]; nothing is changed.
-    pub async fn open(data_dir: &Path, log: LogConfig) -> Result<Opened, RecoverError> {
+    pub async fn open(data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
         // Opening makes what is not there.
         let has_identity = data_dir.join("identity").is_file();
         if !data_dir.is_dir() || !(has_identity || swap::unfinished(data_dir)?.is_some()) {
@@ -153,7 +153,7 @@ impl Survivor {
         }
         let directory = Directory::open(data_dir)?;
         if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(Opened::Unfinished(Unfinished { directory, exchange }));
+            return Ok(RecoverySource::Unfinished(Unfinished { directory, exchange }));
         }
         let identity = directory.stored_identity()?.ok_or_else(|| RecoverError::NoMember(data_dir.to_owned()))?;
         if !identity.has_log {
@@ -162,24 +162,24 @@ impl Survivor {
         let identity = directory.with_log(identity)?;
         let source = DataSource::Member { dir: data_dir.to_owned(), cluster: identity.cluster };
         let survey = raft::survey(source, log.clone()).await?;
-        Ok(Opened::Survivor(Box::new(Self { directory, identity: Some(identity), survey, log })))
+        Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: Some(identity), survey, log })))
     }
 
     /// Reads a snapshot file to its end; what is made of it goes into a directory that is empty or not there yet.
     ///
     /// # Errors
     /// [`RecoverError`]; nothing is changed but that the directory may have been made.
-    pub async fn open_file(file: &Path, data_dir: &Path, log: LogConfig) -> Result<Opened, RecoverError> {
+    pub async fn open_file(file: &Path, data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
         let survey = raft::survey(DataSource::File(file.to_owned()), log.clone()).await?;
         let directory = Directory::open(data_dir)?;
         if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(Opened::Unfinished(Unfinished { directory, exchange }));
+            return Ok(RecoverySource::Unfinished(Unfinished { directory, exchange }));
         }
         let names = swap::names(data_dir)?;
         if names.iter().any(|name| !swap::means_nothing(name)) {
             return Err(RecoverError::NotEmpty(data_dir.to_owned()));
         }
-        Ok(Opened::Survivor(Box::new(Self { directory, identity: None, survey, log })))
+        Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: None, survey, log })))
     }
 
     /// What there is.
@@ -219,7 +219,7 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoverError::HasQuorum`], [`RecoverError::LostEnd`].
-    pub fn permits(&self, founding: &Founding) -> Result<(), RecoverError> {
+    pub fn permits(&self, founding: &RecoverOptions) -> Result<(), RecoverError> {
         if self.has_quorum() {
             return Err(RecoverError::HasQuorum(self.name(founding).to_owned()));
         }
@@ -236,7 +236,7 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError`]. With [`RecoverError::Directory`] the exchange may have begun; opening the directory again
     /// tells.
-    pub async fn recover(&self, founding: &Founding) -> Result<NewCluster, RecoverError> {
+    pub async fn recover(&self, founding: &RecoverOptions) -> Result<NewCluster, RecoverError> {
         let (founder, made, exchange) = self.prepare(founding).await?;
         exchange.finish()?;
         Ok(NewCluster { founder, made: Some(made), aside: put_aside(&exchange) })
@@ -246,12 +246,12 @@ impl Survivor {
     ///
     /// # Errors
     /// As there.
-    pub async fn refound(&self, founding: &Founding) -> Result<NewCluster, RecoverError> {
+    pub async fn refound(&self, founding: &RecoverOptions) -> Result<NewCluster, RecoverError> {
         self.recover(founding).await
     }
 
     /// Makes all that is new, without touching what is there.
-    async fn prepare(&self, founding: &Founding) -> Result<(Founder, Recovered, Exchange), RecoverError> {
+    async fn prepare(&self, founding: &RecoverOptions) -> Result<(Founder, Recovered, Swap), RecoverError> {
         self.permits(founding)?;
         let founder = self.founder(founding)?;
         let preparation = swap::begin(self.directory.path())?;
@@ -266,12 +266,12 @@ impl Survivor {
         Ok((founder, made, preparation.complete()?))
     }
 
-    fn name<'a>(&'a self, founding: &'a Founding) -> &'a str {
+    fn name<'a>(&'a self, founding: &'a RecoverOptions) -> &'a str {
         self.identity.as_ref().map_or(&founding.name, |identity| &identity.name)
     }
 
     /// The new cluster's only member: what was known of it before, with what was decided anew.
-    fn founder(&self, founding: &Founding) -> Result<Founder, RecoverError> {
+    fn founder(&self, founding: &RecoverOptions) -> Result<Founder, RecoverError> {
         let name = self.name(founding).to_owned();
         let id = self.identity.as_ref().map_or(FIRST_ID, |identity| identity.id);
         let known = self.member().map(|(_, member, _)| member.clone()).unwrap_or_default();
@@ -302,7 +302,7 @@ impl Unfinished {
     }
 }
 
-fn put_aside(exchange: &Exchange) -> Option<PathBuf> {
+fn put_aside(exchange: &Swap) -> Option<PathBuf> {
     Some(exchange.aside()).filter(|aside| aside.exists())
 }
 

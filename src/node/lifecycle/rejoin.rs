@@ -40,7 +40,7 @@ impl Node {
     /// # Errors
     /// What was lost, and why the group did not take it in anew if it was asked.
     pub(super) async fn rejoin(&self, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
-        let (returning, cluster) = way_back(config, self.0.desk.identity().as_ref(), lost.cluster());
+        let (returning, cluster) = way_back(config, self.0.local.identity().as_ref(), lost.cluster());
         if !config.rejoins {
             return Err(StartError::stays_out(lost));
         }
@@ -71,8 +71,8 @@ impl Node {
             tracing::error!(why = %lost, "what this node had is damaged or gone; it asks to be taken in anew");
             vec![returning]
         };
-        self.0.desk.give_up(cluster);
-        match membership::join(&self.0.desk, &self.0.transport, &ways, Some(PATIENCE)).await {
+        self.0.local.give_up(cluster);
+        match membership::join(&self.0.local, &self.0.transport, &ways, Some(PATIENCE)).await {
             Ok(()) => {
                 cleanup::remove_quarantined_state(&self.0.tasks, &config.data_dir);
                 Ok(())
@@ -90,9 +90,9 @@ impl Node {
 
 /// Counts, at each scrape, the folders with damaged data that wait for somebody to look at them.
 #[derive(Debug)]
-pub(super) struct AsideCollector(pub(in crate::node) PathBuf);
+pub(super) struct QuarantineCollector(pub(in crate::node) PathBuf);
 
-impl Collector for AsideCollector {
+impl Collector for QuarantineCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Ok(folders) = quarantine::folders(&self.0) else { return Ok(()) };
         let gauge = ConstGauge::new(i64::try_from(folders.len()).unwrap_or(i64::MAX));

@@ -17,7 +17,7 @@ use crate::backup::plan::Target;
 use crate::backup::rebuild::{self, Reached, RebuildError};
 use crate::backup::stage::Staged;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, RESTORE_STAGE, write_identity};
-use crate::node::datadir::swap::{self, Exchange};
+use crate::node::datadir::swap::{self, Swap};
 use crate::raft::{self, Founder, LogConfig, Raise, Recovered};
 use crate::state::snapshot::Draft;
 use crate::state::{Level, StateConfig, StateMachine};
@@ -79,14 +79,14 @@ impl RestoreError {
 #[derive(Debug)]
 pub enum Restorable {
     /// It is empty, but for what an earlier attempt may have fetched.
-    Empty(Emptied),
+    Empty(RestoreDirectory),
     /// An earlier attempt has made all that is new, and was interrupted while it took its place.
     Unfinished(Unfinished),
 }
 
 /// A directory without a member. It stays locked.
 #[derive(Debug)]
-pub struct Emptied(Directory);
+pub struct RestoreDirectory(Directory);
 
 /// A cluster that was restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub struct Restored {
     pub reached: Reached,
 }
 
-impl Emptied {
+impl RestoreDirectory {
     /// Takes a directory that is empty, or not there yet, or holds a restore that was not finished.
     ///
     /// # Errors
@@ -169,7 +169,7 @@ impl Emptied {
     }
 
     /// From here on only the way forward is left: what was fetched may go, and must before there is an identity.
-    fn take_place(&self, exchange: &Exchange) -> Result<(), RestoreError> {
+    fn take_place(&self, exchange: &Swap) -> Result<(), RestoreError> {
         self.0.remove_stage()?;
         Ok(exchange.finish()?)
     }

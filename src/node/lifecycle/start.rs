@@ -10,14 +10,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::bootstrap::{self, FirstMembers, Formed, FormingDesk, FormingError};
-use super::rejoin::AsideCollector;
+use super::bootstrap::{self, BootstrapError, FirstMembers, Formed, LocalIdentity};
+use super::rejoin::QuarantineCollector;
 use crate::host;
 use crate::node::archiving::{ArchiveConfig, Archiving};
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
-use crate::node::cluster::view::GroupDesk;
+use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine, swap};
@@ -89,7 +89,7 @@ pub enum StartError {
     NoIdentity(PathBuf),
     /// The cluster can't be formed.
     #[error(transparent)]
-    Forming(#[from] FormingError),
+    Forming(#[from] BootstrapError),
     /// Consensus can't start.
     #[error(transparent)]
     Raft(#[from] OpenError),
@@ -124,7 +124,7 @@ impl StartError {
 
     /// The cluster that this node was in, where the error tells.
     pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
-        if let Self::Forming(FormingError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
+        if let Self::Forming(BootstrapError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
     }
 }
 
@@ -150,12 +150,12 @@ impl Node {
             return Err(StartError::NoIdentity(config.data_dir.clone()));
         }
         let first_members = config.origin.first_members().cloned();
-        let desk = Arc::new(FormingDesk::new(config.member.clone(), first_members, directory, identity));
+        let local = Arc::new(LocalIdentity::new(config.member.clone(), first_members, directory, identity));
         if lost.is_some() {
             // From the first question on: it must not be taken for a first member that has nothing yet.
-            desk.give_up(last.map(|last| last.cluster));
+            local.give_up(last.map(|last| last.cluster));
         }
-        Ok(Self::assemble(config, transport, desk, lost))
+        Ok(Self::assemble(config, transport, local, lost))
     }
 
     /// Forms the cluster if that was not done yet (waiting for the other first members as long as it takes), then starts
@@ -180,11 +180,11 @@ impl Node {
         // may have failed before anybody else knew.
         let came_later = identity.id.get() > FIRST_IDS;
         let is_member = raft.committed_roster().members.contains_key(&identity.id);
-        let belongs = if came_later { is_member || self.0.desk.was_member() } else { initialized };
-        self.0.desk.set_initialized(belongs);
+        let belongs = if came_later { is_member || self.0.local.was_member() } else { initialized };
+        self.0.local.set_initialized(belongs);
         let transport = self.0.transport.clone();
         let silence = config.raft.timers.leader_silence();
-        let group = GroupDesk::new(identity.cluster, raft.clone(), transport.clone(), silence);
+        let group = ViewHandler::new(identity.cluster, raft.clone(), transport.clone(), silence);
         let transfers = Transfers {
             cluster: identity.cluster,
             raft: raft.clone(),
@@ -194,7 +194,7 @@ impl Node {
         let membership = self.0.membership.open(transfers);
         let archiving = self.0.archiving.get_or_init(|| self.archiving_of(config, &identity, raft, metrics));
         let leases = self.0.kv.open_leases(identity.cluster, raft);
-        self.0.peer_desk.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
+        self.0.peer_router.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
         if came_later || initialized {
             self.0.cluster.mark_established();
         }
@@ -211,10 +211,10 @@ impl Node {
         let tasks = &self.0.tasks;
         cleanup::prune_quarantine(tasks, &config.data_dir, raft);
         metrics.register(|registry| {
-            registry.register_collector(Box::new(AsideCollector(config.data_dir.clone())));
+            registry.register_collector(Box::new(QuarantineCollector(config.data_dir.clone())));
         });
-        self.0.membership.spawn_tasks(tasks, &config.policy, &self.0.desk);
-        format_level::spawn_level_marker(tasks, raft, self.0.desk.clone());
+        self.0.membership.spawn_tasks(tasks, &config.policy, &self.0.local);
+        format_level::spawn_level_marker(tasks, raft, self.0.local.clone());
         self.keep_auth_current(raft);
         kv::spawn_tasks(self, raft, leases);
         self.0.changes.get_or_init(|| Changes::start(tasks, raft));
@@ -233,26 +233,26 @@ impl Node {
         if let Some(lost) = lost {
             return self.rejoin(config, lost.into()).await.map(|()| None);
         }
-        if self.0.desk.identity().is_some() {
+        if self.0.local.identity().is_some() {
             return Ok(None);
         }
         match &config.origin {
             // Nothing is left but what it knew of the others.
             Origin::Directory => {
                 let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
-                let wiped = FormingError::Wiped { name: config.member.name.clone(), cluster };
+                let wiped = BootstrapError::Wiped { name: config.member.name.clone(), cluster };
                 self.rejoin(config, wiped.into()).await.map(|()| None)
             }
             Origin::FirstMembers(members) => match self.form(&self.0.transport, members).await {
                 Ok(formed) => Ok(formed.members),
-                Err(StartError::Forming(wiped @ FormingError::Wiped { .. })) => {
+                Err(StartError::Forming(wiped @ BootstrapError::Wiped { .. })) => {
                     self.rejoin(config, wiped.into()).await.map(|()| None)
                 }
                 Err(error) => Err(error),
             },
             Origin::Join(join) => {
                 tracing::info!(addresses = join.addresses.join(","), "asking to be taken in");
-                membership::join(&self.0.desk, &self.0.transport, std::slice::from_ref(join), None).await?;
+                membership::join(&self.0.local, &self.0.transport, std::slice::from_ref(join), None).await?;
                 Ok(None)
             }
         }
@@ -280,16 +280,16 @@ impl Node {
     /// Recording syncs the node's directory, and with it the log's entry there.
     async fn settle_log(&self, config: &NodeConfig) -> Result<Identity, StartError> {
         let no_identity = || StartError::NoIdentity(config.data_dir.clone());
-        if !self.0.desk.identity().ok_or_else(no_identity)?.has_log {
+        if !self.0.local.identity().ok_or_else(no_identity)?.has_log {
             let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
             let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
             creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
         }
-        self.0.desk.mark_log()?.ok_or_else(no_identity)
+        self.0.local.mark_log()?.ok_or_else(no_identity)
     }
 
     async fn form(&self, transport: &Arc<dyn Transport>, first: &FirstMembers) -> Result<Formed, StartError> {
-        let formed = bootstrap::form(&self.0.desk, transport, first).await?;
+        let formed = bootstrap::form(&self.0.local, transport, first).await?;
         tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity settled");
         Ok(formed)
     }
@@ -297,7 +297,7 @@ impl Node {
     /// Asks on until its own log says that it is a member: the order that gave it an identity may not have come to its end, or it
     /// may have been removed before it had caught up, which nobody sends it.
     fn go_on_joining(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode) {
-        let (desk, transport, raft) = (self.0.desk.clone(), self.0.transport.clone(), raft.clone());
+        let (local, transport, raft) = (self.0.local.clone(), self.0.transport.clone(), raft.clone());
         let (removal, stopping, joins) =
             (self.0.membership.removal().clone(), self.0.tasks.stopping().clone(), self.joining(config, identity));
         self.0.tasks.spawn(async move {
@@ -305,11 +305,11 @@ impl Node {
             let asking = async {
                 while !is_member() && removal.get().is_none() {
                     // One that a leader has called a member only asks whether it still is.
-                    let was_member = desk.was_member();
+                    let was_member = local.was_member();
                     let ways = if was_member { &joins[..joins.len().min(1)] } else { &joins };
                     let refused = match ways {
                         [] => None,
-                        ways => membership::join(&desk, &transport, ways, None).await.err(),
+                        ways => membership::join(&local, &transport, ways, None).await.err(),
                     };
                     if let Some(error) = refused.filter(|_| !is_member()) {
                         tracing::error!(%error, was_member, "this node has an identity, but is not taken in");
@@ -319,7 +319,7 @@ impl Node {
                     }
                     tokio::time::sleep(JOIN_PAUSE).await;
                 }
-                desk.set_initialized(true);
+                local.set_initialized(true);
             };
             stopping.run_until_cancelled(asking).await;
         });
@@ -341,14 +341,14 @@ impl Node {
                 None => self.form(transport, first_members).await?.members,
             };
             raft.initialize(members.unwrap_or_default()).await?;
-            self.0.desk.set_initialized(true);
+            self.0.local.set_initialized(true);
             return Ok(());
         }
-        let (desk, raft) = (self.0.desk.clone(), raft.clone());
+        let (local, raft) = (self.0.local.clone(), raft.clone());
         // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
         self.0.tasks.spawn(async move {
             raft.wait_initialized().await;
-            desk.set_initialized(true);
+            local.set_initialized(true);
         });
         Ok(())
     }
@@ -379,7 +379,7 @@ mod tests {
         let transport = || Arc::new(Network::new().endpoint("n1"));
         let node = Node::open(&config, transport()).unwrap();
         let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
-        node.0.desk.adopt(identity).unwrap();
+        node.0.local.adopt(identity).unwrap();
         assert!(node.settle_log(&config).await.unwrap().has_log);
         // The crash.
         drop(node);

@@ -33,7 +33,7 @@ const fn id_of(index: u64) -> NodeId {
 }
 
 /// What adding comes to.
-pub(super) enum Adding {
+pub(super) enum AddPlan {
     /// It is a member already; this makes it stand as was ordered.
     Already(NodeId, Plan),
     /// It can be one, under this id; `None` where none was given because nothing shall be done.
@@ -41,7 +41,7 @@ pub(super) enum Adding {
 }
 
 /// Who answered at the address of a new member.
-enum Answered {
+enum ProbedNode {
     /// A node without identity.
     Empty(Member),
     /// A node that has an id of this cluster, and never was a member.
@@ -57,16 +57,16 @@ impl Membership {
         new: &NewMember,
         options: ChangeOptions,
         deadline: Instant,
-    ) -> Result<Adding, MemberError> {
+    ) -> Result<AddPlan, MemberError> {
         let earlier = earlier_lives(roster, new);
         let (theirs, known) = match self.dial_back(roster, new).await? {
             // One that comes back stands as it did; what it was started with once was for another time.
-            Answered::Itself(id) if new.returns() || earlier.iter().any(|was| *was != id) => {
-                return Ok(Adding::Already(id, Plan::unchanged(roster)));
+            ProbedNode::Itself(id) if new.returns() || earlier.iter().any(|was| *was != id) => {
+                return Ok(AddPlan::Already(id, Plan::unchanged(roster)));
             }
-            Answered::Itself(id) => return Ok(Adding::Already(id, Plan::as_ordered(roster, id, new)?)),
-            Answered::Empty(theirs) => (theirs, None),
-            Answered::Known(theirs, id) => (theirs, Some(id)),
+            ProbedNode::Itself(id) => return Ok(AddPlan::Already(id, Plan::as_ordered(roster, id, new)?)),
+            ProbedNode::Empty(theirs) => (theirs, None),
+            ProbedNode::Known(theirs, id) => (theirs, Some(id)),
         };
         let member = match life_to_resume(roster, new, &earlier)? {
             Some((id, was)) => {
@@ -90,17 +90,17 @@ impl Membership {
         let plan = Plan::adding(roster, known.unwrap_or(NO_ID), member.clone(), &earlier)?;
         self.check_quorum(roster, &plan, options)?;
         if options.dry_run {
-            return Ok(Adding::New(known, plan));
+            return Ok(AddPlan::New(known, plan));
         }
         let id = match known {
             Some(id) => id,
             None => self.give_identity(new, deadline).await?,
         };
-        Ok(Adding::New(Some(id), Plan::adding(roster, id, member, &earlier)?))
+        Ok(AddPlan::New(Some(id), Plan::adding(roster, id, member, &earlier)?))
     }
 
     /// Asks the node who it is.
-    async fn dial_back(&self, roster: &Roster, new: &NewMember) -> Result<Answered, MemberError> {
+    async fn dial_back(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.transfers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
@@ -124,20 +124,20 @@ impl Membership {
             Response::Pristine { first_members, .. } if !first_members.is_empty() => conflict(format!(
                 "{name} was started with --initial-cluster, to form a cluster of its own; start it with --join"
             )),
-            Response::Pristine { member, .. } => Ok(Answered::Empty(member)),
+            Response::Pristine { member, .. } => Ok(ProbedNode::Empty(member)),
             Response::Identified { identity, .. } if identity.cluster != cluster => conflict(format!(
                 "the directory of {name} belongs to cluster {}, this is cluster {cluster}; give it an empty one",
                 identity.cluster
             )),
             Response::Identified { identity, .. } if roster.members.contains_key(&identity.id) => {
-                Ok(Answered::Itself(identity.id))
+                Ok(ProbedNode::Itself(identity.id))
             }
             Response::Identified { identity, initialized: true, .. } => conflict(format!(
                 "{name} has been in this cluster as member {} and is no member; ids are never given again, so give it an \
                  empty directory",
                 identity.id
             )),
-            Response::Identified { member, identity, .. } => Ok(Answered::Known(member, identity.id)),
+            Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),
             Response::Refused(why) => conflict(why),
         }
     }

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::joining::{ORDER_TIMEOUT, order_through};
-use super::{Change, ChangeOptions, Changed, MemberError, MemberPatch, Membership};
+use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
 use crate::clock;
 use crate::host;
 use crate::node::Node;
-use crate::node::datadir::advertised::Whereabouts;
-use crate::node::lifecycle::bootstrap::{self, FormingDesk, Request, Response};
+use crate::node::datadir::advertised::AdvertisedLocation;
+use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
 use crate::node::lifecycle::start::NodeConfig;
 use crate::raft::Leader;
 use crate::types::{Member, NodeId};
@@ -38,45 +38,45 @@ const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 impl Node {
     /// Has the group know where this node is. To be called once, behind [`Node::start`]; what takes time goes on until the node
     /// stops.
-    pub fn make_known(&self, config: &NodeConfig, here: Whereabouts) {
+    pub fn make_known(&self, config: &NodeConfig, here: AdvertisedLocation) {
         let Some(membership) = self.0.membership.get().cloned() else { return };
-        let (desk, others) = (self.0.desk.clone(), config.addresses_of_others());
+        let (local, others) = (self.0.local.clone(), config.addresses_of_others());
         let (looking, addresses) = (membership.clone(), others.clone());
-        self.0.tasks.spawn_until_stopped(async move { membership.make_known(&desk, here, &addresses).await });
+        self.0.tasks.spawn_until_stopped(async move { membership.make_known(&local, here, &addresses).await });
         self.0.tasks.spawn_until_stopped(async move { looking.look_for_others(&others).await });
     }
 }
 
 impl Membership {
-    async fn make_known(&self, desk: &Arc<FormingDesk>, here: Whereabouts, others: &[String]) {
-        let last = Whereabouts::read(desk.directory().path());
+    async fn make_known(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
+        let last = AdvertisedLocation::read(local.directory().path());
         // Without a memory nobody can tell which is newer: these settings, or what the group has.
         let news = last.as_ref().map(|last| here.news_since(last)).unwrap_or_default();
         if news != MemberPatch::default() {
-            self.move_to(desk, &news, others).await;
+            self.move_to(local, &news, others).await;
         }
         let now = here.clone().or(last.clone().unwrap_or_default());
         if last.as_ref() != Some(&now) {
-            let desk = desk.clone();
-            let written = host::blocking(move || now.write(desk.directory().path())).await;
+            let local = local.clone();
+            let written = host::blocking(move || now.write(local.directory().path())).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(%error, "where this node is can't be noted");
             }
         }
-        self.tell_difference(desk.member(), &here).await;
+        self.tell_difference(local.member(), &here).await;
     }
 
     /// Orders the change until it is made.
-    async fn move_to(&self, desk: &FormingDesk, news: &MemberPatch, others: &[String]) {
+    async fn move_to(&self, local: &LocalIdentity, news: &MemberPatch, others: &[String]) {
         let change = Change::Update(self.raft().id(), news.clone());
         let mut pause = PAUSE_MIN;
         for attempt in 1_u32.. {
-            let Err(why) = self.order(desk, &change, others).await else {
+            let Err(why) = self.order(local, &change, others).await else {
                 tracing::info!(news = settings(news), "the members know now where this node is");
                 return;
             };
             if matches!(why, MemberError::Conflict(_)) || attempt == QUIET_ATTEMPTS {
-                let command = command(&desk.member().name, news);
+                let command = command(&local.member().name, news);
                 tracing::warn!(%why, command, "the members do not know yet where this node is now; it asks again, and the command does the same");
             }
             tokio::time::sleep(pause).await;
@@ -85,8 +85,13 @@ impl Membership {
     }
 
     /// Gives an order here if there is a leader for it, and otherwise to one member after the other.
-    async fn order(&self, desk: &FormingDesk, change: &Change, others: &[String]) -> Result<Changed, MemberError> {
-        self.check_alone(desk).await?;
+    async fn order(
+        &self,
+        local: &LocalIdentity,
+        change: &Change,
+        others: &[String],
+    ) -> Result<ChangeOutcome, MemberError> {
+        self.check_alone(local).await?;
         let silence = self.transfers.timers.leader_silence();
         let mut result = match self.raft().leader_heard(silence) {
             Leader::None => Err(MemberError::NoLeader),
@@ -105,11 +110,11 @@ impl Membership {
     }
 
     /// Refuses to speak for a member in whose name another process answers where the group looks for it.
-    async fn check_alone(&self, desk: &FormingDesk) -> Result<(), MemberError> {
+    async fn check_alone(&self, local: &LocalIdentity) -> Result<(), MemberError> {
         let roster = self.raft().roster();
         let Some(known) = roster.members.get(&self.raft().id()).map(|member| &member.peer_addr) else { return Ok(()) };
         match self.who_is_at(known).await {
-            Some((id, theirs)) if id == self.raft().id() && theirs != *desk.member() => {
+            Some((id, theirs)) if id == self.raft().id() && theirs != *local.member() => {
                 Err(MemberError::Conflict(format!(
                     "another process runs at {known} as member {id}, as if one had a copy of the directory of the other; stop one"
                 )))
@@ -129,7 +134,7 @@ impl Membership {
     }
 
     /// Tells the operator what the group has otherwise than this node was started with.
-    async fn tell_difference(&self, started: &Member, here: &Whereabouts) {
+    async fn tell_difference(&self, started: &Member, here: &AdvertisedLocation) {
         // Its own log may be of an earlier time.
         while self.raft().read_barrier(clock::now() + LOOK_TIMEOUT).await.is_err() {
             tokio::time::sleep(PAUSE_MIN).await;

@@ -10,9 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Change, ChangeOptions, Changed, MemberError, MemberRef, NewMember, Order, decode, encode};
+use super::{Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, decode, encode};
 use crate::clock;
-use crate::node::lifecycle::bootstrap::{FormingDesk, FormingError};
+use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
 use crate::transport::{Channel, Transport};
 use crate::types::ClusterId;
 
@@ -48,28 +48,28 @@ impl Join {
 /// is refused.
 ///
 /// # Errors
-/// [`FormingError::NotTaken`].
+/// [`BootstrapError::NotTaken`].
 pub(in crate::node) async fn join(
-    desk: &FormingDesk,
+    local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     ways: &[Join],
     patience: Option<Duration>,
-) -> Result<(), FormingError> {
-    let had_identity = desk.identity().is_some();
-    let not_taken = |why: String| FormingError::NotTaken { name: desk.member().name.clone(), why };
+) -> Result<(), BootstrapError> {
+    let had_identity = local.identity().is_some();
+    let not_taken = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
     let [join, others @ ..] = ways else { return Err(not_taken("it knows no other member".into())) };
     let until = patience.map(|patience| clock::now() + patience);
     for attempt in 1_u32.. {
         let mut reasons = Vec::new();
         for address in &join.addresses {
-            match ask(desk, &**transport, address, join).await {
-                Ok(Ok(_)) if desk.identity().is_some() => {
-                    desk.note_member(&join.addresses);
+            match ask(local, &**transport, address, join).await {
+                Ok(Ok(_)) if local.identity().is_some() => {
+                    local.note_member(&join.addresses);
                     return Ok(());
                 }
                 // Who was dialled is a member, and is not this node.
                 Ok(Ok(_)) => {
-                    let address = &desk.member().peer_addr;
+                    let address = &local.member().peer_addr;
                     return Err(not_taken(format!("another process answers at {address} in its name; stop that one")));
                 }
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
@@ -77,13 +77,13 @@ pub(in crate::node) async fn join(
                         return Err(not_taken(error.to_string()));
                     }
                     tracing::info!(%error, "it asks to join as a new member");
-                    return Box::pin(self::join(desk, transport, others, patience)).await;
+                    return Box::pin(self::join(local, transport, others, patience)).await;
                 }
                 Ok(Err(error)) => reasons.push(format!("{address}: {error}")),
                 Err(why) => reasons.push(format!("{address}: {why}")),
             }
             // Somebody else has given the order, or this one has come half way: what it comes to is asked for otherwise then.
-            if !had_identity && desk.identity().is_some() {
+            if !had_identity && local.identity().is_some() {
                 return Ok(());
             }
         }
@@ -103,12 +103,12 @@ pub(in crate::node) async fn join(
 }
 
 async fn ask(
-    desk: &FormingDesk,
+    local: &LocalIdentity,
     transport: &dyn Transport,
     address: &str,
     join: &Join,
-) -> Result<Result<Changed, MemberError>, String> {
-    let member = desk.member();
+) -> Result<Result<ChangeOutcome, MemberError>, String> {
+    let member = local.member();
     let new = NewMember {
         name: member.name.clone(),
         peer_addr: member.peer_addr.clone(),
@@ -118,7 +118,7 @@ async fn ask(
         replaces: join.replaces.clone().map(MemberRef::Name),
         ..NewMember::default()
     };
-    order_through(transport, address, desk.cluster(), &Change::Add(new)).await
+    order_through(transport, address, local.cluster(), &Change::Add(new)).await
 }
 
 /// Gives an order to a node, which passes it on if it does not lead. An error outside means that there was no answer.
@@ -127,8 +127,8 @@ pub(super) async fn order_through(
     address: &str,
     cluster: Option<ClusterId>,
     change: &Change,
-) -> Result<Result<Changed, MemberError>, String> {
-    let order = Order {
+) -> Result<Result<ChangeOutcome, MemberError>, String> {
+    let order = ChangeRequest {
         cluster,
         to: None,
         change: change.clone(),

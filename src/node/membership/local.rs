@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use super::own_entry::follow_own_entry;
-use super::reconciler::keep;
+use super::reconciler::reconcile;
 use super::removal::{Removal, watch_removal};
 use super::{MemberPolicy, Membership};
 use crate::node::cluster::leader_transfer::Transfers;
-use crate::node::lifecycle::bootstrap::FormingDesk;
+use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::tasks::Tasks;
 
 /// This node's part in the membership.
@@ -35,11 +35,11 @@ impl LocalMembership {
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal. Call after [`Self::open`].
-    pub(in crate::node) fn spawn_tasks(&self, tasks: &Tasks, policy: &MemberPolicy, desk: &Arc<FormingDesk>) {
+    pub(in crate::node) fn spawn_tasks(&self, tasks: &Tasks, policy: &MemberPolicy, local: &Arc<LocalIdentity>) {
         let Some(membership) = self.get() else { return };
         let (cluster, stopping) = (membership.transfers.cluster, tasks.stopping());
-        tasks.spawn(keep(membership.clone(), policy.clone(), stopping.clone()));
-        tasks.spawn(follow_own_entry(cluster, membership.raft().clone(), desk.clone(), stopping.clone()));
-        tasks.spawn(watch_removal(membership.clone(), desk.member().clone(), self.removal.clone(), stopping.clone()));
+        tasks.spawn(reconcile(membership.clone(), policy.clone(), stopping.clone()));
+        tasks.spawn(follow_own_entry(cluster, membership.raft().clone(), local.clone(), stopping.clone()));
+        tasks.spawn(watch_removal(membership.clone(), local.member().clone(), self.removal.clone(), stopping.clone()));
     }
 }

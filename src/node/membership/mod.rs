@@ -72,7 +72,7 @@ pub struct ChangeOptions {
 
 /// A change that was made, or would be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct ChangeOutcome {
     /// The member; `None` for one that would be added.
     pub id: Option<NodeId>,
     /// Whether all is done; otherwise the leader goes on when it can.
@@ -150,7 +150,7 @@ impl From<ChangeError> for MemberError {
 
 /// Change the members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Order {
+struct ChangeRequest {
     /// `None` from a node that belongs to no cluster yet.
     cluster: Option<ClusterId>,
     /// Set where another member passes the order on: then it goes no further.
@@ -189,18 +189,18 @@ impl Membership {
     /// Answers an order of another member, or of a node that wants to be one; `None` for what is none to this one. `caller` is the
     /// name in the caller's certificate, if it has one.
     pub(super) async fn handle(&self, caller: Option<&str>, message: &[u8]) -> Option<Bytes> {
-        let order: Order = match decode(message) {
+        let order: ChangeRequest = match decode(message) {
             Ok(order) => order,
-            Err(why) => return Some(encode(&Err::<Changed, _>(MemberError::Conflict(why)))),
+            Err(why) => return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why)))),
         };
         if order.cluster.is_some_and(|cluster| cluster != self.transfers.cluster) {
             let (theirs, ours) = (order.cluster.unwrap_or_default(), self.transfers.cluster);
             let why = format!("the order is for cluster {theirs}, this is cluster {ours}; nothing was changed");
-            return Some(encode(&Err::<Changed, _>(MemberError::Conflict(why))));
+            return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
         if let Some(caller) = caller.filter(|caller| self.is_stranger(caller) && !order.change.is_for(caller)) {
             let why = format!("{caller} is no member, and can ask for nothing but to become one; nothing was changed");
-            return Some(encode(&Err::<Changed, _>(MemberError::Conflict(why))));
+            return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
         let deadline = clock::now() + Duration::from_millis(order.timeout_ms).min(ORDER_TIMEOUT_MAX);
         let result = match order.to {
@@ -217,7 +217,7 @@ impl Membership {
         change: &Change,
         options: ChangeOptions,
         deadline: Instant,
-    ) -> Result<Changed, MemberError> {
+    ) -> Result<ChangeOutcome, MemberError> {
         let silence = self.transfers.timers.leader_silence();
         loop {
             let result = match self.raft().leader_heard(silence) {
@@ -245,12 +245,12 @@ impl Membership {
         change: &Change,
         options: ChangeOptions,
         deadline: Instant,
-    ) -> Result<Changed, MemberError> {
+    ) -> Result<ChangeOutcome, MemberError> {
         let left = deadline.saturating_duration_since(clock::now());
         let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let cluster = Some(self.transfers.cluster);
-        let order = Order { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
+        let order = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
         // Not where votes travel: they may be asked for while this waits for its answer.
@@ -269,7 +269,7 @@ impl Membership {
         change: &Change,
         options: ChangeOptions,
         deadline: Instant,
-    ) -> Result<Changed, MemberError> {
+    ) -> Result<ChangeOutcome, MemberError> {
         if self.raft().leader() != Leader::Me {
             return Err(MemberError::NotLeader);
         }
@@ -280,8 +280,8 @@ impl Membership {
         let roster = self.settled()?;
         let (id, plan) = match change {
             Change::Add(new) => match self.adding(&roster, new, options, deadline).await? {
-                adding::Adding::Already(id, plan) => (Some(id), plan),
-                adding::Adding::New(id, plan) => (id, plan),
+                adding::AddPlan::Already(id, plan) => (Some(id), plan),
+                adding::AddPlan::New(id, plan) => (id, plan),
             },
             Change::Update(id, patch) => {
                 self.check_new_name(&roster, *id, patch)?;
@@ -369,10 +369,10 @@ impl Membership {
 }
 
 /// What is told of a plan.
-fn told(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> Changed {
+fn told(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> ChangeOutcome {
     let after = plan.at_last(reachable);
     let done = plan.members.values().all(|member| member.wish == Wish::Stay);
-    Changed {
+    ChangeOutcome {
         id,
         done,
         before: Quorums::of(&roster.members, &roster.voters, reachable),
@@ -393,7 +393,7 @@ impl Node {
         change: &Change,
         options: ChangeOptions,
         deadline: Instant,
-    ) -> Result<Changed, MemberError> {
+    ) -> Result<ChangeOutcome, MemberError> {
         let membership = self.membership().map_err(MemberError::NotReady)?;
         let mut changed = membership.carry_out(change, options, deadline).await?;
         if !options.dry_run {
@@ -403,7 +403,7 @@ impl Node {
     }
 
     /// Waits a little for what is wished for a member to be done, as far as this node hears of it.
-    async fn await_wish(&self, change: &Change, changed: &Changed, deadline: Instant) -> bool {
+    async fn await_wish(&self, change: &Change, changed: &ChangeOutcome, deadline: Instant) -> bool {
         let (Ok(raft), Some(id)) = (self.raft(), changed.id) else { return false };
         let until = deadline.min(clock::now() + self.0.timers.election_max);
         let mut changes = raft.changes();
@@ -431,7 +431,7 @@ impl Node {
 
 /// What a node answers to an order before it is a member, or while it is none.
 pub(super) fn not_ready(why: &str) -> Bytes {
-    encode(&Err::<Changed, _>(MemberError::NotReady(why.to_owned())))
+    encode(&Err::<ChangeOutcome, _>(MemberError::NotReady(why.to_owned())))
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::lifecycle::bootstrap::FormingDesk;
+use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::raft::RaftNode;
 use crate::types::ClusterId;
 
@@ -18,18 +18,18 @@ use crate::types::ClusterId;
 pub(super) async fn follow_own_entry(
     cluster: ClusterId,
     raft: RaftNode,
-    desk: Arc<FormingDesk>,
+    local: Arc<LocalIdentity>,
     shutdown: CancellationToken,
 ) {
     let mut changes = raft.changes();
-    let mut told = LastMembers::read(desk.directory().path());
+    let mut told = LastMembers::read(local.directory().path());
     loop {
         let roster = raft.roster();
         let name = roster.members.get(&raft.id()).filter(|_| roster.committed).map(|member| member.name.clone());
         if let Some(name) = name {
             let others = LastMembers::of(cluster, &roster, raft.id());
             let is_news = told.as_ref() != Some(&others);
-            let (keeping, now) = (desk.clone(), others.clone());
+            let (keeping, now) = (local.clone(), others.clone());
             // Small files are written and synced.
             let kept = host::blocking(move || {
                 keep_name(&keeping, &name);
@@ -48,8 +48,8 @@ pub(super) async fn follow_own_entry(
     }
 }
 
-fn keep_name(desk: &FormingDesk, name: &str) {
-    match desk.rename(name) {
+fn keep_name(local: &LocalIdentity, name: &str) {
+    match local.rename(name) {
         Ok(true) => tracing::warn!(name, "this node was renamed; start it with --name {name} from now on"),
         Ok(false) => {}
         Err(error) => tracing::error!(%error, "this node was renamed, but its identity file can't be written"),

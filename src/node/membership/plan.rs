@@ -209,7 +209,7 @@ impl Plan {
         member: Member,
         earlier: &BTreeSet<NodeId>,
     ) -> Result<Self, Refusal> {
-        check_room(roster)?;
+        check_free_space(roster)?;
         check_unique(roster, id, &member, earlier)?;
         if let Wish::Vote { replaces: Some(old) } = member.wish {
             let old = find(roster, old)?;
@@ -364,7 +364,7 @@ fn check_left(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal>
     Ok(())
 }
 
-fn check_room(roster: &Roster) -> Result<(), Refusal> {
+fn check_free_space(roster: &Roster) -> Result<(), Refusal> {
     if roster.members.len() >= MEMBERS_MAX {
         let count = roster.members.len();
         return Err(Refusal::Conflict(format!("there are {count} members already; {MEMBERS_MAX} are the most")));

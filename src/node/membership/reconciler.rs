@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Membership;
-use super::steps::{Facts, MemberPolicy, Seen, next_step, preferred_leader, replaces_leader};
+use super::steps::{LeaderView, MemberPolicy, MemberProgress, next_step, preferred_leader, replaces_leader};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, Roster};
 use crate::types::{NodeId, Wish};
@@ -31,7 +31,7 @@ const PREFERENCE_PAUSE_ELECTIONS: u32 = 60;
 
 /// What one leadership remembers.
 #[derive(Default)]
-struct Memory {
+struct ReconcilerState {
     /// When each member was last heard from, or first missed.
     heard: BTreeMap<NodeId, Instant>,
     /// Since when each member that leaves has been known to.
@@ -41,7 +41,7 @@ struct Memory {
 }
 
 /// Keeps the members in order while this node leads, until `shutdown`.
-pub(super) async fn keep(membership: Membership, policy: MemberPolicy, shutdown: CancellationToken) {
+pub(super) async fn reconcile(membership: Membership, policy: MemberPolicy, shutdown: CancellationToken) {
     let mut changes = membership.raft().changes();
     let mut memory = None;
     // Not forgotten with the leadership: it may come back at once.
@@ -67,7 +67,7 @@ pub(super) async fn keep(membership: Membership, policy: MemberPolicy, shutdown:
 }
 
 impl Membership {
-    async fn look(&self, policy: &MemberPolicy, memory: &mut Memory, moved: &mut Option<Instant>) {
+    async fn look(&self, policy: &MemberPolicy, memory: &mut ReconcilerState, moved: &mut Option<Instant>) {
         let roster = self.raft().roster();
         let facts = self.facts(&roster, memory);
         if let Some(step) = next_step(&roster, &facts, policy) {
@@ -83,7 +83,7 @@ impl Membership {
         self.prefer(&roster, &facts, memory, moved).await;
     }
 
-    fn facts(&self, roster: &Roster, memory: &mut Memory) -> Facts {
+    fn facts(&self, roster: &Roster, memory: &mut ReconcilerState) -> LeaderView {
         let (me, status, now) = (self.raft().id(), self.raft().status(), clock::now());
         let silence = self.transfers.timers.leader_silence();
         memory.heard.retain(|id, _| roster.members.contains_key(id));
@@ -97,14 +97,20 @@ impl Membership {
             let silent = now.saturating_duration_since(*last);
             let reachable = status.heard_from(id).is_some_and(|age| age < silence);
             let leaving = if leaves(&id) { memory.leaving.entry(id).or_insert(now).elapsed() } else { Duration::ZERO };
-            Seen { reachable, silent, matched: status.matched(id), leaving }
+            MemberProgress { reachable, silent, matched: status.matched(id), leaving }
         };
         let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, seen(*id))).collect();
-        Facts { me, last: status.last_log_index().unwrap_or(0), others, silence }
+        LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence }
     }
 
     /// Has a voter lead that shall rather than this node, once it was able to for a while.
-    async fn prefer(&self, roster: &Roster, facts: &Facts, memory: &mut Memory, moved: &mut Option<Instant>) {
+    async fn prefer(
+        &self,
+        roster: &Roster,
+        facts: &LeaderView,
+        memory: &mut ReconcilerState,
+        moved: &mut Option<Instant>,
+    ) {
         let election = self.transfers.timers.election_max;
         let urgent = replaces_leader(roster, facts);
         let wanted = if urgent { self.transfers.heir_of_all().await } else { preferred_leader(roster, facts) };

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::address_change::command;
 use super::{MemberPatch, Membership};
 use crate::clock;
-use crate::node::cluster::view::{self, Account};
+use crate::node::cluster::view::{self, MemberReport};
 use crate::raft::{Leader, Roster};
 use crate::types::{Member, NodeId, Wish};
 
@@ -71,7 +71,7 @@ fn says_so(roster: &Roster, me: NodeId) -> bool {
 }
 
 /// Whether another member's membership shows that this node, which was in `mine`, is out.
-fn shows_it(mine: &Roster, me: NodeId, account: &Account) -> bool {
+fn shows_it(mine: &Roster, me: NodeId, account: &MemberReport) -> bool {
     let newer = account.roster.as_ref().filter(|theirs| mine.position < Some(theirs.position));
     newer.is_some_and(|theirs| !theirs.members.contains(&me))
 }
@@ -101,7 +101,7 @@ impl Membership {
     }
 
     /// What the others know, as far as they answer.
-    async fn accounts_of_others(&self) -> Vec<Account> {
+    async fn accounts_of_others(&self) -> Vec<MemberReport> {
         let (me, roster) = (self.raft().id(), self.raft().committed_roster());
         let others = roster.members.iter().filter(|(id, _)| **id != me);
         let asked = others.map(|(id, member)| {
@@ -144,11 +144,11 @@ mod tests {
         let (me, mine) = (NodeId::new(4), roster(5, Wish::Stay, true, true));
         let account = |index, members: &[u64]| {
             let members = members.iter().copied().map(NodeId::new).collect();
-            Account { roster: Some(KnownMembers { position: at(index), members }), ..Account::default() }
+            MemberReport { roster: Some(KnownMembers { position: at(index), members }), ..MemberReport::default() }
         };
         assert!(shows_it(&mine, me, &account(6, &[1, 2])));
         assert!(!shows_it(&mine, me, &account(6, &[1, 4])));
         assert!(!shows_it(&mine, me, &account(4, &[1, 2])), "it was not added yet");
-        assert!(!shows_it(&mine, me, &Account::default()));
+        assert!(!shows_it(&mine, me, &MemberReport::default()));
     }
 }

@@ -31,13 +31,13 @@ impl Default for MemberPolicy {
 
 /// What the leader knows of the others.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Facts {
+pub(super) struct LeaderView {
     /// Its own id.
     pub(super) me: NodeId,
     /// Index of its last entry.
     pub(super) last: u64,
     /// The others.
-    pub(super) others: BTreeMap<NodeId, Seen>,
+    pub(super) others: BTreeMap<NodeId, MemberProgress>,
     /// Who is silent for so long is away.
     pub(super) silence: Duration,
 }
@@ -47,7 +47,7 @@ const LEAVING_SILENCES_MAX: u32 = 15;
 
 /// What the leader knows of another member.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Seen {
+pub(super) struct MemberProgress {
     /// Whether it was heard from lately.
     pub(super) reachable: bool,
     /// How long it has been silent, as far as this leader can tell.
@@ -58,13 +58,13 @@ pub(super) struct Seen {
     pub(super) leaving: Duration,
 }
 
-impl Facts {
+impl LeaderView {
     fn reachable(&self) -> BTreeSet<NodeId> {
         let others = self.others.iter().filter(|(_, seen)| seen.reachable).map(|(id, _)| *id);
         others.chain([self.me]).collect()
     }
 
-    fn seen(&self, id: NodeId) -> Seen {
+    fn seen(&self, id: NodeId) -> MemberProgress {
         self.others.get(&id).copied().unwrap_or_default()
     }
 
@@ -85,7 +85,7 @@ pub(super) struct Step {
 }
 
 /// What is to be done next, if anything.
-pub(super) fn next_step(roster: &Roster, facts: &Facts, policy: &MemberPolicy) -> Option<Step> {
+pub(super) fn next_step(roster: &Roster, facts: &LeaderView, policy: &MemberPolicy) -> Option<Step> {
     if !roster.committed {
         return None;
     }
@@ -99,7 +99,7 @@ pub(super) fn next_step(roster: &Roster, facts: &Facts, policy: &MemberPolicy) -
 }
 
 /// A member without a vote that is to leave goes once it has heard so, or can't.
-fn take_out(roster: &Roster, facts: &Facts) -> Option<Step> {
+fn take_out(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     let leaves = |(id, member): &(&NodeId, &Member)| member.wish == Wish::Leave && !roster.voters.contains(id);
     let may_go = |(id, _): &(&NodeId, &Member)| {
         let seen = facts.seen(**id);
@@ -115,7 +115,7 @@ fn take_out(roster: &Roster, facts: &Facts) -> Option<Step> {
 
 /// A node that was taken in anew, in its own place, but runs with its old data after all: its old id answers, so the new one
 /// goes.
-fn give_way(roster: &Roster, facts: &Facts) -> Option<Step> {
+fn give_way(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     let is_idle = |(id, member): &(&NodeId, &Member)| {
         let Wish::Vote { replaces: Some(old) } = member.wish else { return false };
         let is_itself = |was: &Member| was.name == member.name;
@@ -133,7 +133,7 @@ fn give_way(roster: &Roster, facts: &Facts) -> Option<Step> {
 }
 
 /// A learner that is to vote does once it has caught up; the one whose place it takes leaves in the same change.
-fn promote(roster: &Roster, facts: &Facts) -> Option<Step> {
+fn promote(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     let ready = roster.members.iter().filter(|(id, member)| {
         matches!(member.wish, Wish::Vote { .. }) && !roster.voters.contains(id) && facts.is_up_to_date(**id)
     });
@@ -160,13 +160,13 @@ fn promote(roster: &Roster, facts: &Facts) -> Option<Step> {
 }
 
 /// The leader whose place a member that has caught up shall take.
-pub(super) fn replaces_leader(roster: &Roster, facts: &Facts) -> bool {
+pub(super) fn replaces_leader(roster: &Roster, facts: &LeaderView) -> bool {
     let wish = Wish::Vote { replaces: Some(facts.me) };
     roster.is_settled() && roster.members.iter().any(|(id, member)| member.wish == wish && facts.is_up_to_date(*id))
 }
 
 /// One member that has been silent for too long leaves, if enough others stay.
-fn clean_up(roster: &Roster, facts: &Facts, policy: &MemberPolicy) -> Option<Step> {
+fn clean_up(roster: &Roster, facts: &LeaderView, policy: &MemberPolicy) -> Option<Step> {
     let limit = policy.remove_silent_after?;
     if roster.members.values().any(|member| member.wish == Wish::Leave) {
         return None;
@@ -189,7 +189,7 @@ fn is_quorum(voters: &BTreeSet<NodeId>, reachable: &BTreeSet<NodeId>) -> bool {
 }
 
 /// The voter that shall lead rather than this one: of a greater priority than its own, there, and with the whole log.
-pub(super) fn preferred_leader(roster: &Roster, facts: &Facts) -> Option<NodeId> {
+pub(super) fn preferred_leader(roster: &Roster, facts: &LeaderView) -> Option<NodeId> {
     if !roster.is_settled() {
         return None;
     }

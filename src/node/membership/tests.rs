@@ -3,7 +3,7 @@
 use super::*;
 use crate::codec::golden;
 
-type Answer = Result<Changed, MemberError>;
+type Answer = Result<ChangeOutcome, MemberError>;
 
 fn new() -> NewMember {
     NewMember {
@@ -17,8 +17,8 @@ fn new() -> NewMember {
     }
 }
 
-fn orders() -> Vec<(&'static str, Order)> {
-    let order = |to: Option<u64>, change| Order {
+fn orders() -> Vec<(&'static str, ChangeRequest)> {
+    let order = |to: Option<u64>, change| ChangeRequest {
         cluster: Some(ClusterId::new(300)),
         to: to.map(NodeId::new),
         change,
@@ -34,7 +34,7 @@ fn orders() -> Vec<(&'static str, Order)> {
         priority: Some(7),
     };
     vec![
-        ("add", Order { cluster: None, ..order(None, Change::Add(new())) }),
+        ("add", ChangeRequest { cluster: None, ..order(None, Change::Add(new())) }),
         ("update", order(Some(1), Change::Update(NodeId::new(3), patch))),
         ("remove", order(Some(1), Change::Remove(NodeId::new(3)))),
     ]
@@ -43,7 +43,7 @@ fn orders() -> Vec<(&'static str, Order)> {
 fn answers() -> Vec<(&'static str, Answer)> {
     let zone = ZoneQuorum { zone: "dc1".into(), voters: 3, learners: 1, may_fail: false };
     let before = Quorums { voters: 3, needed: 2, reachable: 3, zones: vec![zone] };
-    let changed = Changed {
+    let changed = ChangeOutcome {
         id: Some(NodeId::new(1_004)),
         done: true,
         after: Quorums { voters: 4, ..before.clone() },
@@ -74,7 +74,7 @@ fn the_bytes_of_format_one_stay_readable() {
     let written = written.chain(answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec())));
     let stored = golden::check("membership-messages-v1", written);
     for (name, order) in orders {
-        assert_eq!(decode::<Order>(&stored[name]), Ok(order), "{name}");
+        assert_eq!(decode::<ChangeRequest>(&stored[name]), Ok(order), "{name}");
     }
     for (name, answer) in answers {
         assert_eq!(decode::<Answer>(&stored[name]), Ok(answer), "{name}");
@@ -83,17 +83,17 @@ fn the_bytes_of_format_one_stay_readable() {
 
 #[test]
 fn another_format_is_refused_by_number() {
-    let why = decode::<Order>(&[MEMBERSHIP, 9]).unwrap_err();
+    let why = decode::<ChangeRequest>(&[MEMBERSHIP, 9]).unwrap_err();
     assert!(why.starts_with("format 9 of membership messages is not known here (newest: 1)"), "{why}");
     for foreign in [&b""[..], &[MEMBERSHIP], &[0xF1, 1, 7]] {
-        assert_eq!(decode::<Order>(foreign).unwrap_err(), "not a membership message");
+        assert_eq!(decode::<ChangeRequest>(foreign).unwrap_err(), "not a membership message");
     }
-    assert!(decode::<Order>(&[MEMBERSHIP, VERSION, 1]).is_err());
+    assert!(decode::<ChangeRequest>(&[MEMBERSHIP, VERSION, 1]).is_err());
 }
 
 #[test]
 fn fuzzed_messages_are_read_or_refused() {
     crate::codec::fuzz::run(crate::codec::golden::read("membership-messages-v1").values(), |bytes| {
-        super::decode::<super::Order>(bytes).is_ok()
+        super::decode::<super::ChangeRequest>(bytes).is_ok()
     });
 }

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
-use crate::node::alarms::{Cause, Found};
+use crate::node::alarms::{Cause, Causes};
 use crate::node::{Node, WriteError};
 use crate::state::{Mirror, MirrorRefusal, Rejection};
 
@@ -91,8 +91,8 @@ impl Node {
 }
 
 /// The alarms of all syncs.
-pub(in crate::node) fn causes(node: &Node) -> Found {
-    let mut found = Found::new();
+pub(in crate::node) fn causes(node: &Node) -> Causes {
+    let mut found = Causes::new();
     for (name, mirror) in node.mirrors().iter() {
         let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
             let detail = detail.to_owned();

@@ -24,7 +24,7 @@ use crate::watch;
 
 /// What the node that brings a mirror further knows of its source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SourceSeen {
+pub struct SourceStatus {
     /// Its newest revision that was heard of.
     pub revision: Revision,
     /// When it was last heard of; `None` if not since this node brings the mirror further.
@@ -43,7 +43,7 @@ pub struct SourceSeen {
     pub trouble: Option<String>,
 }
 
-impl SourceSeen {
+impl SourceStatus {
     /// About how many bytes are missing where everything up to a revision has arrived.
     #[must_use]
     pub fn bytes_behind(&self, reached: Revision) -> u64 {
@@ -98,8 +98,8 @@ impl Collector for MirrorCollector {
 
 /// What this node knows about syncs beyond the replicated state.
 #[derive(Default)]
-pub(super) struct SourcesSeen {
-    by_name: Mutex<BTreeMap<String, SourceSeen>>,
+pub(super) struct MirrorState {
+    by_name: Mutex<BTreeMap<String, SourceStatus>>,
     health: health::Health,
 }
 
@@ -212,12 +212,12 @@ impl Node {
 
     /// What is known here of the source of a mirror; `None` if another node brings it further.
     #[must_use]
-    pub fn source_seen(&self, mirror: &str) -> Option<SourceSeen> {
+    pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
         self.leads().then(|| self.0.mirrors.by_name.lock().get(mirror).cloned()).flatten()
     }
 
     /// Takes note of the source of a mirror; `None` once another node brings it further.
-    pub fn note_source(&self, mirror: &str, seen: Option<SourceSeen>) {
+    pub fn note_source(&self, mirror: &str, seen: Option<SourceStatus>) {
         let mut sources = self.0.mirrors.by_name.lock();
         match seen {
             Some(seen) => drop(sources.insert(mirror.to_owned(), seen)),

@@ -3,7 +3,7 @@
 //! One range delete can end 100,000 leases. Guarantees: the book's internal revision advances only once all changes are in it, so
 //! a caller that gives up in between does no harm.
 
-use super::LeaseDesk;
+use super::LeaseManager;
 use crate::clock;
 use crate::host;
 use crate::types::{Term, Turn};
@@ -11,8 +11,8 @@ use crate::types::{Term, Turn};
 /// So many changes are put into the book between two breaks.
 const STEP_CHANGES: usize = 4_096;
 
-impl LeaseDesk {
-    /// Leaves only a few changes for `Book::catch_up`, which reads them under the lock. That also reports a failing disk.
+impl LeaseManager {
+    /// Leaves only a few changes for `LeaseTable::catch_up`, which reads them under the lock. That also reports a failing disk.
     pub(super) async fn reduce_backlog(&self) {
         if self.backlog_start().is_none() {
             return;
@@ -25,15 +25,15 @@ impl LeaseDesk {
         let mut steps = changes.chunks(STEP_CHANGES);
         loop {
             {
-                let mut book = self.book.lock();
-                if (book.term, book.turn) != (Some(term), after) {
+                let mut table = self.table.lock();
+                if (table.term, table.turn) != (Some(term), after) {
                     return;
                 }
                 let Some(step) = steps.next() else {
-                    book.turn = to;
+                    table.turn = to;
                     return;
                 };
-                book.note(step, clock::now());
+                table.note(step, clock::now());
             }
             tokio::task::yield_now().await;
         }
@@ -41,8 +41,8 @@ impl LeaseDesk {
 
     /// The term and the internal revision of the book, if many internal records have changed since.
     fn backlog_start(&self) -> Option<(Term, Turn)> {
-        let book = self.book.lock();
-        let term = book.term?;
-        self.raft.reader().has_many_internal_changes(book.turn).then_some((term, book.turn))
+        let table = self.table.lock();
+        let term = table.term?;
+        self.raft.reader().has_many_internal_changes(table.turn).then_some((term, table.turn))
     }
 }

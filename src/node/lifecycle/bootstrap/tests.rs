@@ -25,31 +25,31 @@ impl Seat {
         Self { name, dir: tempfile::tempdir().unwrap() }
     }
 
-    fn start_with(&self, network: &Network, first: &FirstMembers) -> Arc<FormingDesk> {
+    fn start_with(&self, network: &Network, first: &FirstMembers) -> Arc<LocalIdentity> {
         let directory = Directory::open(self.dir.path()).unwrap();
         let identity = directory.identity(self.name).unwrap();
         let member = Member { name: self.name.into(), peer_addr: address(self.name), ..Member::default() };
-        let desk = Arc::new(FormingDesk::new(member, Some(first.clone()), Arc::new(directory), identity));
+        let local = Arc::new(LocalIdentity::new(member, Some(first.clone()), Arc::new(directory), identity));
         let refuses_identities = false;
-        network.serve(&address(self.name), Arc::new(Front { desk: desk.clone(), refuses_identities }));
-        desk
+        network.serve(&address(self.name), Arc::new(Front { local: local.clone(), refuses_identities }));
+        local
     }
 
-    fn start(&self, network: &Network) -> Arc<FormingDesk> {
+    fn start(&self, network: &Network) -> Arc<LocalIdentity> {
         self.start_with(network, &first_members())
     }
 }
 
 /// Answers for a desk; can lose what would change it.
 struct Front {
-    desk: Arc<FormingDesk>,
+    local: Arc<LocalIdentity>,
     refuses_identities: bool,
 }
 
 impl PeerHandler for Front {
     fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let adopts = matches!(decode(&request), Ok(Request::Adopt(_)));
-        let answer = if adopts && self.refuses_identities { None } else { self.desk.handle(&request) };
+        let answer = if adopts && self.refuses_identities { None } else { self.local.handle(&request) };
         Box::pin(std::future::ready(answer))
     }
 }
@@ -62,14 +62,14 @@ fn first_members() -> FirstMembers {
     NAMES.iter().map(|name| ((*name).to_owned(), address(name))).collect()
 }
 
-async fn run(desk: &FormingDesk, network: &Network) -> Result<Formed, FormingError> {
-    let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&desk.member.peer_addr));
-    tokio::time::timeout(PATIENCE, form(desk, &transport, &first_members())).await.expect("forming hangs")
+async fn run(local: &LocalIdentity, network: &Network) -> Result<Formed, BootstrapError> {
+    let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&local.member.peer_addr));
+    tokio::time::timeout(PATIENCE, form(local, &transport, &first_members())).await.expect("forming hangs")
 }
 
 /// Runs a member for a while in which it can't get to its end, and until it got so far, then kills it.
-async fn run_and_kill(desk: &FormingDesk, network: &Network, so_far: impl Fn() -> bool) {
-    let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&desk.member.peer_addr));
+async fn run_and_kill(local: &LocalIdentity, network: &Network, so_far: impl Fn() -> bool) {
+    let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&local.member.peer_addr));
     let first = first_members();
     let a_while = async {
         tokio::time::sleep(RETRY_PAUSE * 10).await;
@@ -79,13 +79,13 @@ async fn run_and_kill(desk: &FormingDesk, network: &Network, so_far: impl Fn() -
     };
     tokio::select! {
         biased;
-        _ = form(desk, &transport, &first) => panic!("it can't get to its end"),
+        _ = form(local, &transport, &first) => panic!("it can't get to its end"),
         in_time = tokio::time::timeout(PATIENCE, a_while) => in_time.expect("it does not get so far"),
     }
 }
 
 /// Ends all processes; their directories are free then.
-async fn end(desks: Vec<Arc<FormingDesk>>, network: &Network) {
+async fn end(desks: Vec<Arc<LocalIdentity>>, network: &Network) {
     let ends: Vec<_> = desks.iter().map(Arc::downgrade).collect();
     drop(desks);
     for name in NAMES {
@@ -93,18 +93,18 @@ async fn end(desks: Vec<Arc<FormingDesk>>, network: &Network) {
     }
     // A call that was under way holds the desk that it came to, until its task has had a turn.
     let free = async {
-        while ends.iter().any(|desk| desk.strong_count() > 0) {
+        while ends.iter().any(|local| local.strong_count() > 0) {
             tokio::time::sleep(RETRY_PAUSE / 10).await;
         }
     };
     tokio::time::timeout(PATIENCE, free).await.expect("somebody holds a desk");
 }
 
-fn identities(desks: &[Arc<FormingDesk>]) -> Vec<(ClusterId, NodeId)> {
-    desks.iter().map(|desk| desk.identity().map(|mine| (mine.cluster, mine.id)).unwrap()).collect()
+fn identities(desks: &[Arc<LocalIdentity>]) -> Vec<(ClusterId, NodeId)> {
+    desks.iter().map(|local| local.identity().map(|mine| (mine.cluster, mine.id)).unwrap()).collect()
 }
 
-fn assert_one_cluster(desks: &[Arc<FormingDesk>]) {
+fn assert_one_cluster(desks: &[Arc<LocalIdentity>]) {
     let identities = identities(desks);
     let cluster = identities[0].0;
     let expected: Vec<_> = (1..=desks.len() as u64).map(|id| (cluster, NodeId::new(id))).collect();
@@ -121,9 +121,9 @@ async fn every_order_of_starts_forms_one_cluster() {
             let (seat, network) = (&seats[at], &network);
             starts.push(async move {
                 tokio::time::sleep(RETRY_PAUSE * 2 * u32::try_from(turn).unwrap()).await;
-                let desk = seat.start(network);
-                let formed = run(&desk, network).await.unwrap();
-                (at, desk, formed.members)
+                let local = seat.start(network);
+                let formed = run(&local, network).await.unwrap();
+                (at, local, formed.members)
             });
         }
         let mut done = join_all(starts).await;
@@ -131,7 +131,7 @@ async fn every_order_of_starts_forms_one_cluster() {
         let coordinators: Vec<bool> = done.iter().map(|(.., members)| members.is_some()).collect();
         assert_eq!(coordinators, [true, false, false], "{order:?}");
         assert_eq!(done[0].2.as_ref().unwrap().len(), 3);
-        assert_one_cluster(&done.into_iter().map(|(_, desk, _)| desk).collect::<Vec<_>>());
+        assert_one_cluster(&done.into_iter().map(|(_, local, _)| local).collect::<Vec<_>>());
     }
 }
 
@@ -140,7 +140,7 @@ async fn a_coordinator_that_dies_half_way_through_goes_on_with_the_same_cluster(
     let network = Network::new();
     let seats = NAMES.map(Seat::new);
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    network.serve(&address("c"), Arc::new(Front { desk: desks[2].clone(), refuses_identities: true }));
+    network.serve(&address("c"), Arc::new(Front { local: desks[2].clone(), refuses_identities: true }));
     run_and_kill(&desks[0], &network, || desks[1].identity().is_some()).await;
     assert!(desks[2].identity().is_none() && desks[0].identity().is_none());
     let begun = desks[1].identity().unwrap().cluster;
@@ -148,7 +148,7 @@ async fn a_coordinator_that_dies_half_way_through_goes_on_with_the_same_cluster(
     // All of them restart, in the state they were in.
     end(desks, &network).await;
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    let formed = join_all(desks.iter().map(|desk| run(desk, &network))).await;
+    let formed = join_all(desks.iter().map(|local| run(local, &network))).await;
     assert!(formed.iter().all(Result::is_ok));
     assert_one_cluster(&desks);
     assert_eq!(desks[0].identity().unwrap().cluster, begun);
@@ -159,7 +159,7 @@ async fn a_coordinator_that_dies_before_the_first_membership_goes_on() {
     let network = Network::new();
     let seats = NAMES.map(Seat::new);
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    let formed = join_all(desks.iter().map(|desk| run(desk, &network))).await;
+    let formed = join_all(desks.iter().map(|local| run(local, &network))).await;
     let members = formed.into_iter().next().unwrap().unwrap().members.unwrap();
     desks[1].mark_log().unwrap();
     end(desks, &network).await;
@@ -168,8 +168,8 @@ async fn a_coordinator_that_dies_before_the_first_membership_goes_on() {
     std::fs::write(seats[1].dir.path().join("log/chunk.wal"), "header").unwrap();
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
     let again = tokio::spawn({
-        let (desk, network) = (desks[0].clone(), network.clone());
-        async move { run(&desk, &network).await }
+        let (local, network) = (desks[0].clone(), network.clone());
+        async move { run(&local, &network).await }
     });
     // As long as "b" does not know whether it ever voted, nothing goes on.
     tokio::time::sleep(RETRY_PAUSE * 5).await;
@@ -185,17 +185,17 @@ async fn a_member_whose_directory_was_emptied_is_told_so() {
         let network = Network::new();
         let mut seats = NAMES.map(Seat::new);
         let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-        join_all(desks.iter().map(|desk| run(desk, &network))).await;
-        desks.iter().for_each(|desk| desk.set_initialized(true));
+        join_all(desks.iter().map(|local| run(local, &network))).await;
+        desks.iter().for_each(|local| local.set_initialized(true));
         let cluster = desks[2].identity().unwrap().cluster;
 
         seats[wiped] = Seat::new(NAMES[wiped]);
-        let desk = seats[wiped].start(&network);
+        let local = seats[wiped].start(&network);
         // One of the others is enough to tell.
         network.stop(&address(NAMES[1 - wiped]));
-        let Err(error) = run(&desk, &network).await else { panic!("a second cluster was formed") };
-        assert!(matches!(&error, FormingError::Wiped { cluster: told, .. } if *told == cluster), "{error}");
-        assert_eq!(desk.identity(), None);
+        let Err(error) = run(&local, &network).await else { panic!("a second cluster was formed") };
+        assert!(matches!(&error, BootstrapError::Wiped { cluster: told, .. } if *told == cluster), "{error}");
+        assert_eq!(local.identity(), None);
     }
 }
 
@@ -214,12 +214,12 @@ async fn a_wiped_member_waits_where_nobody_can_tell_it() {
 async fn differing_lists_and_wrong_addresses_are_told_by_name() {
     let network = Network::new();
     let seats = NAMES.map(Seat::new);
-    let desk = seats[0].start(&network);
+    let local = seats[0].start(&network);
     let mut other = first_members();
     other.insert("d".into(), "d:1".into());
     let _b = seats[1].start_with(&network, &other);
     let _c = seats[2].start(&network);
-    let error = run(&desk, &network).await.map(drop).unwrap_err();
+    let error = run(&local, &network).await.map(drop).unwrap_err();
     assert_eq!(
         error.to_string(),
         "b was started with another --initial-cluster (a=a:1,b=b:1,c=c:1,d=d:1) than this node (a=a:1,b=b:1,c=c:1); \
@@ -229,10 +229,10 @@ async fn differing_lists_and_wrong_addresses_are_told_by_name() {
     let network = Network::new();
     let seats = ["a", "b", "x"].map(Seat::new);
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    network.serve(&address("c"), Arc::new(Front { desk: desks[2].clone(), refuses_identities: false }));
+    network.serve(&address("c"), Arc::new(Front { local: desks[2].clone(), refuses_identities: false }));
     let error = run(&desks[0], &network).await.map(drop).unwrap_err();
     assert_eq!(error.to_string(), "c:1 answered as x, but --initial-cluster says c; correct the list");
-    assert!(desks.iter().all(|desk| desk.identity().is_none()));
+    assert!(desks.iter().all(|local| local.identity().is_none()));
 }
 
 #[tokio::test]
@@ -276,17 +276,17 @@ async fn what_a_node_had_goes_aside_for_a_new_identity_and_not_before() {
     let old = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "a".into(), has_log: false };
     directory.write_identity(&old).unwrap();
     drop(directory);
-    let desk = seat.start(&Network::new());
+    let local = seat.start(&Network::new());
     let new = Identity { id: NodeId::new(1_009), ..old.clone() };
-    assert!(desk.adopt(new.clone()).is_err(), "it has one");
-    desk.give_up(Some(old.cluster));
-    let Response::Pristine { first_members, .. } = desk.introduce() else { panic!("it waits for an identity") };
+    assert!(local.adopt(new.clone()).is_err(), "it has one");
+    local.give_up(Some(old.cluster));
+    let Response::Pristine { first_members, .. } = local.introduce() else { panic!("it waits for an identity") };
     assert!(first_members.is_empty(), "it forms nothing");
-    assert_eq!((desk.identity(), desk.cluster()), (None, Some(old.cluster)));
-    assert_eq!(desk.directory().identity("a").unwrap(), Some(old), "nothing was touched");
-    desk.adopt(new.clone()).unwrap();
-    assert_eq!(desk.directory().identity("a").unwrap(), Some(new));
-    assert!(seat.dir.path().join("damaged-1/identity").exists() && !desk.has_given_up());
+    assert_eq!((local.identity(), local.cluster()), (None, Some(old.cluster)));
+    assert_eq!(local.directory().identity("a").unwrap(), Some(old), "nothing was touched");
+    local.adopt(new.clone()).unwrap();
+    assert_eq!(local.directory().identity("a").unwrap(), Some(new));
+    assert!(seat.dir.path().join("damaged-1/identity").exists() && !local.has_given_up());
 }
 
 #[tokio::test]

@@ -28,20 +28,20 @@ async fn stopped(id: u64, left: Left) -> TempDir {
 
 async fn survivor(dir: &Path) -> Box<Survivor> {
     match Survivor::open(dir, LogConfig::default()).await.unwrap() {
-        Opened::Survivor(survivor) => survivor,
-        Opened::Unfinished(_) => panic!("nothing was begun"),
+        RecoverySource::Survivor(survivor) => survivor,
+        RecoverySource::Unfinished(_) => panic!("nothing was begun"),
     }
 }
 
 async fn unfinished(dir: &Path) -> Unfinished {
     match Survivor::open(dir, LogConfig::default()).await.unwrap() {
-        Opened::Survivor(_) => panic!("an exchange was begun"),
-        Opened::Unfinished(unfinished) => unfinished,
+        RecoverySource::Survivor(_) => panic!("an exchange was begun"),
+        RecoverySource::Unfinished(unfinished) => unfinished,
     }
 }
 
-fn founding() -> Founding {
-    Founding { skipped_revisions: 1_000, ..Founding::default() }
+fn founding() -> RecoverOptions {
+    RecoverOptions { skipped_revisions: 1_000, ..RecoverOptions::default() }
 }
 
 fn config(dir: &Path, name: &str) -> NodeConfig {
@@ -107,7 +107,7 @@ async fn what_was_wished_for_a_survivor_in_the_old_cluster_is_over() {
 #[tokio::test]
 async fn addresses_are_taken_over_unless_others_are_given() {
     let dir = stopped(2, Left::default()).await;
-    let other = Founding { peer_addr: Some("elsewhere:9".into()), ..founding() };
+    let other = RecoverOptions { peer_addr: Some("elsewhere:9".into()), ..founding() };
     let founded = survivor(dir.path()).await.recover(&other).await.unwrap();
     assert_eq!(founded.founder.member, Member { peer_addr: "elsewhere:9".into(), ..member(2) });
 }
@@ -177,7 +177,7 @@ async fn what_is_no_survivor_is_refused_and_left_alone() {
     let removed = stopped(9, Left::default()).await;
     let refused = survivor(removed.path()).await.recover(&founding()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::NoAddress(_)), "{refused}");
-    let known = Founding { peer_addr: Some("n9:1".into()), ..founding() };
+    let known = RecoverOptions { peer_addr: Some("n9:1".into()), ..founding() };
     assert!(survivor(removed.path()).await.recover(&known).await.is_ok());
 
     let in_use = stopped(3, Left::default()).await;
@@ -189,7 +189,7 @@ async fn what_is_no_survivor_is_refused_and_left_alone() {
 /// Acknowledged writes may have stood there: somebody has to say that they are given up. Even who votes alone can't start.
 #[tokio::test]
 async fn a_lost_end_of_the_log_is_given_up_only_where_that_was_asked_for() {
-    let accepting = Founding { accept_lost_end: true, ..founding() };
+    let accepting = RecoverOptions { accept_lost_end: true, ..founding() };
     for (id, voters) in [(3, 3), (1, 1)] {
         let dir = stopped(id, Left { voters, ..Left::default() }).await;
         let lost = lose_end(dir.path(), 20, 30);
@@ -230,13 +230,13 @@ async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
     let (files, parent) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let dir = parent.path().join("new");
-    let wanted = Founding { name: "n7".into(), peer_addr: Some("n7:1".into()), ..founding() };
+    let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..founding() };
     let open = async |dir: &Path| Survivor::open_file(&file, dir, LogConfig::default()).await;
-    let Opened::Survivor(survivor) = open(&dir).await.unwrap() else { panic!("nothing was begun") };
+    let RecoverySource::Survivor(survivor) = open(&dir).await.unwrap() else { panic!("nothing was begun") };
     // The crash comes before anything has its place; the second attempt finds it complete.
     let (founder, ..) = survivor.prepare(&wanted).await.unwrap();
     drop(survivor);
-    let Opened::Unfinished(unfinished) = open(&dir).await.unwrap() else { panic!("an exchange was begun") };
+    let RecoverySource::Unfinished(unfinished) = open(&dir).await.unwrap() else { panic!("an exchange was begun") };
     let founded = unfinished.finish().unwrap();
     assert_eq!((founded.founder.cluster, founded.founder.id, founded.aside), (founder.cluster, FIRST_ID, None));
     serves(&dir, "n7", founder.cluster, 1_009).await;

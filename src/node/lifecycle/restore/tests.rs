@@ -49,14 +49,14 @@ impl Scene {
         self.dir.path().join("data")
     }
 
-    fn emptied(&self) -> Emptied {
-        match Emptied::open(&self.data_dir()).unwrap() {
+    fn emptied(&self) -> RestoreDirectory {
+        match RestoreDirectory::open(&self.data_dir()).unwrap() {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(_) => panic!("it is to be empty"),
         }
     }
 
-    async fn stage(&self, emptied: &Emptied) -> Staged {
+    async fn stage(&self, emptied: &RestoreDirectory) -> Staged {
         let stage = Stage::open(&emptied.stage()).unwrap();
         stage.fill(&self.repository, &self.plan, &Identities::default(), |_| ()).await.unwrap()
     }
@@ -149,7 +149,7 @@ async fn what_was_archived_is_served_by_a_new_cluster() {
     assert_ne!(restored.founder.cluster, CLUSTER);
     scene.serves().await;
     // And it is not overwritten.
-    let refused = Emptied::open(&scene.data_dir()).map(drop).unwrap_err();
+    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
     assert!(matches!(refused, RecoverError::NotEmpty(_)), "{refused}");
 }
 
@@ -215,11 +215,11 @@ async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
         if is_over {
             break;
         }
-        match Emptied::open(&scene.data_dir()) {
+        match RestoreDirectory::open(&scene.data_dir()) {
             Ok(Restorable::Unfinished(unfinished)) => {
                 drop(unfinished);
                 assert!(scene.refusal().contains("or the same 'quorate restore'"));
-                let Ok(Restorable::Unfinished(unfinished)) = Emptied::open(&scene.data_dir()) else {
+                let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&scene.data_dir()) else {
                     panic!("it was not changed")
                 };
                 assert_eq!(unfinished.finish().unwrap().founder.cluster, founder.cluster);
@@ -242,7 +242,7 @@ async fn only_the_same_restore_goes_on_with_what_was_made() {
             preparation.write_note(&note.encode()).unwrap();
         }
         preparation.complete().unwrap();
-        let Ok(Restorable::Unfinished(unfinished)) = Emptied::open(&scene.data_dir()) else {
+        let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&scene.data_dir()) else {
             panic!("all that is new was complete")
         };
         assert_eq!(unfinished.is_restore_of(CLUSTER, Target::Latest, "n1").is_ok(), note.is_some());
@@ -272,7 +272,7 @@ async fn the_root_of_a_new_file_system_is_empty() {
     fs::create_dir_all(scene.data_dir().join("lost+found")).unwrap();
     drop(scene.emptied());
     fs::write(scene.data_dir().join("notes.txt"), "mine").unwrap();
-    let refused = Emptied::open(&scene.data_dir()).map(drop).unwrap_err();
+    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
     assert!(matches!(refused, RecoverError::NotEmpty(_)), "{refused}");
 }
 
@@ -300,7 +300,7 @@ async fn a_directory_that_holds_anything_is_left_alone() {
     let scene = Scene::new().await;
     fs::create_dir(scene.data_dir()).unwrap();
     fs::write(scene.data_dir().join("precious"), "data").unwrap();
-    let refused = Emptied::open(&scene.data_dir()).map(drop).unwrap_err();
+    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
     assert!(matches!(&refused, RecoverError::NotEmpty(path) if *path == scene.data_dir()), "{refused}");
     assert_eq!(fs::read_to_string(scene.data_dir().join("precious")).unwrap(), "data");
 }

@@ -37,20 +37,25 @@ fn wishing(number: u64, wish: Wish) -> Roster {
 }
 
 /// 1 leads, its last entry is 1,000, and everybody is there with all of it.
-fn facts() -> Facts {
-    let seen = Seen { reachable: true, matched: Some(at(1_000)), ..Seen::default() };
+fn facts() -> LeaderView {
+    let seen = MemberProgress { reachable: true, matched: Some(at(1_000)), ..MemberProgress::default() };
     let others = (2..=4).map(|number| (id(number), seen)).collect();
-    Facts { me: id(1), last: 1_000, others, silence: SILENCE }
+    LeaderView { me: id(1), last: 1_000, others, silence: SILENCE }
 }
 
-fn with(number: u64, seen: Seen) -> Facts {
+fn with(number: u64, seen: MemberProgress) -> LeaderView {
     let mut facts = facts();
     facts.others.insert(id(number), seen);
     facts
 }
 
-fn silent(seconds: u64) -> Seen {
-    Seen { reachable: false, silent: Duration::from_secs(seconds), matched: Some(at(900)), ..Seen::default() }
+fn silent(seconds: u64) -> MemberProgress {
+    MemberProgress {
+        reachable: false,
+        silent: Duration::from_secs(seconds),
+        matched: Some(at(900)),
+        ..MemberProgress::default()
+    }
 }
 
 fn never() -> MemberPolicy {
@@ -77,7 +82,7 @@ fn a_joint_membership_of_an_earlier_leader_is_ended() {
 
 #[test]
 fn a_learner_votes_once_it_has_caught_up() {
-    let behind = Seen { matched: Some(at(1_000 - LAG_ENTRIES_MAX - 1)), ..facts().others[&id(4)] };
+    let behind = MemberProgress { matched: Some(at(1_000 - LAG_ENTRIES_MAX - 1)), ..facts().others[&id(4)] };
     assert_eq!(next_step(&wishing(4, VOTE), &with(4, behind), &never()), None);
     assert_eq!(next_step(&wishing(4, VOTE), &with(4, silent(0)), &never()), None, "it does not answer");
     let step = next_step(&wishing(4, VOTE), &facts(), &never()).unwrap();
@@ -110,10 +115,10 @@ fn a_leader_that_is_replaced_hands_over_first() {
 #[test]
 fn a_member_that_leaves_goes_once_it_has_heard_so_or_can_not() {
     let roster = wishing(4, Wish::Leave);
-    let deaf = Seen { matched: Some(at(49)), ..facts().others[&id(4)] };
+    let deaf = MemberProgress { matched: Some(at(49)), ..facts().others[&id(4)] };
     assert_eq!(next_step(&roster, &with(4, deaf), &never()), None);
     assert_eq!(next_step(&roster, &with(4, silent(1)), &never()), None, "a new leader has heard nobody yet");
-    let stuck = Seen { leaving: SILENCE * LEAVING_SILENCES_MAX, ..deaf };
+    let stuck = MemberProgress { leaving: SILENCE * LEAVING_SILENCES_MAX, ..deaf };
     for facts in [facts(), with(4, silent(2)), with(4, stuck)] {
         let step = next_step(&roster, &facts, &never()).unwrap();
         assert_eq!((step.members.contains_key(&id(4)), step.voters), (false, ids(&[1, 2, 3])));
@@ -160,7 +165,7 @@ fn a_voter_of_greater_priority_shall_lead_if_it_can() {
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, silent(0))), None, "it does not answer");
     assert_eq!(preferred_leader(&priorities(&[(2, 1), (3, 5)]), &with(3, silent(0))), Some(id(2)), "the next best");
     assert_eq!(preferred_leader(&priorities(&[(4, 5)]), &facts()), None, "a learner can't lead");
-    let behind = Seen { matched: Some(at(100)), ..facts().others[&id(3)] };
+    let behind = MemberProgress { matched: Some(at(100)), ..facts().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, behind)), None, "it lacks entries");
     let mut replaced = priorities(&[(3, 5)]);
     replaced.members.get_mut(&id(4)).unwrap().wish = Wish::Vote { replaces: Some(id(3)) };

@@ -1,7 +1,7 @@
-//! One running member: its directory and identity, the forming of the cluster, writes, reads and status.
+//! One running member of the cluster: its data directory, lifecycle, membership, reads, writes and status.
 //!
-//! The door is [`Node`]. Guarantees: it can be asked from the first moment on, and says "not ready" until it is; a directory
-//! that is not this node's is refused, and one whose log is damaged or lost never votes. Leaves out: HTTP (`api`) and processes (`cli`).
+//! [`Node`] is the entry point. It can be called as soon as it is open, and returns "not ready" until it has started.
+//! It refuses a data directory of another node. A node whose log is corrupt or missing never votes under its old id.
 
 mod alarms;
 mod archiving;

@@ -1,14 +1,11 @@
-//! Where calls of other members arrive: forming messages from the first moment on, Raft's once it runs.
+//! Routes peer RPCs to their handlers by the first byte of the message.
 //!
-//! The first byte tells them apart: Raft's messages begin with their format version, which stays below 128, forming
-//! messages with [`BOOTSTRAP`], questions about the group with [`GROUP`], orders to hand over with [`TRANSFER`], to change
-//! the members with [`MEMBERSHIP`], news of off-site copies with [`ARCHIVE`], questions about leases with [`LEASE`], news of
-//! a compaction with [`COMPACTED`].
+//! Raft messages begin with their format version, which stays below 128. The other types are [`BOOTSTRAP`], [`GROUP`]
+//! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`] and [`ECHO`].
 //!
-//! Guarantees: where callers have certificates, whoever is no member gets no further than to ask to be taken in; a node can be
-//! asked who it is at any time; Raft messages that come too early are refused without an answer, so that the sender tries again.
-//! Leaves out: what the messages mean (`raft`, `forming`, `group`, `leader_transfer`, `membership`, `archiving`, `leases`,
-//! `history`, `neighbours`).
+//! Bootstrap messages and probes are answered as soon as the node is open. Raft messages that arrive before Raft runs
+//! get no response, so the sender retries. With peer certificates, a caller that is not a member can change nothing
+//! except by asking to join.
 
 use std::sync::{Arc, OnceLock};
 

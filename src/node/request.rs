@@ -1,7 +1,7 @@
-//! What callers ask of a node and how it may go wrong: the values that cross the door of this room.
+//! Options and errors of reads and writes.
 //!
-//! Guarantees: a refusal that is sure ([`WriteError::NoLeader`] …) and an outcome nobody knows
-//! ([`WriteError::OutcomeUnknown`]) are different cases. Leaves out: status codes; those are `api/`'s.
+//! A definite rejection, such as [`WriteError::NoLeader`], and an unknown outcome ([`WriteError::OutcomeUnknown`]) are
+//! always separate cases.
 
 use std::time::Duration;
 

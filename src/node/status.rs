@@ -1,6 +1,6 @@
-//! What a node tells of itself and of its group.
+//! The status of this node, and the types that describe the cluster and its members.
 //!
-//! Guarantees: reading a status never blocks on a disk or a network. Leaves out: the wire form (`api::model`).
+//! Reading the node's status never waits for the network.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Whether the clock of this node differs from those of the other members.
+//! The alarm for clock skew between this node and the other members.
 //!
-//! Guarantees: where most clocks agree, only those that don't are told. Leaves out: what a leader makes of it (`raft`).
+//! If a majority of the clocks agree, only the other nodes raise it.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
-//! Whether the file system of the node's directory fills up.
+//! Alarms and metrics for free disk space on the file system of the data directory.
 //!
-//! Guarantees: told while there is time to make room, and told anew when little of it is left. Leaves out: what a full disk
-//! does to a node (`raft`).
+//! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,11 @@
-//! What an operator should look at on this node, and since when.
+//! The active alarms of this node.
 //!
-//! Whoever looks tells all that it finds, again and again, and what it does not find any more is over. Backups are looked at
-//! by `archiving`, everything else by [`AlarmChecks`]: a new alarm is a function that returns its causes, and a line there.
+//! Each source regularly reports all causes that it finds, and an alarm that is no longer reported is cleared.
+//! `archiving` checks backups, `certificates` checks certificates, and [`AlarmChecks`] checks the rest. To add an
+//! alarm, write a function that returns its causes and call it there.
 //!
-//! Guarantees: an alarm stands as long as its cause does, under one name, with the time at which it began, and says what to
-//! do; the log tells once that it is raised and once that it is over. Leaves out: telling others (`archiving`, `api`).
+//! An alarm keeps its name and start time while its cause lasts, and says what to do. It is logged once when it is
+//! raised, and once when it is cleared.
 
 mod certificates;
 mod clocks;

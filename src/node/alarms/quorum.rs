@@ -1,10 +1,8 @@
-//! Who is missing: members, a leader, a quorum.
+//! Alarms for unreachable members, a missing leader and a lost quorum.
 //!
-//! Each node looks for itself, by whom it has had an answer from lately, so that it can tell without a leader. A leader tells
-//! of members that are missing; where there is none, every node tells that.
-//!
-//! Guarantees: a member that is restarted, and an election, are no alarm. Leaves out: members that answer and lag
-//! (`Node::cluster`).
+//! Each node judges by the responses that it has received recently, so this works without a leader. The leader reports
+//! unreachable members. Every node reports that there is no leader. A member restart or a normal election raises no
+//! alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,6 +1,6 @@
-//! Users, as this node knows them, and changes of them.
+//! Reads and changes users, roles and tokens.
 //!
-//! Guarantees: what is known here is as new as what is applied here. Leaves out: who asks, and what that one may (`service`).
+//! Reads return the state that this node has applied. `service` authenticates and authorizes callers.
 
 use crate::clock::{self, Instant};
 use crate::node::Node;

@@ -1,11 +1,11 @@
-//! The changes of keys in the order in which they were made, for all who follow them: watches today.
+//! The ordered stream of key changes that watches and feeds consume.
 //!
-//! A follower is a place in the history, not a queue: what is new is read once, and those whom it is for are woken and look from
-//! where they stand. So a slow one costs a number, and many at one place cost one read.
+//! A watcher is a position in the history, not a queue. New changes are read once, and the watchers of those keys are
+//! woken and continue from their positions. A slow watcher therefore buffers nothing, and many watchers at one position
+//! share one read.
 //!
-//! Guarantees: a follower is given every change of its keys behind the revision where it began, each once, in order, all of a
-//! revision together; or it is told that history was given up. Nothing is read while nobody follows. Leaves out: how many may
-//! follow (`service`).
+//! A watcher receives every change of its keys after its start revision exactly once, in order and in whole revisions,
+//! or an error if that history was compacted. Nothing is read while there are no watchers.
 
 mod previous;
 mod watchers;

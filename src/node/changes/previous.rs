@@ -1,8 +1,7 @@
 //! The previous values of changed keys, for watchers that ask for them.
 //!
-//! Guarantees: a previous value is delivered or marked as missing. Those of new changes are read together with the changes, so a
-//! compaction that follows does not take them from a live watcher. Watchers share a value while any of them holds it.
-//! Leaves out: how a missing value is reported to clients (`api`).
+//! A previous value is either delivered or marked as missing. Those of new changes are read together with the changes,
+//! so a later compaction does not take them from a live watcher. Watchers share a value while any of them holds it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

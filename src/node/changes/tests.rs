@@ -1,4 +1,5 @@
-//! Followers against the log: whatever comes when, each is given what the state machine says has changed, once and in order.
+//! Tests that each watcher receives exactly the changes of the state machine, once and in order, under any
+//! interleaving.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
-//! Who follows which keys, and waking those whom a change is for.
+//! An index of watchers by key, prefix and range, which wakes the watchers of a changed key.
 //!
-//! Guarantees: a change costs a search for each prefix that is followed, not a look at each follower. Leaves out: reading changes
-//! (the room itself), and what becomes of them.
+//! A change costs a lookup for each watched prefix, not a check of each watcher.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Included, Unbounded};

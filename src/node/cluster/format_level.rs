@@ -1,11 +1,11 @@
-//! The format level of the cluster: which one it is at, which one its members know, and raising it.
+//! The format level of the cluster: the current level, the levels that members support, and raising it.
 //!
-//! Members tell what they know with the time ([`super::probes`]); one that says nothing of it is of the first version. The level
-//! is raised on command, by what needs it, or by the leader once all members have known it for [`SETTLED`]: until then every member
-//! can go back to the program that it had. A cluster that is formed by members who all know it has no such way back, and is raised at
-//! once. Behind it each member marks its directory, so that a program that is too old leaves it alone.
+//! Members report their newest level in probe replies ([`super::probes`]); a member that reports none supports only the
+//! first. The level is raised on request, by a feature that needs it, or by the leader once all members have supported
+//! it for [`SETTLED`]. Until then every member can be downgraded. A new cluster whose members all support the level is
+//! raised at once. After a raise, each member marks its data directory, so that older versions refuse it.
 //!
-//! Guarantees: nothing is raised that a member does not know, or that is silent. Leaves out: what a level stands for (`state`).
+//! The level is never raised while a member does not support it or does not respond.
 
 use std::sync::Arc;
 use std::time::Duration;

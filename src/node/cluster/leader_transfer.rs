@@ -1,15 +1,14 @@
-//! Moving the leadership on request, through whichever node is asked.
+//! Leadership transfer on request, through any node.
 //!
-//! A node that does not lead passes the order on to the leader, one hop. The leader asks the target how far its log reaches
-//! before it lets go: openraft does not take a transfer back, and without an heir nobody writes for an election timeout.
+//! A follower forwards the request to the leader, one hop. The leader first checks the target's log: openraft can't
+//! cancel a transfer, and a failed one blocks writes for an election timeout.
 //!
 //! ```text
-//! 0xF2 | version (1) | postcard of Order, or of Result<Moved, TransferError>
+//! 0xF2 | version (1) | postcard of TransferRequest, or of Result<TransferOutcome, TransferError>
 //! ```
 //!
-//! Guarantees: "moved", "not moved, and why" and "not known" are different cases; nothing is begun for a target that does
-//! not answer, lags, or has no vote. Leaves out: choosing a target (`hand_over`), and the wire form for clients
-//! (`api::model`).
+//! Success, rejection and an unknown outcome are separate results. No transfer starts if the target is unreachable,
+//! lags, or is a learner.
 
 use std::sync::Arc;
 use std::time::Duration;

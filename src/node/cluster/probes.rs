@@ -1,20 +1,17 @@
-//! How far away the other members are, what their clocks show, and how quick the disk here is: measured all the time, so that
-//! a status can tell, and a leader stamps by more clocks than its own. What is set aside for files follows from the same look.
+//! Periodic probes of the other members: round-trip time, clock, format level and disk pressure.
 //!
-//! Only a leader calls all others by itself. So every node asks each other member now and then for the time, on the connections
-//! for heartbeats, and the transport keeps how long that took. Timers that are too short for what is found are told in the log.
+//! In Raft only the leader calls all members. So every node sends each other member one small probe every [`INTERVAL`]
+//! on the heartbeat connection, and the transport records the round-trip time. The same loop measures local fsync
+//! latency and refreshes the data directory's reserves. It logs a warning if the Raft timers are too short; they can't
+//! be changed at run time.
 //!
 //! ```text
-//! 0xF8 | version (1) | eight zero bytes       comes back with the time in their place, in milliseconds, little-endian, and behind
-//!                                             it the newest format level that the member knows (1), and whether its disk is
-//!                                             nearly full (1); later versions may add to that
-//! 0xF8 | version (1) | whatever comes back
+//! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
+//!                                         format level (1), and whether its disk is nearly full (1); more may follow
+//! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
-//! The first version sends the zeros back as they are: its clock is not known, and it knows the first level.
-//!
-//! Guarantees: one small message to each member every [`INTERVAL`]. Leaves out: changing the timers; openraft takes them at
-//! the start, and all nodes need the same.
+//! The first release echoes the zeros: its clock is unknown, and it supports only the first level.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,11 +1,11 @@
-//! A leader that is told to stop hands over first, so that a planned restart costs no failed write.
+//! Transfers leadership before a leader stops, so that a planned restart fails no write.
 //!
-//! Writes under way are in the log of the one that takes over; those that come meanwhile wait and go to it. This node is
-//! then a follower like any other until it stops. It goes on answering members until those that answer have heard of the
-//! election, since what they had sent to a node that is gone would be of unknown outcome.
+//! Writes in flight are in the new leader's log. Writes that arrive meanwhile wait and are forwarded to it. This node
+//! keeps serving peers until all reachable members know the new term, because a write forwarded to a stopped node has
+//! an unknown outcome.
 //!
-//! Guarantees: bounded by [`HAND_OVER_TIME_MIN`] or two longest election timeouts; stopping goes on whatever comes of it.
-//! Leaves out: stopping.
+//! The transfer takes at most [`HAND_OVER_TIME_MIN`] or two maximum election timeouts, whichever is longer. The node
+//! stops even if it fails.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,17 +1,16 @@
-//! The group as it stands now, told by any node.
+//! The status of the whole cluster, collected by any node.
 //!
-//! Only the leader knows how far each log reaches. Another node therefore asks all members at once and passes on what the
-//! leader says; where none answers as leader, it tells what it found out itself. One round of questions serves everybody
-//! who waits when it begins.
+//! Only the leader knows how far each log reaches. A node therefore asks all members at once and returns the leader's
+//! view. If no leader responds, it returns its own. One round of requests serves all callers that were waiting when it
+//! began.
 //!
 //! ```text
-//! 0xF1 | version (1) | postcard of Question or Account
+//! 0xF1 | version (1) | postcard of ViewRequest or MemberReport
 //! ```
 //!
-//! Guarantees: an answer that is the leader's ([`Source::Leader`]) shows every change of the members and of the leadership that
-//! was acknowledged before it was asked for; any takes no longer than a few times [`ASK_TIMEOUT_MIN`] or the shortest election
-//! timeout, whatever others do; a member that answers is reachable, and says so itself. Leaves out: the wire form for clients
-//! (`api::model`).
+//! The leader's view ([`Source::Leader`]) includes every membership and leadership change that was acknowledged before
+//! the call. A call takes at most a few times [`ASK_TIMEOUT_MIN`] or the minimum election timeout, whatever the other
+//! members do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,8 @@
-//! What a node was told of its own place when it was started, and what of that the others should hear.
+//! The addresses and zone that a node was started with, and which of them have changed since its last start.
 //!
-//! The membership says where a node is, and an operator can change it there (`quorate member set`). So what the node was
-//! started with counts only where it is not what it was last time: this is remembered in its directory.
-//!
-//! Guarantees: a file that can't be read is as good as none, and then nothing counts as changed. Leaves out: telling the others
-//! (`membership::moving`).
+//! The membership holds a node's addresses, and an operator can change them there (`quorate member set`). So a setting
+//! is published only if it differs from the last start, which the file `whereabouts` records. If that file is missing
+//! or unreadable, nothing counts as changed. `membership::address_change` publishes the changes.
 
 use std::fs;
 use std::path::Path;

@@ -1,19 +1,19 @@
-//! A node's directory: held by one process at a time, and with an identity that never changes.
+//! The lock and the identity file of a data directory.
 //!
 //! ```text
-//! identity   who this is: framed (magic "QIDN"), checksummed, fsynced
-//! keyring    where it is encrypted; see `unlocking`
-//! members    see `last_members`
-//! whereabouts   see there
-//! LOCK       held by the running process
-//! log/ state/ snapshots/   raft's
-//! recovery-*/ before-recovery-*/   see `exchange`
-//! restore-stage/   see `restoring`
-//! damaged-*/       see `aside`
+//! identity                         cluster, member id and name: framed (magic "QIDN"), checksummed, fsynced
+//! keyring                          only if encrypted; see `unlocking`
+//! members                          see `last_members`
+//! whereabouts                      see `advertised`
+//! LOCK                             held by the running process
+//! log/ state/ snapshots/           see `raft`
+//! recovery-*/ before-recovery-*/   see `swap`
+//! restore-stage/                   see `lifecycle::restore`
+//! damaged-*/                       see `quarantine`
 //! ```
 //!
-//! Guarantees: two processes never share a directory; a directory that belongs to another name or was emptied of its log is
-//! refused. Leaves out: what lies in the other folders (`raft`).
+//! Two processes never share a directory. A directory that belongs to another node name, or has lost its log, is
+//! refused.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,11 +1,11 @@
-//! Room on the disks: what would make the data grow is refused before too many members have none.
+//! Rejects writes that add data before too many members run out of disk space.
 //!
-//! A node whose log can't be written ends, and members that are filled alike end together. So each tells the others, with the time
-//! ([`crate::node::cluster::probes`]), whether its disk is nearly full. Once no majority of the voters has room, puts are refused; deletes, reads
-//! and compaction go on, and so do puts as soon as there is room.
+//! A node exits if it can't write its log, and equally full members would exit together. So each member reports in its
+//! probe replies whether its disk is nearly full. Puts are rejected while no majority of the voters has free space.
+//! Deletes, reads and compaction continue.
 //!
-//! Guarantees: one full disk stops nobody but its own node, as long as the others are up. Leaves out: a disk that fills within
-//! [`crate::node::cluster::probes::INTERVAL`] by other hands, and warning in time (`alarms`).
+//! One full disk stops only its own node while the others are up. A disk that another process fills between two probes
+//! is noticed too late.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! Where the other members were last, for a node that finds its own data damaged or gone and was told no addresses; and under
-//! which id it was one, since a node may have an id and never have become a member.
+//! The file `members`: this node's member id and the last known addresses of the other members.
 //!
-//! Guarantees: a file that can't be read or understood is as good as none; nothing that is decided by a quorum hangs on it.
-//! Leaves out: who votes, which only the log tells.
+//! A node whose data is corrupt or missing uses the addresses to rejoin. The id shows that it really became a member.
+//! An unreadable file counts as missing, and no quorum decision depends on it.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,6 @@
-//! How many files a node may come to have open. They are set aside, so that connections leave them ([`crate::host::files`]).
+//! Reserves file descriptors for the node, so that client connections can't use them up ([`crate::host::files`]).
 //!
-//! Guarantees: the log can begin its next file, and a snapshot be loaded beside the state that serves, whatever clients do.
-//! Leaves out: who is refused for it (`api`, `transport`).
+//! The log can always open its next file, and a snapshot can be loaded next to the live state.
 
 use crate::host::files::Kept;
 

@@ -1,13 +1,12 @@
-//! Damaged data of a node, out of the way of its next life and kept for a person to look at.
+//! Moves corrupt data into a quarantine folder, where an operator can inspect it.
 //!
 //! ```text
-//! damaged-<n>.tmp/   while parts are moved there; after a crash the next attempt goes on with it
-//! damaged-<n>/       identity, log and snapshots, as they were found; for a moment the state as well
+//! damaged-<n>.tmp/   while parts are being moved; the next attempt continues after a crash
+//! damaged-<n>/       identity, log and snapshots as they were found; briefly also the state
 //! ```
 //!
-//! Guarantees: whatever a crash leaves in the node's directory is still refused as damaged, or is empty; nothing but the state,
-//! which is made of the rest, is removed before the node stands in its group again, and the newest folder not even then. Leaves
-//! out: whether data may go (`rejoining`).
+//! After a crash, the data directory is either empty or still refused as corrupt. Only the state, which can be rebuilt,
+//! is removed before the node is a member again. The newest folder is never removed.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,15 +1,14 @@
-//! Exchanging everything in a node's directory for something else, in a way that no crash leaves half done.
+//! Replaces the contents of a data directory in a crash-safe way, for recovery and restore.
 //!
 //! ```text
-//! recovery-<n>.tmp/       what is to come, while it is made; worthless after a crash
-//! recovery-<n>/           the same, complete; from here on only the way forward is left
-//! before-recovery-<n>/    what was there, moved aside and never removed
+//! recovery-<n>.tmp/       the new contents while they are built; discarded after a crash
+//! recovery-<n>/           the complete new contents; from here on the swap can only go forward
+//! before-recovery-<n>/    the old contents; never removed
 //! ```
 //!
-//! Each part of the directory changes places by two renames, one after the other; how far this has come can be told from
-//! what is there. Guarantees: until the folder that is to come is complete, nothing of the old is touched; from then on
-//! the node refuses to start, and [`Swap::finish`] goes on wherever a crash has stopped it. Leaves out: what is
-//! in it, and the lock, which the caller holds all through.
+//! Each part is swapped by two renames, and the files that exist show the progress. The old contents are untouched
+//! until the new ones are complete. From then on the node refuses to start until [`Swap::finish`] has completed the
+//! swap. The caller holds the directory lock throughout.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

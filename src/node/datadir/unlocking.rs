@@ -1,7 +1,7 @@
-//! Opening a node's directory with a key for encryption at rest.
+//! Opens a data directory with the key for encryption at rest.
 //!
-//! Guarantees: a directory is encrypted from its first byte of data on, or not at all; a key that is missing or wrong is no damage,
-//! so no node gives up its data for that. Leaves out: the keys themselves (`encryption`).
+//! A directory is encrypted from its first byte of data, or not at all. A missing or wrong key does not count as
+//! corruption, so it never makes a node quarantine its data.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
-//! How much history is kept: the leader gives up the oldest by itself, and on command.
+//! History compaction: on request, and automatically by the leader according to the retention setting.
 //!
-//! Guarantees: what is younger than [`SETTLED`] is given up on command alone, so that listings in pages are not cut off; with
-//! [`History::Share`], which is the default, a small store keeps every revision, and no disk fills because of the past. Listings
-//! that are streamed hold their view, however long they take, and are ended on command alone. The log does not say who wanted a
-//! compaction, so whoever takes the command tells the members that it reaches. Leaves out: what giving up does (`state`).
+//! Automatic compaction keeps history younger than [`SETTLED`], so that paged listings can finish. With the default,
+//! [`History::Share`], a small store keeps every revision, and history never fills a disk.
+//!
+//! Streamed listings pin their view, and only a requested compaction ends them. The log does not record who started a
+//! compaction, so the node that receives the request notifies the members that it can reach.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

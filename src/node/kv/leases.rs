@@ -1,15 +1,14 @@
-//! Leases: how long each has left, keeping them alive, and ending those that nobody did.
+//! Lease timers, keep-alives and expiry.
 //!
-//! Only the leader counts, from what the state says of each lease. That one is kept alive is not replicated: the leader takes note
-//! of it, once a quorum has confirmed that it still leads. What has run out it proposes to end.
+//! Only the leader runs the timers. Keep-alives are not replicated: the leader records one after a quorum has confirmed
+//! its leadership. It proposes the revocation of expired leases.
 //!
 //! ```text
-//! 0xF5 | version (1) | postcard of Question, or of Answer
+//! 0xF5 | version (1) | postcard of LeaseRequest, or of LeaseResponse
 //! ```
 //!
-//! Guarantees: no lease ends before all of its time has passed since it was granted, renewed, or kept alive by somebody who was told
-//! so; a new leader gives each all of its time again, and time in which the leader stood still doesn't count. Leaves out: what ends
-//! with a lease (`state`).
+//! A lease never expires before its full TTL has passed since its grant, renewal or last acknowledged keep-alive. A new
+//! leader restarts every TTL. Time during which the leader was paused does not count.
 
 mod backlog;
 

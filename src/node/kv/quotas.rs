@@ -1,8 +1,8 @@
-//! Quotas: declaring them, counting what was there before, and telling in time that they fill up.
+//! Quotas: setting them, counting existing data, and their alarms and metrics.
 //!
-//! A declaration counts at once what changes; what was there is counted by the leader, in a view of that revision, while writes go
-//! on, and becomes part of the state by a command of its own. Where the leader changes, the next one counts again. Guarantees: a
-//! quota that is not forced stands only if no more is stored than it allows. Leaves out: refusing what is too much (`state`).
+//! A new quota counts changes at once. The leader counts the existing data in a pinned view while writes continue, and
+//! commits the sum with a separate command. After a failover the new leader counts again. Unless it is forced, a quota
+//! takes effect only if the existing data fits. `state` enforces it.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,7 @@
-//! Reads: as fresh as asked, from local data.
+//! Serves reads from local state at the requested consistency level.
 //!
-//! Guarantees: a linearizable read sees every write acknowledged before it began, on any node; a bounded read is served
-//! only where its bound is proven. Leaves out: what is read (`state::StateView`).
+//! A linearizable read sees every write that any node acknowledged before the read began. A bounded read is served only
+//! if its staleness bound is proven.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Writes: admit, propose, and say what became of them.
+//! Checks and proposes writes, and reports their outcome.
 //!
-//! Guarantees: every answer is "done", "refused, nothing changed" or "unknown". Leaves out: merging, forwarding and
-//! stamping (`raft`'s proposer), and limits on sizes (`api`, which checks before anything reaches this room).
+//! Every write is reported as committed, as rejected with nothing changed, or as unknown. `raft` batches, forwards and
+//! timestamps proposals. Size limits are checked before a write gets here.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,17 +1,18 @@
-//! Forming a cluster, once: the first members agree on a cluster id and on their ids before any of them has a log.
+//! Cluster bootstrap: the initial members agree on a cluster id and their member ids before any of them has a log.
 //!
-//! The members of `--initial-cluster`, sorted by name, get the ids 1, 2, …; the first of them coordinates. It waits until
-//! *every* first member answers, then gives each an identity, and once all have it on disk it writes the first membership.
-//! A first member that answers "I belong to a formed cluster" ends the attempt: then this node's directory was emptied, and
-//! it may not vote under its old id (`rejoining` tells how it comes back). So two clusters can't arise from one list unless
-//! every directory was emptied.
+//! The members of `--initial-cluster`, sorted by name, get the ids 1, 2, …, and the first one coordinates. It waits
+//! until *every* initial member responds, then assigns the identities. Once all are on disk, it writes the first
+//! membership.
+//!
+//! If a member reports that the cluster already exists, the attempt ends: this node's directory was emptied, and it
+//! must rejoin under a new id (`rejoin`). So one list can produce a second cluster only if every directory was emptied.
 //!
 //! ```text
 //! 0xF0 | version (1) | postcard of Request or Response
 //! ```
 //!
-//! Guarantees: any start order; a crash at any point is continued at the next start; never a second cluster beside an
-//! existing one. Leaves out: later members, who are asked the same questions (`membership`).
+//! Members can start in any order. After a crash, bootstrap continues at the next start. `membership` sends the same
+//! messages to nodes that join later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! Making a stopped member, or a snapshot file, the only member of a new cluster.
+//! Disaster recovery: makes a stopped member, or a snapshot file, the only member of a new cluster.
 //!
-//! For the day on which the quorum of the old cluster is lost for good. [`Survivor::open`] takes the directory and looks;
-//! [`Survivor::recover`] makes the new log, snapshot and identity beside the old ones and then exchanges them. Guarantees:
-//! until everything new is complete and on disk nothing old is touched, and what was there is never removed; after a
-//! crash either the old member is as it was, or [`RecoverySource::Unfinished`] goes on to the end. Leaves out: asking the operator
-//! (`cli`), and what a log and a snapshot are (`raft`).
+//! This is for a quorum that is permanently lost. [`Survivor::open`] locks and inspects the directory.
+//! [`Survivor::recover`] builds a new log, snapshot and identity next to the old ones, then swaps them.
+//!
+//! The old data is untouched until the new data is complete on disk, and is never removed. After a crash, either the
+//! old member is unchanged or [`RecoverySource::Unfinished`] completes the recovery.
 
 use std::path::{Path, PathBuf};
 

@@ -1,15 +1,14 @@
-//! Coming back as a new member, where what this node had is damaged or gone.
+//! Rejoins the cluster under a new member id when local data is corrupt or missing.
 //!
-//! A node may not vote with a log it can't vouch for, and ids are never used again. But a group that has a quorum without this
-//! node needs nothing of what was lost: so the node asks to be taken in anew, in its own place, as an operator would have it
-//! do. The leader hands it a new id only once an entry was committed without it; only then does its old data go aside
-//! (`aside`). It catches up as a learner, and the change that gives it its vote takes that of its old id. A quorum that is
-//! lost hands out nothing, so there everything stays as it is, for a person to decide on.
+//! A node must not vote with a log that it can't trust, and ids are never reused. A cluster that has a quorum without
+//! this node needs none of the lost data, so the node asks to replace itself. The leader assigns a new id only after
+//! committing an entry without it. Only then is the old data quarantined. The node catches up as a learner, and one
+//! membership change moves the vote from its old id to the new one.
 //!
-//! Guarantees: nothing on the disk is touched before the group has a quorum without it; a crash at any point is gone on from
-//! at the next start; a node that was removed does not come back by itself, unless its directory is empty and it is started as
-//! a first member: then it joins like any other, as it does a cluster that was made of a backup. Leaves out: what the leader looks at
-//! (`membership::adding`), and damage that shows while the node runs: that ends it, and its next start comes here.
+//! Without a quorum nothing on disk changes, and an operator decides. After a crash, rejoining continues at the next
+//! start. A removed node does not rejoin automatically, unless its directory is empty and it is started as an initial
+//! member. It then joins like any new node, as it does with a cluster restored from a backup. Corruption found at run
+//! time makes the node exit, and is handled here at its next start.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -1,9 +1,10 @@
-//! Making an empty directory the only member of a new cluster, out of what was fetched from an off-site archive.
+//! Restores an off-site archive into an empty directory, as the only member of a new cluster.
 //!
-//! What is read lies in `restore-stage/` meanwhile. Everything new is made beside it and then takes its place as in a
-//! recovery, the identity last. Guarantees: a directory that holds anything else is refused and left as it is; as long as a
-//! restore is unfinished no node starts in its directory; one that was interrupted goes on with what it had fetched. Leaves
-//! out: what is fetched and applied (`backup`), and what a log and a snapshot are (`raft`).
+//! Downloaded files are kept in `restore-stage/`. The new data is built next to them and swapped in as in a recovery,
+//! the identity last.
+//!
+//! A directory that holds anything else is refused and left unchanged. No node starts in a directory with an unfinished
+//! restore. An interrupted restore reuses what it has downloaded.
 
 use std::fmt;
 use std::fs;

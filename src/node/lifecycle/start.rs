@@ -1,9 +1,10 @@
-//! Starting a node: directory, identity, forming, Raft, in this order.
+//! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background tasks.
 //!
-//! Guarantees: nothing is served before the identity is settled; the existence of the log is recorded before the log can
-//! hold a vote, so that a lost log is noticed. Where what was there is damaged or gone, the node comes back as a new member
-//! if its group can do without it (`rejoining`), and does not start otherwise. Leaves out: listeners, which are the
-//! caller's: the peer listener must answer with [`Node::peer_handler`] before [`Node::start`] is called.
+//! Nothing is served before the node has an identity. The existence of the log is recorded before the log can hold a
+//! vote, so a lost log is detected. A node with corrupt or missing data rejoins as a new member if the cluster has a
+//! quorum without it (`rejoin`), and otherwise does not start.
+//!
+//! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,12 +1,11 @@
-//! Taking in a new member, on the leader: dial it, see who answers, give it an identity, then propose it as a learner.
+//! Adds a member, on the leader: probes the node, assigns it an id, then proposes it as a learner.
 //!
-//! Whoever answers must have an empty directory and the name that is expected. One that this cluster gave an id before, but
-//! that never became a member because somebody failed half way, keeps its id. Ids come from the log ([`id_of`]), so that
-//! none is given twice. Who answers with an empty directory under the name and the address of a member is that member without
-//! its data: it gets a new id as well, and takes the place of what it was (`rejoining`).
+//! The node must have an empty directory and the expected name. A node that got an id in an interrupted attempt keeps
+//! it. Ids derive from log indexes ([`id_of`]), so none is assigned twice. An empty node with the name and address of a
+//! member is that member without its data: it gets a new id and replaces the old one (`lifecycle::rejoin`).
 //!
-//! Guarantees: nothing is proposed for a node that does not answer or belongs elsewhere; an id is given only once an entry was
-//! committed, so that a quorum without the new node is sure. Leaves out: whether the group can bear it (`plan`).
+//! Nothing is proposed for a node that is unreachable or belongs to another cluster. An id is assigned only after an
+//! entry was committed, which proves a quorum without the new node.
 
 use std::time::Duration;
 

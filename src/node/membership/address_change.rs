@@ -1,15 +1,14 @@
-//! Has the group know where this node is, after it was started with other addresses or in another data centre.
+//! Updates this node's entry in the membership after it was started with other addresses or another zone.
 //!
-//! It orders the change of its own entry, as `quorate member set` would, through whichever member takes the order on: nobody
-//! can call it yet, but it can call them. The leader changes an address only once this node has answered there.
+//! The node requests the change, like `quorate member set`, through any member: they can't call it yet, but it can call
+//! them. The leader changes an address only after this node has responded there.
 //!
-//! Where all members have moved at once, nobody finds anybody, and there is no leader to change anything. Then each looks for the
-//! others at the addresses that it was started with (`--initial-cluster`, `--join`): who answers there says which member it
-//! is, and is called there until the membership has another address for it.
+//! If all members moved at once, there is no leader to make the change. Each node then probes the addresses that it was
+//! started with (`--initial-cluster`, `--join`). It calls a member where it found it, until the membership has a new
+//! address for that member.
 //!
-//! Guarantees: nothing is ordered while another process runs as this member, a copy of its directory for instance; two that
-//! take each other's address can. Leaves out: what counts as a move (`whereabouts`), and a node that nobody reaches although
-//! it has not moved (`removal`).
+//! No change is requested while another process runs as this member, for example from a copy of its directory. Two
+//! members can swap addresses.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,10 @@
-//! How a later member asks to be taken in, until it is.
+//! The joining node's side of a join: asks existing members to add it, until one does.
 //!
-//! It asks the addresses it was given one after the other; whoever answers passes the order on to the leader, which dials
-//! this node back, gives it an identity and has the log sent to it.
+//! The node tries the given addresses in turn. The member that responds forwards the request to the leader, which calls
+//! the node back, assigns its id and replicates the log to it.
 //!
-//! Guarantees: asks again after every failure that may pass, also after a crash at any point; a refusal that no waiting
-//! changes ends the start with the leader's words, unless there is another way to ask. Leaves out: what the leader looks at
-//! (`adding`).
+//! Temporary failures are retried, also after a crash. A permanent refusal ends the start with the leader's error,
+//! unless there is another kind of join request to try.
 
 use std::sync::Arc;
 use std::time::Duration;

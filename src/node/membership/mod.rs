@@ -1,16 +1,16 @@
-//! Changing the members on request, through whichever node is asked.
+//! Membership changes on request, through any node.
 //!
-//! A node that does not lead passes the order on to the leader, one hop. A new member is a learner first: the leader dials
-//! it, looks whether it may come, gives it an id and only then proposes anything (`adding`). What takes time is written
-//! into the membership as a wish ([`crate::types::Wish`]), and whoever leads then fulfils it (`keeper`): a learner that has
-//! caught up votes, a member that leaves is taken out once it has heard of it.
+//! A follower forwards the request to the leader, one hop. A new member starts as a learner (`adding`). A step that
+//! takes time is recorded in the membership ([`crate::types::Wish`]), and the current leader completes it
+//! (`reconciler`). A learner is promoted once it has caught up. A leaving member is removed once it has learned of its
+//! removal.
 //!
 //! ```text
-//! 0xF3 | version (1) | postcard of Order, or of Result<Changed, MemberError>
+//! 0xF3 | version (1) | postcard of ChangeRequest, or of Result<ChangeOutcome, MemberError>
 //! ```
 //!
-//! Guarantees: one change at a time; a change that is refused has changed nothing in the group; an order to add or to update
-//! may be given again, and comes to the same. Leaves out: the wire form for clients (`api::model`).
+//! Only one change runs at a time. A rejected change leaves the membership as it was. Adding and updating are
+//! idempotent.
 
 mod adding;
 mod address_change;

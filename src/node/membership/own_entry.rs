@@ -1,8 +1,7 @@
-//! Keeps what this node's directory says of the group in step with it: what this node is called there, and where the others
-//! are.
+//! Keeps this node's name and the other members' addresses in the data directory up to date with the membership.
 //!
-//! Guarantees: a new name is in the identity file soon after it is committed; the next start must give it, and says so
-//! otherwise. Leaves out: addresses of this node, which are given anew at each start.
+//! A new name is written to the identity file soon after it is committed. The next start must use that name, or fails
+//! with an error that gives it.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
-//! What a change of the members comes to: the members and voters afterwards, whether the group survives it, and the figures
-//! that tell an operator so. Pure.
+//! Plans a membership change without I/O: the resulting members and voters, their quorum, and warnings for the
+//! operator.
 //!
-//! Guarantees: a plan leaves at least one voter, names that differ, and unless it is forced a quorum of voters that are reachable
-//! now, in the membership it leads to; a new member has an address of its own. Leaves out: proposing it, and asking the member
-//! anything (`adding`), be it new or at a new address.
+//! A plan keeps at least one voter and unique names, and a new member has a unique address. Unless it is forced, a
+//! quorum of the resulting voters is reachable now.
 
 use std::collections::{BTreeMap, BTreeSet};
 

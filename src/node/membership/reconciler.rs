@@ -1,13 +1,12 @@
-//! The leader's housekeeping of the group: it fulfils what is wished for in the membership, ends changes that an earlier
-//! leader began, takes out members that have been silent for too long if it is told to, and gives the leadership to a voter
-//! that is preferred.
+//! The leader's membership loop: completes pending changes, removes dead members if configured, and transfers
+//! leadership to a preferred voter.
 //!
-//! Every node runs this; only the one that leads acts. Whatever it does goes by the membership it has seen, so that two that
-//! believe to lead can't both succeed.
+//! Every node runs the loop, and only the leader acts. Each change is conditional on the membership that it was planned
+//! for, so two nodes that both believe they lead can't both succeed. All progress is stored in the membership, so a
+//! later leader continues it.
 //!
-//! Guarantees: nothing is kept but in the membership, so that any later leader goes on; the leadership is moved only after a
-//! preferred voter was able to lead for [`PREFERENCE_ELECTIONS`] election timeouts, and after a failure only much later.
-//! Leaves out: what the next step is (`steps`).
+//! Leadership moves only after a preferred voter has been eligible for [`PREFERENCE_ELECTIONS`] election timeouts. A
+//! failed transfer is retried much later.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

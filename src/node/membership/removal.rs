@@ -1,11 +1,11 @@
-//! How a member that hears no leader learns why: it was taken out of the group, or there is a leader that does not reach it.
+//! Finds out why a member hears from no leader: it was removed, or the leader can't reach it.
 //!
-//! Whoever is missing from a committed membership newer than one it was in is out. A member that hears no leader, or reads in
-//! its log that it leaves, asks the others for theirs: one that is taken out is not sent the log any more.
-//! That it is missing from an *older* membership means nothing: a new member reads those while it catches up.
+//! A removed member no longer receives the log. So a member that hears from no leader, or whose log says that it is
+//! leaving, asks the others for their membership. It was removed if it is missing from a committed membership newer
+//! than one that it was in. An *older* membership proves nothing: a new member replays those while it catches up.
 //!
-//! Guarantees: it is never believed without a committed membership; who is not reached names the command that mends a wrong
-//! address. Leaves out: stopping the process; an operator shall see why first.
+//! The process keeps running after a removal, so that an operator can see the reason. An unreachable node logs the
+//! command that corrects its address.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,7 +1,7 @@
-//! What the leader does next about the members: pure decisions on what it knows.
+//! Decides the leader's next membership step, without I/O. `reconciler` carries it out.
 //!
-//! Guarantees: at most one step at a time, and none while a change is under way; a step that takes or gives a vote leaves a
-//! quorum of voters that are reachable. Leaves out: doing it (`keeper`).
+//! There is one step at a time, and none while a change is in progress. A step that adds or removes a vote leaves a
+//! reachable quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -139,7 +139,7 @@ fn promote(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     });
     for (id, member) in ready {
         let Wish::Vote { replaces } = member.wish else { continue };
-        // The leader can't take its own vote; it hands over first (`keeper`).
+        // The leader can't take its own vote; it hands over first (`reconciler`).
         if replaces == Some(facts.me) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Messages about the members: one of each stays readable, and others are refused by name.
+//! Tests that stored membership messages stay readable, and that the error for an unknown format names its version.
 
 use super::*;
 use crate::codec::golden;

@@ -1,7 +1,7 @@
 //! Catches up with many lease changes without blocking the serving thread.
 //!
-//! One range delete can end 100,000 leases. Guarantees: the book's internal revision advances only once all changes are in it, so
-//! a caller that gives up in between does no harm.
+//! One range delete can end 100,000 leases. The lease table's internal revision advances only once all changes are in
+//! it, so cancelling the caller is safe.
 
 use super::LeaseManager;
 use crate::clock;

@@ -1,5 +1,5 @@
-//! Forming over a switchboard. Property: whatever the order of starts and wherever a member crashes, all first members end
-//! up in one cluster under fixed ids, and a member that lost its directory never begins a second one.
+//! Tests bootstrap over an in-memory network. With any start order and crash point, all initial members end up in one
+//! cluster with fixed ids. A member that lost its directory never starts a second cluster.
 
 mod format;
 

@@ -1,4 +1,4 @@
-//! A member's directory that becomes that of a new cluster, with a crash behind every step.
+//! Tests the recovery of a member's directory into a new cluster, with a crash after every step.
 
 use std::fs;
 use std::sync::Arc;

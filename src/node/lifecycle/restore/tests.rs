@@ -1,4 +1,5 @@
-//! What was fetched becomes a member that serves; what is not finished is never started, and goes on.
+//! Tests that a restored directory becomes a serving member, and that an unfinished restore never starts and can be
+//! resumed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Plans. Property: whatever is planned leaves voters that are members, at least one of them, and names and addresses that
-//! differ; and what is refused says who is there or what is missing.
+//! Tests that every plan keeps at least one voter and unique names and addresses, and that refusals explain themselves.
 
 use proptest::prelude::*;
 

@@ -1,5 +1,4 @@
-//! What a leader does by itself. Property: one step at a time, none while a change is under way, and never one after which
-//! the voters that are reachable are no quorum.
+//! Tests the leader's automatic steps: one at a time, none during a change, and none that leaves no reachable quorum.
 
 use super::*;
 use crate::types::{LogIndex, Term};

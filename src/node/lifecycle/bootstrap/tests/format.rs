@@ -1,4 +1,4 @@
-//! Old bytes of forming messages: one of each stays readable, and a newer format is refused by name.
+//! Tests that stored bootstrap messages stay readable, and that the error for an unknown format names its version.
 
 use super::super::*;
 use crate::codec::golden;

@@ -1,6 +1,6 @@
 //! `/v1/leases`, and `/v1/outcomes/{key}`.
 //!
-//! Guarantees: a grant is a write like any other, with the same retries. Leaves out: counting down (`node::leases`), and locks
+//! Guarantees: a grant is a write like any other, with the same retries. Leaves out: counting down (`node::kv::leases`), and locks
 //! (`locks`).
 
 use std::time::Duration;

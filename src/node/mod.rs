@@ -158,9 +158,9 @@ impl Node {
         self.0.raft.get().ok_or_else(|| match self.0.local.identity() {
             Some(_) => "it is starting".into(),
             None if self.0.local.has_given_up() => {
-                "what it had is damaged or gone, and it asks to be taken in anew; its log tells more".into()
+                "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
             }
-            None => "the cluster is not formed yet".into(),
+            None => "the cluster is not bootstrapped yet".into(),
         })
     }
 

@@ -104,7 +104,7 @@ impl PeerRouter {
             // Who asks to be taken in reads this.
             (Some(&MEMBERSHIP), None) => {
                 let why = if self.forming.has_given_up() {
-                    "what it had is damaged or gone as well"
+                    "its data is corrupt or missing as well"
                 } else {
                     "it is starting"
                 };

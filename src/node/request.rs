@@ -72,8 +72,8 @@ pub enum WriteError {
     OutcomeUnknown(String),
     /// Nothing was proposed: it was to be off-site, and there are not enough places for backups that count.
     #[error(
-        "the write was to be off-site in {wanted} places, but {known} are known that count for it; nothing was changed. \
-         Write without durability=offsite, or give the nodes a [[backup]]"
+        "the write requires {wanted} off-site copies, but only {known} eligible backup targets are known; nothing was \
+         changed. Write without durability=offsite, or configure a [[backup]] on the nodes"
     )]
     NoOffsite {
         /// How many there are.
@@ -83,8 +83,9 @@ pub enum WriteError {
     },
     /// It was done and is on the disks of a majority, but not off-site within the deadline.
     #[error(
-        "the write was done, at revision {revision}, and a majority has it on disk; but within the deadline only {copies} \
-         of {wanted} places for backups got it. It follows there as soon as they can be reached; don't repeat it"
+        "the write was committed at revision {revision}, and a majority has it on disk, but only {copies} of {wanted} \
+         backup targets received it within the deadline. It is archived as soon as they are reachable; don't repeat \
+         it"
     )]
     NotOffsite {
         /// The revision it has.
@@ -96,8 +97,8 @@ pub enum WriteError {
     },
     /// Nothing was proposed: it could make the data grow, and no majority has room for that.
     #[error(
-        "{members} have nearly full disks or are away, and without a majority that has room nothing is written that may grow; \
-         nothing was changed. Make room on them; deletes and compaction are still taken"
+        "{members} have nearly full disks or are unreachable; writes that add data need a majority with free disk \
+         space, so nothing was changed. Free disk space on them; deletes and compaction are still accepted"
     )]
     NoRoom {
         /// Who has no room.

@@ -254,7 +254,7 @@ impl Node {
             return Err(reason.clone());
         }
         if status.leader.is_none() && raft.role() == RaftRole::Leader {
-            return Err("it can't reach a quorum, and leads no more".into());
+            return Err("it can't reach a quorum and is no longer the leader".into());
         }
         if status.leader.is_none() {
             return Err(self.with_refusal("there is no leader at present".into()));

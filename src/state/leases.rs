@@ -3,7 +3,7 @@
 //! A lease is an internal record, and so is each key that is attached to it. Some are made for one key alone: such a lease is
 //! renewed when the key is put again, and ends with it. Guarantees: from [`Level::LEASES`] on a key names no lease that does not
 //! exist; what a command ends of a lease goes in one revision. Leaves out: when a lease has run out, which the leader finds
-//! (`node::leases`).
+//! (`node::kv::leases`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

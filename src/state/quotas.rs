@@ -7,7 +7,7 @@
 //! Guarantees: the same on every member behind the same entry, and exact once it was counted. A transaction that would raise the
 //! usage above a limit is refused as a whole; one that does not raise it never is. It costs a search among the declared prefixes for
 //! each key that changes, and nothing where none is declared. Takes part in no revision and no state hash; bounded in number and
-//! size. Leaves out: who counts, and when (`node::quotas`).
+//! size. Leaves out: who counts, and when (`node::kv::quotas`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

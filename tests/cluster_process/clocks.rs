@@ -55,7 +55,8 @@ async fn a_leader_whose_clock_runs_ahead_is_told_and_stamps_by_those_of_the_othe
         reply.alarms.iter().any(|alarm| alarm.name == "clock_differs" && alarm.subject == node.name)
     };
     // By one other clock alone nobody can tell which is right.
-    let is_outvoted = |reply: &AlarmsReply| reply.alarms.iter().any(|alarm| alarm.detail.contains("writes by theirs"));
+    let is_outvoted =
+        |reply: &AlarmsReply| reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"));
     until(other, "/v1/alarms", |reply| is_told(reply) && is_outvoted(reply)).await;
     let put = http().put(node.url("/v1/kv/k")).body("v").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(put.status(), 201);

@@ -107,7 +107,7 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
         assert!(readable(&node.dir).contains(&"state".to_owned()), "the search finds nothing in the clear");
         encrypt(node, &source(at as u8));
         let (code, said) = node.refusal().await;
-        assert!(code == Some(2) && said.contains("encryption begins in an empty directory"), "{said}");
+        assert!(code == Some(2) && said.contains("only be enabled on an empty directory"), "{said}");
         for path in fs::read_dir(&node.dir).unwrap().map(|entry| entry.unwrap().path()) {
             if !KEPT.iter().any(|kept| path.ends_with(kept)) {
                 fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).unwrap();

@@ -28,7 +28,7 @@ async fn leaders_are_told_to_end() -> Result<(), String> {
         load.acknowledged(300).await;
         let status = cluster.nodes[leader].terminate().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].said());
-        assert!(cluster.nodes[leader].said().contains("the leadership was handed over"));
+        assert!(cluster.nodes[leader].said().contains("leadership transferred"));
         load.acknowledged(300).await;
         let told = load.stop().await;
         // The hand-over is one election; what comes of another one is not asked here.

@@ -125,7 +125,7 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     issue(200);
     node.signal("HUP");
     says(node, "new certificates are in force").await;
-    says(node, "the alarm is over").await;
+    says(node, "alarm cleared").await;
 
     let metrics = node.http().get(node.url("/metrics")).send().await.unwrap().text().await.unwrap();
     let expires = metrics.lines().find_map(|line| line.strip_prefix("quorate_certificate_expires_timestamp_seconds "));

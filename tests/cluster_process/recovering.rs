@@ -196,7 +196,7 @@ async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_m
     let most = (0..3).max_by_key(|at| last_log(&facts[*at])).unwrap();
     let survivor = &cluster.nodes[most];
     let (code, refused) = recover(survivor, &["--as-new-cluster", "--yes"]).unwrap_err();
-    assert!(code == Some(4) && refused.contains("go on with --accept-lost-end"), "{refused}");
+    assert!(code == Some(4) && refused.contains("continue with --accept-lost-end"), "{refused}");
     assert_eq!(last_log(&recover(survivor, &[]).unwrap()), last_log(&facts[most]));
     let founded = recover(survivor, &["--as-new-cluster", "--accept-lost-end", "--yes"]).unwrap();
     let revision = founded["revision_before"].as_u64().unwrap();

@@ -111,7 +111,7 @@ async fn without_a_quorum_a_damaged_member_keeps_what_it_has_and_says_why() {
     let (code, said) = cluster.nodes[at].refusal().await;
     assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
     assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
-    assert!(said.contains("the cluster did not take n"), "{said}");
+    assert!(said.contains("could not join the cluster"), "{said}");
     assert!(before == contents(&cluster.nodes[at].dir), "what it had was touched");
 
     cluster.nodes[(at + 2) % 3].start();

@@ -53,7 +53,7 @@ async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
     says(node, "open_access").await;
     for words in ["status", "alarms"] {
         let (_, out, said) = quorate(node, "", words);
-        assert!(format!("{out}{said}").contains("may read and change everything"), "{words}: {out}{said}");
+        assert!(format!("{out}{said}").contains("can read and change everything"), "{words}: {out}{said}");
     }
 }
 

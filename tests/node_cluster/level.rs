@@ -95,11 +95,11 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     let revision = put(&n1.node, "k", "1").await.unwrap();
 
     let why = refusal(&n1).await;
-    assert!(why.contains("n3 runs a program that knows level 1 at most") && !why.contains("n2"), "{why}");
+    assert!(why.contains("n3 runs a version that supports level 1 at most") && !why.contains("n2"), "{why}");
     let refused = n2.node.compact(revision, Node::deadline_in(PATIENCE)).await.unwrap_err();
     assert!(refused.to_string().contains("n3"), "{refused}");
     let refused = write(&n2.node, take_k()).await.unwrap_err();
-    assert!(refused.to_string().contains("n3 runs a program that knows level 1 at most"), "{refused}");
+    assert!(refused.to_string().contains("n3 runs a version that supports level 1 at most"), "{refused}");
     assert_eq!(n1.node.levels().level, Level::FIRST);
     n1.node.compact(Revision::ZERO, Node::deadline_in(PATIENCE)).await.unwrap();
     assert_eq!(unread.get(), None, "the first version can't read this");
@@ -139,7 +139,7 @@ async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
     // Asked at once, when they may not have heard yet who the members are.
     for node in [&n2, &n1] {
         let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap_err();
-        assert!(refused.to_string().contains("n3 runs a program"), "{refused}");
+        assert!(refused.to_string().contains("n3 runs a version"), "{refused}");
     }
     n3.stop().await;
     skip(48 * HOUR).await;

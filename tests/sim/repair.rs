@@ -3,7 +3,7 @@
 //!
 //! Guarantees: one disk is damaged in a run at most, and only while the members can do without it. Leaves out: damage that a
 //! log or an engine in files would have to notice by itself (`raft::log_store`, `storage`), and putting files aside, which
-//! needs some (`node::aside`): here the disk is emptied instead.
+//! needs some (`node::datadir::quarantine`): here the disk is emptied instead.
 
 use rand::Rng;
 

@@ -17,14 +17,15 @@ fn differs(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
     let off = humantime::format_duration(Duration::from_secs(ahead_ms.unsigned_abs() / 1_000));
     let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
     let effect = if is_outvoted {
-        "as leader it stamps writes by theirs"
+        "as leader it timestamps writes with their time"
     } else {
-        "nobody can tell which is right, and a leader stamps writes by its own: a restore to a time may end at another one"
+        "no majority agrees on the time, so a leader timestamps writes with its own clock, and point-in-time recovery \
+         may stop at the wrong write"
     };
     Cause {
         name: "clock_differs",
         since: None,
         detail: format!("the clock of this node is {off} {way} those of the other members; {effect}"),
-        action: "see why the time service of its machine does not keep it right; 'quorate doctor' shows all clocks",
+        action: "check the time synchronization (NTP) of its machine; 'quorate doctor' shows all clocks",
     }
 }

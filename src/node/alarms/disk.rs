@@ -25,12 +25,14 @@ const LEVELS: [Level; 2] = [
     Level {
         percent: 5,
         name: "disk_nearly_full",
-        action: "make room on it or enlarge it now, or give up history with 'quorate compact': a node whose disk is full ends, and without a majority that has room nothing is written",
+        action: "free disk space or enlarge the disk now, or compact the history with 'quorate compact': a node exits \
+         when its disk is full, and writes need a majority with free space",
     },
     Level {
         percent: 20,
         name: "disk_low",
-        action: "find out what grows there, and make room or enlarge it; never remove anything in log/ or snapshots/ of the node",
+        action: "find out what is growing, then free disk space or enlarge the disk; never delete files in the node's \
+         log/ or snapshots/",
     },
 ];
 
@@ -85,8 +87,8 @@ impl Collector for DiskCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Some(DiskSpace { free, size }) = host::disk_space(&self.0) else { return Ok(()) };
         for (name, help, bytes) in [
-            ("disk_free", "What this process may still write on the file system of the data directory", free),
-            ("disk_size", "That and what is written there already", size),
+            ("disk_free", "Disk space available to this process on the file system of the data directory", free),
+            ("disk_size", "Used plus available disk space on the file system of the data directory", size),
         ] {
             let gauge = ConstGauge::new(bytes as f64);
             gauge.encode(encoder.encode_descriptor(name, help, Some(&Unit::Bytes), gauge.metric_type())?)?;

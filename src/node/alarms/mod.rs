@@ -103,7 +103,7 @@ impl Board {
             tracing::warn!(alarm = name, subject, detail = alarm.detail, action = alarm.action, "alarm");
         }
         for (name, subject) in before.keys().filter(|key| !now.contains_key(*key)) {
-            tracing::info!(alarm = name, subject, "the alarm is over");
+            tracing::info!(alarm = name, subject, "alarm cleared");
         }
         *before = now;
     }
@@ -151,9 +151,10 @@ fn open_access(node: &Node) -> Option<(String, Cause)> {
         name: "open_access",
         since: None,
         detail:
-            "whoever reaches the client port may read and change everything, with a certificate where one is asked for"
+            "authentication is disabled: any client that reaches the client port (with a client certificate, if one \
+             is required) can read and change everything"
                 .into(),
-        action: "give the programs tokens and serve users alone ('quorate auth enable'), as docs/security.md tells",
+        action: "give the clients tokens, then enable authentication ('quorate auth enable'); see docs/security.md",
     };
     let url = node.0.member.client_url.as_str();
     let is_exposed = node.0.auth.is_exposed() || !(url.is_empty() || is_local(url));
@@ -166,8 +167,8 @@ fn unrecorded(node: &Node) -> Option<(String, Cause)> {
     let cause = Cause {
         name: "audit_failing",
         since: Some(since),
-        detail: format!("who does what is not recorded, only counted: {why}"),
-        action: "see to the disk, and to the rights of the folder audit/ in the data directory",
+        detail: format!("audit records can't be written and are only counted: {why}"),
+        action: "check the disk, and the permissions of audit/ in the data directory",
     };
     Some(("audit".into(), cause))
 }
@@ -184,13 +185,13 @@ fn is_local(url: &str) -> bool {
 
 /// Whether the files of this process take all that it may have open: a log may come to have many.
 fn few_files() -> Option<(String, Cause)> {
-    let cause = || {
-        Cause {
+    let cause = || Cause {
         name: "open_files_low",
         since: None,
-        detail: "clients are turned away, because the node may need all files that its process may have open; if its log grows on, it may end".into(),
+        detail: "client connections are refused, because the node may need all file descriptors of its process; it \
+         may exit if its log keeps growing"
+            .into(),
         action: files::RAISE_LIMIT,
-    }
     };
     (files::room_for_clients() == 0).then(|| ("process".into(), cause()))
 }
@@ -223,7 +224,7 @@ struct AlarmCollector(Board);
 
 impl Collector for AlarmCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "Alarms of this node that stand; GET /v1/alarms tells what to do";
+        let help = "Active alarms of this node; GET /v1/alarms shows what to do";
         let mut family = encoder.encode_descriptor("alarm", help, None, ConstGauge::new(0.0_f64).metric_type())?;
         for alarm in self.0.all() {
             let labels = [("name", alarm.name.as_str()), ("subject", alarm.subject.as_str())];

@@ -63,7 +63,12 @@ impl View {
     /// How many voters answer, and how many must.
     fn votes(&self) -> String {
         let voters = &self.roster.voters;
-        format!("{} of {} voters answer, and {} must", self.reachable_of(voters), voters.len(), voters.len() / 2 + 1)
+        format!(
+            "{} of {} voters are reachable, and a quorum needs {}",
+            self.reachable_of(voters),
+            voters.len(),
+            voters.len() / 2 + 1
+        )
     }
 }
 
@@ -141,8 +146,8 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
         return Cause {
             name: "no_leader",
             since: Some(since),
-            detail: format!("nobody leads, so nothing can be written: {}, but elect nobody", view.votes()),
-            action: "see the logs of the members, and what 'quorate doctor' says of the time between them and of their disks",
+            detail: format!("there is no leader, so writes fail: {}, but no election succeeds", view.votes()),
+            action: "check the members' logs, and the network and disk latency that 'quorate doctor' reports",
         };
     }
     let missing = view.roster.members.keys().filter(|id| !view.reachable.contains(id)).map(|id| view.name(*id));
@@ -150,11 +155,12 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
         name: "quorum_lost",
         since: Some(since),
         detail: format!(
-            "nothing can be written through this node, and only stale reads are served: {}. It gets no answer from {}",
+            "this node can't accept writes and serves only stale reads: {}. It gets no response from {}",
             view.votes(),
             missing.collect::<Vec<_>>().join(", ")
         ),
-        action: "start the members that are missing, or mend the network to them; only if a majority of the disks is gone for good, 'quorate recover'",
+        action: "start the missing members, or repair the network to them; run 'quorate recover' only if a majority \
+         of the disks is permanently lost",
     }
 }
 
@@ -163,8 +169,9 @@ fn silence(view: &View, since: WallTime) -> Cause {
     Cause {
         name: "member_unreachable",
         since: Some(since),
-        detail: format!("it does not answer the leader; {}", view.votes()),
-        action: "start it, or mend the network to it; if it does not come back, put another in its place ('quorate member add' with --replaces)",
+        detail: format!("the member does not respond to the leader; {}", view.votes()),
+        action: "start the member, or repair the network to it; if it does not come back, replace it ('quorate member \
+         add' with --replaces)",
     }
 }
 
@@ -174,11 +181,12 @@ fn forgot(one: &Forgetful) -> Cause {
         name: "member_forgot",
         since: Some(one.since),
         detail: format!(
-            "it had acknowledged the log up to entry {}, and came back without entry {}: its disk lied, or was set back to an \
-             earlier copy; what is missing was sent again",
+            "the member had acknowledged the log up to entry {}, and came back without entry {}: its disk lost \
+             fsynced writes, or was rolled back to an earlier copy; the missing entries were sent again",
             one.acknowledged, one.missing
         ),
-        action: "look at its disk; stop the node, empty its directory and start it again, so that it comes back as a new member: until then it may have forgotten votes, too",
+        action: "check its disk; stop the node, empty its data directory and start it again, so that it rejoins as a \
+         new member: it may also have lost votes",
     }
 }
 
@@ -191,12 +199,12 @@ impl Collector for QuorumCollector {
         let metrics = self.0.lock();
         let gauge = |is: bool| ConstGauge::new(i64::from(is));
         let of_type = gauge(false).metric_type();
-        let help = "Whether enough voters answer this node for a quorum";
+        let help = "Whether this node can reach a quorum of voters";
         let quorum = encoder.encode_descriptor("raft_has_quorum", help, None, of_type)?;
         if let Some(metrics) = &*metrics {
             gauge(metrics.has_quorum).encode(quorum)?;
         }
-        let help = "Whether a member has answered this node lately";
+        let help = "Whether a member has responded to this node recently";
         let mut family = encoder.encode_descriptor("member_reachable", help, None, of_type)?;
         for (member, reachable) in metrics.iter().flat_map(|metrics| &metrics.members) {
             gauge(*reachable).encode(family.encode_family(&[("member", member.as_str())])?)?;
@@ -257,8 +265,8 @@ mod tests {
         tokio::time::advance(PATIENCE).await;
         let (subject, cause) = group.judge(&alone, PATIENCE).remove(0);
         assert_eq!((subject.as_str(), cause.name), ("cluster", "quorum_lost"));
-        assert!(cause.detail.contains("1 of 3 voters answer, and 2 must"), "{}", cause.detail);
-        assert!(cause.detail.ends_with("no answer from n2, n3"), "{}", cause.detail);
+        assert!(cause.detail.contains("1 of 3 voters are reachable, and a quorum needs 2"), "{}", cause.detail);
+        assert!(cause.detail.ends_with("no response from n2, n3"), "{}", cause.detail);
         assert_eq!(told(&mut group, &view(&ID, None)), [], "they are back, and elect somebody");
         tokio::time::advance(PATIENCE).await;
         assert_eq!(told(&mut group, &view(&ID, None)), [("cluster".to_owned(), "no_leader")]);

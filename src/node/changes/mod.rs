@@ -136,7 +136,7 @@ struct Inner {
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
     /// What follows was given up.
-    #[error("the changes up to revision {oldest} were given up")]
+    #[error("history up to revision {oldest} has been compacted")]
     Compacted {
         /// Everything behind this revision is there.
         oldest: Revision,
@@ -280,7 +280,7 @@ impl Changes {
             }
             let read = self.read(behind, true).await;
             if let Err(error) = self.publish(behind, read) {
-                tracing::warn!(%error, "changes can't be read for those who watch; it is tried again");
+                tracing::warn!(%error, "can't read changes for watchers; retrying");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

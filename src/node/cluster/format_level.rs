@@ -46,7 +46,7 @@ impl Levels {
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
         let reason = |(name, knows): &(String, Option<Level>)| match knows {
-            Some(level) => format!("{name} runs a program that knows level {level} at most"),
+            Some(level) => format!("{name} runs a version that supports level {level} at most"),
             None => format!("{name} does not answer"),
         };
         self.held_back_by.iter().map(reason).collect()
@@ -161,7 +161,7 @@ pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, local:
         loop {
             let level = *levels.borrow_and_update();
             while let Err(error) = local.mark_level(level) {
-                tracing::warn!(%error, "can't mark the directory with the format level; it is tried again");
+                tracing::warn!(%error, "can't record the format level in the data directory; retrying");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             if levels.changed().await.is_err() {

@@ -60,13 +60,13 @@ pub struct TransferOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TransferError {
     /// This node is not ready.
-    #[error("this node is not ready: {0}; the leadership was not moved")]
+    #[error("this node is not ready: {0}; leadership was not transferred")]
     NotReady(String),
     /// No leader was known within the deadline.
-    #[error("there is no leader at present that could hand over")]
+    #[error("there is no leader at present, so leadership can't be transferred")]
     NoLeader,
     /// The leader has lost its quorum, so that none could be elected.
-    #[error("the leader can't reach a quorum; the leadership was not moved")]
+    #[error("the leader can't reach a quorum; leadership was not transferred")]
     NoQuorum,
     /// Nobody has this id.
     #[error("there is no member {id}; the voters are {voters}")]
@@ -85,14 +85,14 @@ pub enum TransferError {
         voters: String,
     },
     /// The leader got no answer from the member.
-    #[error("the leader can't reach {name}; the leadership was not moved. Bring it back, or name another voter")]
+    #[error("the leader can't reach {name}; leadership was not transferred. Bring it back, or choose another voter")]
     Unreachable {
         /// Its name.
         name: String,
     },
     /// The member's log is too far behind.
     #[error(
-        "{name} lacks {entries} entries of the log, and may lack {LAG_ENTRIES_MAX}; the leadership was not moved. \
+        "{name} is {entries} log entries behind, and the limit is {LAG_ENTRIES_MAX}; leadership was not transferred. \
          Wait until it has caught up"
     )]
     Behind {
@@ -102,10 +102,10 @@ pub enum TransferError {
         entries: u64,
     },
     /// Another transfer has not ended.
-    #[error("another transfer of the leadership is under way; wait for it to end")]
+    #[error("another leadership transfer is in progress; wait for it to finish")]
     Busy,
     /// The voters elected another one.
-    #[error("{wanted} was told to take over, but {leader} was elected")]
+    #[error("the target of the transfer was {wanted}, but {leader} was elected")]
     Missed {
         /// Who was meant.
         wanted: String,
@@ -113,10 +113,10 @@ pub enum TransferError {
         leader: String,
     },
     /// Nobody knows yet whether it was moved.
-    #[error("whether the leadership was moved is not known: {0}; look with GET /v1/cluster")]
+    #[error("the outcome of the leadership transfer is not known: {0}; check GET /v1/cluster")]
     Unknown(String),
     /// The node that was asked to move it does not lead.
-    #[error("the node that was asked does not lead")]
+    #[error("the node that received the request is not the leader")]
     NotLeader,
 }
 
@@ -176,7 +176,7 @@ impl Transfers {
         if leader != target {
             return Err(TransferError::Missed { wanted: name, leader: name_of(&status, leader) });
         }
-        tracing::info!(to = name, id = target.get(), term = term.get(), "the leadership was handed over");
+        tracing::info!(to = name, id = target.get(), term = term.get(), "leadership transferred");
         Ok(TransferOutcome { leader, term, moved: true })
     }
 }
@@ -263,7 +263,7 @@ impl Node {
         let call = transfers.transport.call(&member.peer_addr, Channel::Forward, encode(&order), deadline);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|| {
-                let why = format!("{} gave an answer that is not known here; is it of another version?", member.name);
+                let why = format!("can't decode the response of {}; check that it runs the same version", member.name);
                 Err(TransferError::Unknown(why))
             }),
             Err(error @ CallError::NoAnswer { .. }) => Err(TransferError::Unknown(error.to_string())),

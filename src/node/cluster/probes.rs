@@ -230,7 +230,8 @@ impl Node {
                 to,
                 ?rtt,
                 ?allowed,
-                "a member is farther away than the timers allow, so leaders may be deposed for nothing; start all nodes with --rtt {advised}"
+                "the round-trip time to a member is too high for the Raft timers, which can cause needless elections; \
+                 start all nodes with --rtt {advised}"
             );
         }
         too_far

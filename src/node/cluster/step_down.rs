@@ -64,13 +64,13 @@ impl Transfers {
             return;
         }
         let Some(heir) = self.heir(&others).await else {
-            tracing::warn!("no other voter answers and has the log; stopping without a hand-over");
+            tracing::warn!("no other voter is reachable and caught up; stopping without a leadership transfer");
             return;
         };
         match self.raft.transfer_leadership(heir, deadline).await {
             Ok(leader) if leader != me => {
                 let (to, term) = (name_of(&self.raft.status(), leader), self.raft.term());
-                tracing::info!(to, term = term.get(), "the leadership was handed over");
+                tracing::info!(to, term = term.get(), "leadership transferred");
                 self.await_others(&others, term).await;
             }
             // Somebody else's transfer will do as well.
@@ -80,8 +80,8 @@ impl Transfers {
                 }
                 self.await_others(&others, self.raft.term()).await;
             }
-            Ok(_) => tracing::warn!("the hand-over failed: this node was elected again"),
-            Err(error) => tracing::warn!(%error, "the hand-over failed"),
+            Ok(_) => tracing::warn!("leadership transfer failed: this node was elected again"),
+            Err(error) => tracing::warn!(%error, "leadership transfer failed"),
         }
     }
 

@@ -157,7 +157,7 @@ impl Node {
         if !matches!(raft.leader_heard(silence), Leader::None)
             && let Err(error) = raft.read_barrier(clock::now() + ask_timeout(timers)).await
         {
-            tracing::debug!(%error, "the members are told as far as they are known here");
+            tracing::debug!(%error, "read barrier failed; reporting the locally known members");
         }
         let mut accounts = BTreeMap::from([(raft.id(), account(raft, &*self.0.transport, silence))]);
         // Also by a leader: what program they run, they say themselves.
@@ -230,7 +230,7 @@ pub(in crate::node) async fn ask(
     let question = ViewRequest { cluster, to: id };
     let deadline = clock::now() + ask_timeout(timers);
     let answer = transport.call(peer, Channel::Control, encode(&question), deadline).await;
-    decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member gave no account")).ok()?)
+    decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member did not report its status")).ok()?)
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {

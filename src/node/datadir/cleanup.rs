@@ -14,7 +14,7 @@ pub(in crate::node) fn remove_quarantined_state(tasks: &Tasks, dir: &Path) {
     let dir = dir.to_owned();
     tasks.spawn(async move {
         if let Ok(Err(error)) = host::blocking(move || quarantine::make_room(&dir)).await {
-            tracing::warn!(%error, "the damaged state is still there");
+            tracing::warn!(%error, "can't remove quarantined state");
         }
     });
 }
@@ -24,7 +24,7 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
     if !quarantine::folders(dir).is_ok_and(|folders| !folders.is_empty()) {
         return;
     }
-    tracing::warn!(dir = %dir.display(), "damaged data lies in damaged-*: look at the disk, then remove it");
+    tracing::warn!(dir = %dir.display(), "corrupt data is quarantined in damaged-*; check the disk, then remove it");
     let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), tasks.stopping().clone());
     tasks.spawn(async move {
         let mut changes = raft.changes();
@@ -35,7 +35,7 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
             }
         }
         if let Ok(Err(error)) = host::blocking(move || quarantine::tidy(&dir)).await {
-            tracing::warn!(%error, "damaged data of earlier lives is still there");
+            tracing::warn!(%error, "can't remove older quarantined data");
         }
     });
 }

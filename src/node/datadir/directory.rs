@@ -89,8 +89,8 @@ pub enum DirectoryError {
     Encrypted(PathBuf),
     /// A key was given for data that has none.
     #[error(
-        "{0} holds data and no keyring: it is not encrypted, or has lost that file; encryption begins in an empty directory, \
-         so put this one aside and let the node join again, or leave out --encryption-key-from"
+        "{0} holds data and no keyring: it is not encrypted, or has lost that file. Encryption can only be enabled on \
+         an empty directory: move this one away and let the node rejoin, or omit --encryption-key-from"
     )]
     NoKeyring(PathBuf),
     /// Its keyring can't be used.
@@ -119,8 +119,8 @@ pub enum DirectoryError {
     NoIdentity(PathBuf),
     /// `quorate recover` or `quorate restore` was interrupted while it exchanged the contents.
     #[error(
-        "{path} is to become that of a new cluster, and the recovery was not finished; run 'quorate recover --data-dir {path} \
-         --as-new-cluster' again, or the same 'quorate restore'"
+        "{path} holds a recovery or restore that was not finished; run 'quorate recover --data-dir {path} --as-new-cluster' \
+         again, or the same 'quorate restore'"
     )]
     Exchanging {
         /// The directory.
@@ -128,8 +128,8 @@ pub enum DirectoryError {
     },
     /// `quorate restore` was interrupted before it had made anything that could be started.
     #[error(
-        "{path} holds a restore that was not finished; run the same 'quorate restore' again, which goes on where it was, or \
-         remove the directory"
+        "{path} holds a restore that was not finished; run the same 'quorate restore' again to resume it, or remove \
+         the directory"
     )]
     Restoring {
         /// The directory.
@@ -189,7 +189,7 @@ impl Directory {
         let missing: Vec<_> = path.ancestors().take_while(|folder| !folder.exists()).collect();
         builder.recursive(true).create(path).map_err(io("create"))?;
         for folder in missing {
-            sync_name(folder).map_err(io("sync the name of"))?;
+            sync_name(folder).map_err(io("sync the parent directory of"))?;
         }
         let lock_path = path.join("LOCK");
         let lock = File::options().create(true).write(true).truncate(false).open(lock_path).map_err(io("lock"))?;

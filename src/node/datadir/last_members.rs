@@ -40,7 +40,7 @@ impl LastMembers {
         let understood =
             framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
         if understood.is_none() {
-            tracing::warn!(file = FILE, "what the directory tells of the other members can't be read");
+            tracing::warn!(file = FILE, "can't read the saved addresses of the other members");
         }
         understood
     }

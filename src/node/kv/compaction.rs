@@ -188,8 +188,8 @@ impl Node {
                 let facts = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
                 let Some(revision) = history.begins(&facts, held) else { continue };
                 match node.propose_compaction(revision, clock::now() + TIMEOUT).await {
-                    Ok(oldest) => tracing::debug!(revision = oldest.get(), "history begins later"),
-                    Err(error) => tracing::debug!(%error, "history was not given up"),
+                    Ok(oldest) => tracing::debug!(revision = oldest.get(), "history compacted"),
+                    Err(error) => tracing::debug!(%error, "automatic compaction failed"),
                 }
             }
         };

@@ -379,7 +379,7 @@ impl Node {
                         continue;
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the leases are not counted yet");
+                        tracing::debug!(%error, "lease timers are not running yet");
                         None
                     }
                 };
@@ -397,7 +397,7 @@ impl Node {
         let order = Operation::Expire { leases: leases.clone(), term, turn };
         let ended = self.command(order, clock::now() + TIMEOUT).await;
         if let Err(error) = &ended {
-            tracing::debug!(%error, "leases that have run out were not ended; they are ended again");
+            tracing::debug!(%error, "can't revoke expired leases; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         // Those that had too many keys for one command are there still, and so are those that were renewed just before.

@@ -43,12 +43,13 @@ const LEVELS: [Level; 2] = [
     Level {
         percent: 99,
         name: "quota_full",
-        action: "delete something there, or allow more with 'quorate quota set'; until then what would be too much is refused with 507",
+        action: "delete keys under the prefix, or raise the limit with 'quorate quota set'; until then, writes that \
+         exceed it are rejected with 507",
     },
     Level {
         percent: NEARLY_FULL_PERCENT,
         name: "quota_nearly_full",
-        action: "find out what grows there; delete some of it, or allow more with 'quorate quota set'",
+        action: "find out what is growing under the prefix; delete keys, or raise the limit with 'quorate quota set'",
     },
 ];
 
@@ -148,7 +149,7 @@ impl Node {
     /// As [`Self::read`]; it is not ready where the deadline comes first.
     pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
         let late = || {
-            let why = "what is stored could not be counted within the deadline; allow more with quorate-timeout";
+            let why = "the stored bytes could not be counted within the deadline; allow more time with quorate-timeout";
             ReadError::NotReady(why.into())
         };
         // One at a time: it keeps a disk busy.
@@ -173,7 +174,7 @@ impl Node {
                         break;
                     }
                     if let Err(error) = node.count_quota(&raft, prefix.clone(), *since).await {
-                        tracing::warn!(quota = label(prefix), %error, "a quota that was declared does not hold");
+                        tracing::warn!(quota = label(prefix), %error, "can't activate a new quota");
                     }
                 }
                 if !uncounted.is_empty() {
@@ -236,7 +237,7 @@ impl QuotaAlarms {
             let Quota { prefix, limit_bytes, used_bytes } = quota;
             let shown = |bytes| bytesize::ByteSize(bytes).display().iec().to_string();
             let (used, limit) = (shown(used_bytes.unwrap_or_default()), shown(limit_bytes));
-            let detail = format!("{used} of the {limit} are used that the quota allows");
+            let detail = format!("{used} of the quota of {limit} are used");
             let Level { name, action, .. } = LEVELS[at];
             found.push((label(&prefix), Cause { name, since: None, detail, action }));
             self.levels.insert(prefix, at);
@@ -273,8 +274,8 @@ impl Collector for QuotaCollector {
         let Some(node) = self.0.upgrade() else { return Ok(()) };
         let quotas = Node::from_inner(node).quotas_here();
         let figures: [(_, _, Figure); 2] = [
-            ("quota_limit", "What a quota allows", |quota| Some(quota.limit_bytes)),
-            ("quota_used", "Keys and values that it counts", |quota| quota.used_bytes),
+            ("quota_limit", "Limit of a quota", |quota| Some(quota.limit_bytes)),
+            ("quota_used", "Size of the keys and values that count against a quota", |quota| quota.used_bytes),
         ];
         for (name, help, figure) in figures {
             let kind = ConstGauge::new(0.0_f64).metric_type();

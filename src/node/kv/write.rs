@@ -48,7 +48,7 @@ impl Node {
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) };
         match self.submit(command, deadline).await? {
             Reply::Txn(reply) => Ok(reply),
-            Reply::Target => Err(WriteError::OutcomeUnknown("the answer is that to another command".into())),
+            Reply::Target => Err(WriteError::OutcomeUnknown("the response belongs to another command".into())),
         }
     }
 

@@ -75,8 +75,8 @@ pub(in crate::node) enum Response {
 pub enum BootstrapError {
     /// This directory is empty, but the cluster exists and knows this node.
     #[error(
-        "cluster {cluster} is formed, and {name} has nothing of it: its directory is empty. If it was a member, its votes and \
-         log are lost, and it may not run under its old id"
+        "cluster {cluster} already exists, but {name} has no data: its directory is empty. If it was a member, its votes \
+         and log are lost, and it may not run under its old id"
     )]
     Wiped {
         /// This node.
@@ -105,7 +105,7 @@ pub enum BootstrapError {
         expected: String,
     },
     /// The cluster does not take this node.
-    #[error("the cluster did not take {name}: {why}")]
+    #[error("{name} could not join the cluster: {why}")]
     NotTaken {
         /// This node.
         name: String,
@@ -168,7 +168,7 @@ impl LocalIdentity {
         let Some(Identity { cluster, id, .. }) = self.identity() else { return };
         let members = LastMembers { cluster, me: id, peer_addrs: others.to_vec() };
         if let Err(error) = members.write(self.directory.path()) {
-            tracing::warn!(%error, "that this node is a member can't be noted");
+            tracing::warn!(%error, "can't record that this node is a member");
         }
         self.set_initialized(true);
     }
@@ -206,7 +206,10 @@ impl LocalIdentity {
             return Err(format!("this is {}, not {}", self.member.name, offered.name));
         }
         if let Some(cluster) = self.given_up.lock().flatten().filter(|cluster| *cluster != offered.cluster) {
-            return Err(format!("what {} had is of cluster {cluster}, not {}", self.member.name, offered.cluster));
+            return Err(format!(
+                "the data of {} belongs to cluster {cluster}, not {}",
+                self.member.name, offered.cluster
+            ));
         }
         let mut identity = self.identity.lock();
         match &*identity {
@@ -217,7 +220,7 @@ impl LocalIdentity {
         if self.has_given_up()
             && let Some(aside) = quarantine::set_aside(self.directory.path()).map_err(|error| error.to_string())?
         {
-            tracing::warn!(folder = %aside.display(), "what this node had lies aside now");
+            tracing::warn!(folder = %aside.display(), "the previous data of this node was quarantined");
         }
         self.directory.write_identity(&offered).map_err(|error| error.to_string())?;
         *self.given_up.lock() = None;
@@ -312,7 +315,7 @@ pub(in crate::node) async fn form(
         match attempt_once(local, transport, first_members, coordinates).await? {
             Attempt::Formed(formed) => return Ok(formed),
             Attempt::Waiting(reason) if attempt % ATTEMPTS_PER_NOTICE == 0 => {
-                tracing::warn!(waiting_for = reason, "the cluster is not formed yet");
+                tracing::warn!(waiting_for = reason, "the cluster is not bootstrapped yet");
             }
             Attempt::Waiting(_) => {}
         }
@@ -345,7 +348,7 @@ async fn attempt_once(
     for ((name, address), answer) in others.iter().zip(answers) {
         let member = match answer {
             Ok(Response::Pristine { first_members: theirs, .. }) if theirs.is_empty() => {
-                waiting.push(format!("{name} at {address}: it forms no cluster, but waits to be taken in by one"));
+                waiting.push(format!("{name} at {address}: it is waiting to join a cluster, not to bootstrap one"));
                 continue;
             }
             Ok(Response::Pristine { member, first_members: theirs }) => {
@@ -372,7 +375,7 @@ async fn attempt_once(
     }
     if !coordinates {
         let coordinator = first_members.keys().next().map_or("the coordinator", String::as_str);
-        return Ok(Attempt::Waiting(format!("{coordinator} to hand out identities")));
+        return Ok(Attempt::Waiting(format!("{coordinator} to assign member ids")));
     }
     hand_out(local, transport, first_members, cluster, members).await
 }
@@ -467,9 +470,10 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match bytes {
         [BOOTSTRAP, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|error| error.to_string()),
         [BOOTSTRAP, version, ..] => Err(format!(
-            "forming message format {version} is not known here (this node speaks {VERSION}); run the same version on all members"
+            "bootstrap message format {version} is not known here (this node speaks {VERSION}); run the same version \
+             on all members"
         )),
-        _ => Err("not a forming message".into()),
+        _ => Err("not a bootstrap message".into()),
     }
 }
 

@@ -29,15 +29,15 @@ pub enum RecoverError {
     #[error("{0} is not the directory of a member: it has no identity; check the path")]
     NoMember(PathBuf),
     /// The member has never had a log.
-    #[error("{0} belongs to a member that never was part of a formed cluster: there is nothing to recover")]
+    #[error("{0} belongs to a node that never joined a bootstrapped cluster: there is nothing to recover")]
     NeverFormed(PathBuf),
     /// There is something in the directory where a new member is to be.
     #[error("{0} is not empty; name a new or an empty directory with --data-dir")]
     NotEmpty(PathBuf),
     /// Something else than what is wanted now was confirmed and made there, and has not taken its place yet.
     #[error(
-        "{path} holds {what} that was not finished; give that command again to finish it, or name another directory with \
-         --data-dir"
+        "{path} holds {what} that was not finished; run that command again to finish it, or name another directory \
+         with --data-dir"
     )]
     OtherExchange {
         /// The directory.
@@ -50,10 +50,10 @@ pub enum RecoverError {
     HasQuorum(String),
     /// What is lost may have been acknowledged, and nobody has said that it may be.
     #[error(
-        "the log has lost its end: at byte {} of {} {}; it is whole up to {last}, and writes that were acknowledged may have \
-         stood behind that. Better than to give them up: a majority of whole nodes, which this one joins again empty; \
-         another node whose last_log is greater; an off-site archive that reaches further ('quorate restore'). Only if \
-         there is none of these, go on with --accept-lost-end",
+        "the log has lost its end: at byte {} of {} {}. It is intact up to {last}, and acknowledged writes after that \
+         may be lost. Prefer one of these: a majority of intact nodes, which this node rejoins with an empty \
+         directory; another node with a greater last_log; a more recent off-site archive ('quorate restore'). Only if \
+         there is none, continue with --accept-lost-end",
         .end.offset, .end.file.display(), .end.reason
     )]
     LostEnd {
@@ -63,7 +63,7 @@ pub enum RecoverError {
         last: LogPosition,
     },
     /// Nothing says where the member is reached.
-    #[error("{0} is not among the members of its cluster, so nothing says where it is reached; give --peer-addr")]
+    #[error("{0} is not among the members of its cluster, so its address is unknown; give --peer-addr")]
     NoAddress(String),
     /// The data can't be used.
     #[error(transparent)]

@@ -47,15 +47,15 @@ impl Node {
         if returning.addresses.is_empty() {
             return refused(
                 lost,
-                "it knows no other member that could take it in anew; if there is one, name it with --join".into(),
+                "it knows no other member through which to rejoin; if there is one, name it with --join".into(),
             );
         }
         match quarantine::folders(&config.data_dir) {
             Ok(folders) if folders.len() < FOLDERS_MAX => {}
             Ok(folders) => {
                 let why = format!(
-                    "this has happened {} times without the node having caught up since, so it does not ask to be taken in \
-                     anew: look at the disk, then remove the folders damaged-*",
+                    "this has happened {} times without the node catching up in between, so it does not rejoin: check \
+                     the disk, then remove the folders damaged-*",
                     folders.len()
                 );
                 return refused(lost, why);
@@ -64,10 +64,10 @@ impl Node {
         }
         // An empty directory does not tell whether it ever was a member: the cluster may be one that was made of a backup.
         let ways = if lost.cluster().is_some() {
-            tracing::warn!(why = %lost, "this node has nothing; it asks to be taken in");
+            tracing::warn!(why = %lost, "the data directory is empty; asking to join the cluster");
             ways(config, returning)
         } else {
-            tracing::error!(why = %lost, "what this node had is damaged or gone; it asks to be taken in anew");
+            tracing::error!(why = %lost, "local data is corrupt or missing; rejoining the cluster with a new member id");
             vec![returning]
         };
         self.0.local.give_up(cluster);
@@ -95,7 +95,7 @@ impl Collector for QuarantineCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Ok(folders) = quarantine::folders(&self.0) else { return Ok(()) };
         let gauge = ConstGauge::new(i64::try_from(folders.len()).unwrap_or(i64::MAX));
-        let help = "Folders with damaged data of this node that wait for somebody to look at them";
+        let help = "Folders with quarantined corrupt data (damaged-*) in the data directory";
         gauge.encode(encoder.encode_descriptor("node_damaged_folders", help, None, gauge.metric_type())?)
     }
 }

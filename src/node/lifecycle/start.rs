@@ -86,7 +86,7 @@ pub enum StartError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// There is nothing to start from.
-    #[error("{0} has no identity; give --initial-cluster to form a cluster, or --join to join one")]
+    #[error("{0} has no identity; give --initial-cluster to bootstrap a cluster, or --join to join one")]
     NoIdentity(PathBuf),
     /// The cluster can't be formed.
     #[error(transparent)]
@@ -107,8 +107,8 @@ pub enum StartError {
 impl StartError {
     /// For a node that may not come back as another member.
     pub(super) fn stays_out(lost: Self) -> Self {
-        let why = "it does not come back by itself, as --rejoin=false says: start it without that, or remove this member, put \
-                   its directory aside, and let it join again";
+        let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
+         this member, move its directory away, and let it join again";
         Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
     }
 
@@ -206,7 +206,7 @@ impl Node {
         }
         if config.origin == Origin::Directory && !belongs && !came_later {
             tracing::warn!(
-                "this node has an identity, but no entry of the log yet; if nobody takes it in, start it with --join"
+                "this node has an identity but no log entry yet; if no cluster adds it, start it with --join"
             );
         }
         let tasks = &self.0.tasks;
@@ -252,7 +252,7 @@ impl Node {
                 Err(error) => Err(error),
             },
             Origin::Join(join) => {
-                tracing::info!(addresses = join.addresses.join(","), "asking to be taken in");
+                tracing::info!(addresses = join.addresses.join(","), "asking to join the cluster");
                 membership::join(&self.0.local, &self.0.transport, std::slice::from_ref(join), None).await?;
                 Ok(None)
             }
@@ -291,7 +291,7 @@ impl Node {
 
     async fn form(&self, transport: &Arc<dyn Transport>, first: &FirstMembers) -> Result<Formed, StartError> {
         let formed = bootstrap::form(&self.0.local, transport, first).await?;
-        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity settled");
+        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
         Ok(formed)
     }
 
@@ -313,7 +313,7 @@ impl Node {
                         ways => membership::join(&local, &transport, ways, None).await.err(),
                     };
                     if let Some(error) = refused.filter(|_| !is_member()) {
-                        tracing::error!(%error, was_member, "this node has an identity, but is not taken in");
+                        tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
                         if was_member {
                             let _ = removal.set(error.to_string());
                         }

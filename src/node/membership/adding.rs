@@ -107,8 +107,8 @@ impl Membership {
             Ok(answer) => answer,
             Err(why) => {
                 return Err(MemberError::Unreachable(format!(
-                    "the leader can't reach {name} at {peer_addr}: {why}; nothing was changed. Start the node there with \
-                     --join first, and see that this address can be reached from every member"
+                    "the leader can't reach {name} at {peer_addr}: {why}; nothing was changed. Start the node there \
+                     with --join first, and make sure that every member can reach this address"
                 )));
             }
         };
@@ -121,7 +121,7 @@ impl Membership {
         }
         match answer {
             Response::Pristine { first_members, .. } if !first_members.is_empty() => conflict(format!(
-                "{name} was started with --initial-cluster, to form a cluster of its own; start it with --join"
+                "{name} was started with --initial-cluster, to bootstrap its own cluster; start it with --join"
             )),
             Response::Pristine { member, .. } => Ok(ProbedNode::Empty(member)),
             Response::Identified { identity, .. } if identity.cluster != cluster => conflict(format!(
@@ -132,8 +132,8 @@ impl Membership {
                 Ok(ProbedNode::Itself(identity.id))
             }
             Response::Identified { identity, initialized: true, .. } => conflict(format!(
-                "{name} has been in this cluster as member {} and is no member; ids are never given again, so give it an \
-                 empty directory",
+                "{name} was member {} of this cluster and has been removed; ids are never reused, so give it an empty \
+                 directory",
                 identity.id
             )),
             Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),
@@ -153,8 +153,8 @@ impl Membership {
             return Ok(());
         }
         Err(MemberError::Conflict(format!(
-            "the cluster is at format level {level}, which the program of {} does not know; nothing was changed. Run a newer one \
-             there",
+            "the cluster is at format level {level}, which the version on {} does not support; nothing was changed. \
+             Upgrade that node",
             new.name
         )))
     }
@@ -179,11 +179,12 @@ impl Membership {
         let answer = bootstrap::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
         match answer {
             Ok(Response::Identified { identity, .. }) if identity.id == id => Ok(id),
-            Ok(Response::Identified { .. } | Response::Pristine { .. }) => {
-                Err(MemberError::Conflict(format!("{} has another id meanwhile; it was not added", new.name)))
-            }
+            Ok(Response::Identified { .. } | Response::Pristine { .. }) => Err(MemberError::Conflict(format!(
+                "{} has received another id in the meantime; it was not added",
+                new.name
+            ))),
             Ok(Response::Refused(why)) | Err(why) => {
-                Err(MemberError::Unreachable(format!("{} did not take its id: {why}; it was not added", new.name)))
+                Err(MemberError::Unreachable(format!("{} did not accept its id: {why}; it was not added", new.name)))
             }
         }
     }
@@ -196,8 +197,8 @@ impl Membership {
             return Ok(());
         }
         Err(MemberError::Conflict(format!(
-            "member {id} can't be called {new}: the certificates of members have their names; nothing was changed. Add a node of \
-             that name, and remove this one"
+            "member {id} can't be renamed to {new}: member names are part of their certificates; nothing was changed. \
+             Add a node with that name, and remove this one"
         )))
     }
 

@@ -59,7 +59,7 @@ impl Membership {
             let local = local.clone();
             let written = host::blocking(move || now.write(local.directory().path())).await;
             if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "where this node is can't be noted");
+                tracing::warn!(%error, "can't save the advertised addresses of this node");
             }
         }
         self.tell_difference(local.member(), &here).await;
@@ -71,12 +71,12 @@ impl Membership {
         let mut pause = PAUSE_MIN;
         for attempt in 1_u32.. {
             let Err(why) = self.order(local, &change, others).await else {
-                tracing::info!(news = settings(news), "the members know now where this node is");
+                tracing::info!(news = settings(news), "updated the addresses and zone of this node in the membership");
                 return;
             };
             if matches!(why, MemberError::Conflict(_)) || attempt == QUIET_ATTEMPTS {
                 let command = command(&local.member().name, news);
-                tracing::warn!(%why, command, "the members do not know yet where this node is now; it asks again, and the command does the same");
+                tracing::warn!(%why, command, "can't update the addresses and zone of this node in the membership; retrying, or run the command");
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
@@ -115,7 +115,8 @@ impl Membership {
         match self.who_is_at(known).await {
             Some((id, theirs)) if id == self.raft().id() && theirs != *local.member() => {
                 Err(MemberError::Conflict(format!(
-                    "another process runs at {known} as member {id}, as if one had a copy of the directory of the other; stop one"
+                    "another process runs at {known} as member {id}, probably from a copy of the same data directory; \
+                     stop one of them"
                 )))
             }
             _ => Ok(()),
@@ -144,7 +145,8 @@ impl Membership {
             let command = command(&started.name, &other);
             tracing::warn!(
                 command,
-                "the members have another place for this node than it was started with, and that stays; the command changes it"
+                "the membership has other addresses or another zone for this node than its settings, and keeps them; \
+                 run the command to change them"
             );
         }
     }

@@ -75,7 +75,7 @@ pub(in crate::node) async fn join(
                     if others.is_empty() {
                         return Err(not_taken(error.to_string()));
                     }
-                    tracing::info!(%error, "it asks to join as a new member");
+                    tracing::info!(%error, "asking to join as a new member");
                     return Box::pin(self::join(local, transport, others, patience)).await;
                 }
                 Ok(Err(error)) => reasons.push(format!("{address}: {error}")),
@@ -89,12 +89,13 @@ pub(in crate::node) async fn join(
         if until.is_some_and(|until| clock::now() >= until) {
             let why = reasons.join("; ");
             return Err(not_taken(format!(
-                "{why}. It needs a majority of the others: bring them up, and start it again. If too many of them are lost as well, \
-                 leave all directories as they are, and see \"The quorum is lost\" in docs/recovery.md"
+                "{why}. Rejoining needs a majority of the other members: start them, then start this node again. If \
+                 too many of them are lost as well, leave all directories as they are, and see \"The quorum is lost\" \
+                 in docs/recovery.md"
             )));
         }
         if attempt % ATTEMPTS_PER_NOTICE == 0 {
-            tracing::warn!(why = reasons.join("; "), "this node is not taken in yet");
+            tracing::warn!(why = reasons.join("; "), "this node has not joined the cluster yet");
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;
     }

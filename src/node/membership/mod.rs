@@ -117,13 +117,13 @@ pub enum MemberError {
     #[error("{0}")]
     WouldLoseQuorum(String),
     /// Another change has not ended.
-    #[error("another change of the members is under way; nothing was changed, try again when it has ended")]
+    #[error("another membership change is in progress; nothing was changed, try again when it has finished")]
     Busy,
     /// Nobody knows yet whether it comes about.
-    #[error("whether the members were changed is not known: {0}; look with GET /v1/cluster, or give the order again")]
+    #[error("the outcome of the membership change is not known: {0}; check GET /v1/cluster, or repeat the request")]
     Unknown(String),
     /// The node that was asked does not lead.
-    #[error("the node that was asked does not lead")]
+    #[error("the node that received the request is not the leader")]
     NotLeader,
 }
 
@@ -195,11 +195,11 @@ impl Membership {
         };
         if order.cluster.is_some_and(|cluster| cluster != self.transfers.cluster) {
             let (theirs, ours) = (order.cluster.unwrap_or_default(), self.transfers.cluster);
-            let why = format!("the order is for cluster {theirs}, this is cluster {ours}; nothing was changed");
+            let why = format!("the request is for cluster {theirs}, this is cluster {ours}; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
         if let Some(caller) = caller.filter(|caller| self.is_stranger(caller) && !order.change.is_for(caller)) {
-            let why = format!("{caller} is no member, and can ask for nothing but to become one; nothing was changed");
+            let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
         let deadline = clock::now() + Duration::from_millis(order.timeout_ms).min(ORDER_TIMEOUT_MAX);
@@ -304,7 +304,7 @@ impl Membership {
         }
         self.raft().change_members(roster.position, plan.members.clone(), plan.voters.clone(), deadline).await?;
         changed.position = self.raft().roster().position;
-        tracing::info!(?change, id = id.map(NodeId::get), "the members were changed");
+        tracing::info!(?change, id = id.map(NodeId::get), "membership changed");
         Ok(changed)
     }
 
@@ -355,7 +355,7 @@ impl Membership {
     async fn heir(&self) -> Result<NodeId, MemberError> {
         self.transfers.heir_of_all().await.ok_or_else(|| {
             MemberError::Conflict(
-                "this member leads, and no other voter answers and has the log; nothing was changed".into(),
+                "this member is the leader, and no other voter is reachable and caught up; nothing was changed".into(),
             )
         })
     }
@@ -363,7 +363,7 @@ impl Membership {
     /// Has another voter lead, because this node is to lose its vote: the next leader makes the change.
     async fn give_away(&self, heir: NodeId, deadline: Instant) {
         if let Err(error) = self.raft().transfer_leadership(heir, deadline).await {
-            tracing::warn!(%error, "the leadership was not handed over");
+            tracing::warn!(%error, "leadership transfer failed");
         }
     }
 }

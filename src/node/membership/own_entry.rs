@@ -33,7 +33,7 @@ pub(super) async fn follow_own_entry(
             let kept = host::blocking(move || {
                 keep_name(&keeping, &name);
                 if is_news && let Err(error) = now.write(keeping.directory().path()) {
-                    tracing::warn!(%error, "where the other members are can't be noted");
+                    tracing::warn!(%error, "can't save the addresses of the other members");
                 }
             });
             if kept.await.is_err() {

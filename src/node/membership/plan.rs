@@ -178,7 +178,7 @@ impl Quorums {
         }
         if reachable <= needed && *voters > 1 {
             let one_more = format!("{reachable} of {voters} voters are reachable and {needed} are needed");
-            warnings.push(format!("{one_more}: with one failure more, writes stop"));
+            warnings.push(format!("{one_more}: one more failure stops writes"));
         }
         let named = zones.iter().filter(|zone| !zone.zone.is_empty());
         if named.clone().count() > 1 {
@@ -237,7 +237,10 @@ impl Plan {
         let votes = new.votes.then_some(true);
         let plan = update(roster, id, &MemberPatch { votes, client_url, zone, priority, ..MemberPatch::default() })?;
         if find(roster, id)?.wish == Wish::Leave {
-            return Err(Refusal::Conflict(format!("{} is being removed; add it anew once it is out", new.name)));
+            return Err(Refusal::Conflict(format!(
+                "{} is being removed; add it again once the removal has finished",
+                new.name
+            )));
         }
         // One that is gone was replaced already.
         let old = new.replaces.as_ref().filter(|_| new.votes).and_then(|old| resolve(roster, old).ok());
@@ -356,7 +359,7 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
 fn check_left(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
     if voters.is_empty() {
         return Err(Refusal::WouldLoseQuorum(format!(
-            "{} is the only voter; without it there is no group. Add another voter first",
+            "{} is the only voter, and a cluster needs at least one. Add another voter first",
             member.name
         )));
     }
@@ -366,7 +369,7 @@ fn check_left(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal>
 fn check_free_space(roster: &Roster) -> Result<(), Refusal> {
     if roster.members.len() >= MEMBERS_MAX {
         let count = roster.members.len();
-        return Err(Refusal::Conflict(format!("there are {count} members already; {MEMBERS_MAX} are the most")));
+        return Err(Refusal::Conflict(format!("there are {count} members already; the limit is {MEMBERS_MAX}")));
     }
     Ok(())
 }
@@ -406,7 +409,7 @@ pub(super) fn resolve(roster: &Roster, meant: &MemberRef) -> Result<NodeId, Refu
             match found[..] {
                 [(id, _)] => Ok(*id),
                 [] => Err(Refusal::Conflict(format!("there is no member {name} to replace; the members are {names}"))),
-                _ => Err(Refusal::Conflict(format!("{name} comes back by itself, as a new member; remove it first"))),
+                _ => Err(Refusal::Conflict(format!("{name} is rejoining as a new member; remove it first"))),
             }
         }
     }
@@ -436,7 +439,7 @@ pub(super) fn life_to_resume<'a>(
     match was.wish {
         Wish::Leave if new.returns() => {
             let name = &was.name;
-            Err(Refusal::Conflict(format!("{name} is being removed; it comes back only if it is started with --join")))
+            Err(Refusal::Conflict(format!("{name} is being removed; it can only rejoin if it is started with --join")))
         }
         Wish::Leave => Ok(None),
         Wish::Stay | Wish::Vote { .. } => Ok(Some((*id, was))),
@@ -452,8 +455,8 @@ fn stranger(roster: &Roster, new: &NewMember) -> Refusal {
     }
     let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
     Refusal::Conflict(format!(
-        "{name} is no member any more, so it does not come back by itself; to have it back, start it with --join and an empty \
-         directory. The members are {names}"
+        "{name} is no longer a member, so it does not rejoin automatically; to add it again, start it with --join and \
+         an empty directory. The members are {names}"
     ))
 }
 

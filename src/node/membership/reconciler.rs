@@ -73,9 +73,9 @@ impl Membership {
             let Ok(_turn) = self.turn.try_lock() else { return };
             let deadline = clock::now() + (self.transfers.timers.election_max * 2).max(STEP_TIMEOUT_MIN);
             match self.raft().change_members(roster.position, step.members, step.voters, deadline).await {
-                Ok(()) => tracing::info!(why = step.why, "the members were changed"),
+                Ok(()) => tracing::info!(why = step.why, "membership changed"),
                 Err(ChangeError::Busy | ChangeError::NotLeader) => {}
-                Err(error) => tracing::warn!(%error, why = step.why, "the members were not changed"),
+                Err(error) => tracing::warn!(%error, why = step.why, "membership change failed"),
             }
             return;
         }
@@ -131,10 +131,10 @@ impl Membership {
         if self.raft().leader() != Leader::Me {
             return;
         }
-        tracing::info!(to = wanted.get(), urgent, "another voter shall lead");
+        tracing::info!(to = wanted.get(), urgent, "transferring leadership to a preferred voter");
         let deadline = clock::now() + (election * 2).max(STEP_TIMEOUT_MIN);
         if let Err(error) = self.raft().transfer_leadership(wanted, deadline).await {
-            tracing::warn!(%error, "the leadership was not handed over");
+            tracing::warn!(%error, "leadership transfer failed");
         }
     }
 }

@@ -47,11 +47,11 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
         if mine.members.contains_key(&raft.id()) && accounts.iter().any(|account| shows_it(&mine, raft.id(), account)) {
             let cluster = membership.transfers.cluster;
             let why = format!(
-                "it was removed from cluster {cluster} and its id {} is not given again; stop it, and to bring the \
-                 machine back start it with --join and an empty directory",
+                "it was removed from cluster {cluster}, and its id {} is never reused; stop it, and to add the \
+                 machine again start it with --join and an empty directory",
                 raft.id()
             );
-            tracing::error!(why, "this node is no member any more");
+            tracing::error!(why, "this node was removed from the cluster");
             raft.stop_campaigning();
             let _ = removal.set(why);
             return;
@@ -84,7 +84,7 @@ fn why_unreached(roster: &Roster, id: NodeId, me: &Member) -> String {
     let moved = MemberPatch { peer_addr: Some(address.to_owned()), ..MemberPatch::default() };
     let command = command(&me.name, &moved);
     format!(
-        "there is a leader, but it does not reach this node at {known}; if that is not its address any more, '{command}' mends it"
+        "there is a leader, but it does not reach this node at {known}; if the address has changed, run '{command}'"
     )
 }
 
@@ -94,7 +94,7 @@ impl Membership {
         let mut known = self.unreached.lock();
         if *known != why {
             if let Some(why) = &why {
-                tracing::warn!(why, "this node is not reached");
+                tracing::warn!(why, "the leader can't reach this node");
             }
             *known = why;
         }

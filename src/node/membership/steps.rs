@@ -91,7 +91,7 @@ pub(super) fn next_step(roster: &Roster, facts: &LeaderView, policy: &MemberPoli
     }
     // A leader before this one has not come to the end of its change.
     if roster.leaving_voters.is_some() {
-        let why = "ending the change that an earlier leader began".to_owned();
+        let why = "finishing a change that an earlier leader began".to_owned();
         return Some(Step { members: roster.members.clone(), voters: roster.voters.clone(), why });
     }
     let step = take_out(roster, facts).or_else(|| give_way(roster, facts));

@@ -76,15 +76,21 @@ impl Collector for MirrorCollector {
         let behind = |name: &str| Some(seen(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
         type Figure<'a> = &'a dyn Fn(&str) -> Option<f64>;
         let figures: [(_, _, Figure<'_>); 5] = [
-            ("sync_revision", "Revision up to which everything is here, or the sink was told", &here),
-            ("sync_source_revision", "Newest revision there is, as the leader knows it", &|name| {
+            (
+                "sync_revision",
+                "Source revision up to which a mirror is complete, or a feed has delivered to its sink",
+                &here,
+            ),
+            ("sync_source_revision", "Newest revision of the source, as known to the leader", &|name| {
                 Some(seen(name)?.revision.get() as f64)
             }),
-            ("sync_behind_seconds", "Since when something is missing, as the leader knows it", &behind),
-            ("sync_behind_bytes", "About how much is missing, as the leader knows it", &bytes),
-            ("sync_gaps", "How often changes were given up before a sink was told, since this node leads", &|name| {
-                Some(seen(name)?.gaps as f64)
-            }),
+            ("sync_behind_seconds", "How long a sync has been behind its source, as known to the leader", &behind),
+            ("sync_behind_bytes", "Estimated bytes that a sync is behind its source, as known to the leader", &bytes),
+            (
+                "sync_gaps",
+                "Times that changes were compacted before they reached the sink, since this node became leader",
+                &|name| Some(seen(name)?.gaps as f64),
+            ),
         ];
         for (metric, help, figure) in figures {
             let mut family = encoder.encode_descriptor(metric, help, None, ConstGauge::new(0.0_f64).metric_type())?;

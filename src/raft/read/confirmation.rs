@@ -47,7 +47,7 @@ pub(in crate::raft) enum Witnesses {
     All,
 }
 
-/// Who has not answered for so long is asked last. Members ask each other for less than this (`node::neighbours`).
+/// Who has not answered for so long is asked last. Members ask each other for less than this (`node::cluster::probes`).
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 /// Where this node stands, between the call and its return: asked of Raft's own task, because what is published for others

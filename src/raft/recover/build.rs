@@ -5,7 +5,7 @@
 //!
 //! On success, everything is on disk and the snapshot has been verified. The engine's applied marker equals the
 //! snapshot's last entry, or startup would not use the engine. After an error, the directory is unusable.
-//! `node::recover` moves it into place.
+//! `node::lifecycle::recover` moves it into place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -19,7 +19,7 @@
 //!
 //! If the log has lost its end, it is read up to there, and the survey reports the loss. The source is not modified,
 //! except that a torn tail is truncated as at any start, and the remains of a lost end are moved to a file next to the
-//! log. The result is verified and synced on return. `node::recover` writes the identity and swaps the directories.
+//! log. The result is verified and synced on return. `node::lifecycle::recover` writes the identity and swaps the directories.
 
 mod build;
 mod source;

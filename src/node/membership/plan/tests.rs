@@ -107,7 +107,7 @@ fn the_last_voter_stays_even_by_force() {
         assert_eq!(
             refused,
             Refusal::WouldLoseQuorum(
-                "n1 is the only voter; without it there is no group. Add another voter first".into()
+                "n1 is the only voter, and a cluster needs at least one. Add another voter first".into()
             )
         );
     }
@@ -174,7 +174,7 @@ fn figures_tell_what_each_data_centre_is_worth() {
         quorums.warnings(),
         [
             "4 voters survive no more failures than 3 would: an odd number is better",
-            "3 of 4 voters are reachable and 3 are needed: with one failure more, writes stop",
+            "3 of 4 voters are reachable and 3 are needed: one more failure stops writes",
             "without odd, the other data centres have no quorum",
         ]
     );
@@ -272,14 +272,14 @@ fn while_a_name_stands_twice_its_bearers_can_be_changed_but_not_replaced_by_it()
     let zone = MemberPatch { zone: Some("dc9".into()), ..MemberPatch::default() };
     assert_eq!(Plan::of(&Change::Update(id(9), zone), &twice).unwrap().members[&id(9)].zone, "dc9");
     let refused = resolve(&twice, &MemberRef::Name("n3".into())).unwrap_err();
-    assert!(refused.to_string().contains("comes back by itself"), "{refused}");
+    assert!(refused.to_string().contains("is rejoining as a new member"), "{refused}");
 }
 
 #[test]
 fn who_comes_back_to_a_group_that_does_not_know_it_is_told_why_not() {
     let roster = roster(&[1, 2], &[1, 2]);
     let refused = returned(&roster, 9, &returning(true)).unwrap_err().to_string();
-    assert!(refused.contains("n3 is no member any more") && refused.contains("The members are n1, n2"), "{refused}");
+    assert!(refused.contains("n3 is no longer a member") && refused.contains("The members are n1, n2"), "{refused}");
     let renamed = NewMember { peer_addr: "h2:7481".into(), ..returning(true) };
     let refused = returned(&roster, 9, &renamed).unwrap_err().to_string();
     assert_eq!(refused, "the member at h2:7481 is called n2; start it with --name n2");

@@ -46,10 +46,10 @@ fn a_newer_format_and_what_is_no_forming_message_are_refused_by_name() {
     for other in [1, 3] {
         let why = refused(&[0xF0, other, 0]);
         assert!(
-            why.starts_with(&format!("forming message format {other} is not known here (this node speaks 2)")),
+            why.starts_with(&format!("bootstrap message format {other} is not known here (this node speaks 2)")),
             "{why}"
         );
     }
-    assert_eq!(refused(b"\x01\x01"), "not a forming message");
-    assert_eq!(refused(b""), "not a forming message");
+    assert_eq!(refused(b"\x01\x01"), "not a bootstrap message");
+    assert_eq!(refused(b""), "not a bootstrap message");
 }

@@ -1,7 +1,6 @@
-//! `alarms`.
+//! `alarms`: lists the active alarms of all members.
 //!
-//! Guarantees: exit code 1 if there are alarms, 3 if a member could not be asked and there are none; 0 means that all is
-//! well. Leaves out: raising them (`node`).
+//! The exit code is 0 only if every member answered and none has an alarm.
 
 use std::time::Duration;
 
@@ -11,9 +10,9 @@ use super::output::{Format, heading};
 use crate::api::model::AlarmInfo;
 use crate::clock;
 
-/// Show what an operator should look at, on all members
+/// Show the active alarms of all members
 ///
-/// Ends with exit code 0 if there is nothing, 1 if there is something, 3 if a member did not answer.
+/// The exit code is 0 without alarms, and 1 with alarms. It is 3 if no alarms were found but a member did not answer.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate alarms")]
 pub(super) struct Alarms {}
@@ -37,13 +36,13 @@ impl Alarms {
         out.finish()?;
         let silent = match reply.silent.as_slice() {
             [] => String::new(),
-            silent => format!("{} did not answer, so what stands there is not known", silent.join(", ")),
+            silent => format!("{} did not answer, so alarms may be missing", silent.join(", ")),
         };
         let standing = match reply.alarms.len() {
             0 if silent.is_empty() => return Ok(()),
-            0 => return Err(Failure::unavailable(format!("no alarms of the members that answered, but {silent}"))),
-            1 => "1 alarm stands".to_owned(),
-            count => format!("{count} alarms stand"),
+            0 => return Err(Failure::unavailable(format!("the members that answered have no alarms, but {silent}"))),
+            1 => "1 alarm is active".to_owned(),
+            count => format!("{count} alarms are active"),
         };
         Err(Failure::refused(if silent.is_empty() { standing } else { format!("{standing}; {silent}") }))
     }

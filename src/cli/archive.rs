@@ -1,7 +1,8 @@
-//! What commands on an off-site archive have in common: reaching it, choosing the cluster, the keys, and how failures end.
+//! Shared by the commands that read an archive: opening the repository, choosing the cluster, keys, downloads and exit
+//! codes.
 //!
-//! Guarantees: secrets come from the environment or from files, never from an argument, and are never shown; a folder that
-//! is not there is not made. Leaves out: what is done with it.
+//! Secrets come from the environment or from files, and are never printed. Reading a repository never creates its
+//! directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,10 +27,10 @@ use crate::types::{ClusterId, WallTime};
 /// How a store is reached, beside its URL.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct StoreArgs {
-    /// Setting of the store by the name its cloud gives it, like aws_region=eu-central-1; the environment is read, too
+    /// Object store option, such as aws_region=eu-central-1; the environment is read too
     #[arg(long, value_name = "NAME=VALUE")]
     store_option: Vec<String>,
-    /// File of such settings, one NAME=VALUE a line: the place for credentials that are not in the environment
+    /// File with object store options, one NAME=VALUE per line; use it for credentials that are not in the environment
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
     /// More of them, that come from the node which has started this.
@@ -40,7 +41,7 @@ pub(super) struct StoreArgs {
 /// The private keys that open what is encrypted.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct KeyArgs {
-    /// File with the private key, as age-keygen writes it; may be given several times
+    /// File with a private key that decrypts the archive, as age-keygen writes it; can be repeated
     #[arg(long, value_name = "FILE")]
     identity: Vec<PathBuf>,
 }
@@ -48,7 +49,7 @@ pub(super) struct KeyArgs {
 /// Which cluster of a repository.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ClusterArg {
-    /// The cluster, if there are several in the repository; 'quorate backup list' shows them
+    /// Cluster id, if the repository holds several; 'quorate backup list' shows them
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
 }
@@ -68,7 +69,7 @@ impl StoreArgs {
     pub(super) fn open(&self, url: &str) -> Result<Repository, Failure> {
         if let Some(path) = target::folder_of(url).filter(|path| !path.is_dir()) {
             let path = path.display();
-            return Err(Failure::usage(format!("{path} is no folder, so there is no repository in it")));
+            return Err(Failure::usage(format!("{path} is not a directory, so it can't be a repository")));
         }
         self.open_or_make(url)
     }
@@ -110,7 +111,7 @@ impl KeyArgs {
         let identities = self.identities()?;
         if identities.is_empty() && plan.objects().any(|object| is_encrypted(&object.name)) {
             return Err(Failure::usage(
-                "the archive is encrypted, and no private key was given: name the file of one with --identity",
+                "the archive is encrypted, and no private key was given; give a key file with --identity",
             ));
         }
         Ok(identities)
@@ -175,7 +176,7 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
                 format!("{} (last written {})", cluster_name(*cluster), written.as_deref().unwrap_or("?"))
             });
             Err(Failure::usage(format!(
-                "{url} holds the archives of {} clusters; say which with --cluster: {}",
+                "{url} holds the archives of {} clusters; choose one with --cluster: {}",
                 all.len(),
                 told.collect::<Vec<_>>().join(", ")
             )))
@@ -256,8 +257,8 @@ pub(super) fn fetch_failure(repository: &Repository, error: &FetchError) -> Fail
 
 fn damaged(error: &impl std::fmt::Display) -> Failure {
     Failure::integrity(format!(
-        "{error}; other copies of the archive may be whole, and an earlier full backup may not need it: see 'quorate backup \
-         verify'"
+        "{error}; another copy of the archive may be intact, and an earlier full backup may not need this object: see \
+         'quorate backup verify'"
     ))
 }
 

@@ -1,7 +1,7 @@
-//! `auth`: users, roles and tokens.
+//! `auth`: authentication, users, roles and tokens.
 //!
-//! Guarantees: a new token is all that goes to standard output, so that a variable can take it; passwords are asked for or read from
-//! standard input, and never stand on a command line. Leaves out: who may do what (`state::rights`).
+//! A command that creates a token prints only the token, so that a shell variable can capture it. Passwords are never
+//! arguments.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::service::NewToken;
 use crate::state::Grant;
 use crate::types::WallTime;
 
-/// Users, their roles and tokens: who may do what
+/// Manage authentication and RBAC: users, roles and tokens
 ///
-/// Until 'auth enable' whoever reaches a node may do everything. Then only users are served, who show a token: in the variable
-/// QUORATE_TOKEN, or in the file that --token-file names.
+/// Until 'auth enable', anyone who reaches a node can do everything. After it, requests need a token. Give it in the
+/// variable QUORATE_TOKEN, or in a file with --token-file.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)\n  \
                         quorate auth role set app read:config/ write:app/\n  \
@@ -42,15 +42,15 @@ pub(super) enum AuthCommand {
     Token(TokenCommand),
 }
 
-/// Show whether users are asked for, and who you are
+/// Show whether authentication is enabled, and which user you are
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth status")]
 pub(super) struct Status {}
 
-/// Serve users alone from now on; prints the token of the first administrator
+/// Enable authentication, and print the first administrator's token
 ///
-/// The token is shown this once. If the cluster is below format level 5, it is raised: from then on no member can go back to a
-/// program that does not know users. Where the nodes have a --setup-secret-file, show that secret as your token.
+/// The token is shown only once. A cluster below format level 5 is raised to it, which rules out a downgrade to a
+/// version without authentication. If the nodes have a --setup-secret-file, send that secret as your token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(super) struct Enable {
@@ -59,24 +59,24 @@ pub(super) struct Enable {
     user: Name,
 }
 
-/// Serve everybody again; users, roles and tokens stay
+/// Disable authentication; users, roles and tokens are kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth disable")]
 pub(super) struct Disable {}
 
-/// Get a token by a password, which is asked for or read from standard input
+/// Get a token with a password, which is prompted for or read from standard input
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth sign-in ada)")]
 pub(super) struct SignIn {
-    /// Who you are
+    /// User name
     #[arg(value_name = "NAME")]
     user: Name,
-    /// How long the token is to be good
+    /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "12h", value_parser = wait)]
     ttl: Span,
 }
 
-/// Users: make, change, remove, list
+/// Manage users
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth user set ada --role admin --password")]
 pub(super) enum UserCommand {
@@ -85,28 +85,28 @@ pub(super) enum UserCommand {
     List(ListUsers),
 }
 
-/// Make a user, or change one
+/// Create or update a user
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth user set billing --role app --role reader")]
 pub(super) struct SetUser {
-    /// Who
+    /// User name
     name: Name,
-    /// A role; all that are named take the place of those before. 'admin' may do everything
+    /// Role of the user; can be repeated, and replaces all previous roles. The role 'admin' has every permission
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<Name>,
-    /// Take all roles away
+    /// Remove all roles from the user
     #[arg(long, conflicts_with = "roles")]
     no_roles: bool,
-    /// Set a password, which is asked for or read from standard input
+    /// Set a password, which is prompted for or read from standard input
     #[arg(long)]
     password: bool,
 }
 
-/// Remove a user, with all tokens
+/// Remove a user and revoke the user's tokens
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth user remove ada")]
 pub(super) struct RemoveUser {
-    /// Who
+    /// User name
     name: Name,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct RemoveUser {
 #[command(after_help = "Example:\n  quorate auth user list")]
 pub(super) struct ListUsers {}
 
-/// Roles: what those who have them may do
+/// Manage RBAC roles and their permissions
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth role set app read:config/ write:app/")]
 pub(super) enum RoleCommand {
@@ -124,35 +124,36 @@ pub(super) enum RoleCommand {
     List(ListRoles),
 }
 
-/// Make a role, or change one; it counts at once
+/// Create or update a role; it takes effect immediately
 ///
-/// read takes in watch, and write takes in lock; admin takes in all of them, and on all keys ('admin:') looking after the cluster.
+/// read includes watch, and write includes lock. admin includes all of them. admin on all keys ('admin:') also allows
+/// cluster administration.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:"
 )]
 pub(super) struct SetRole {
-    /// Which
+    /// Role name
     name: Name,
-    /// What it allows, all of it: read, write, watch, lock or admin, and what the keys begin with
+    /// All permissions of the role: read, write, watch, lock or admin, each with a key prefix
     #[arg(value_name = "RIGHT:PREFIX", required = true)]
     rights: Vec<RightArgument>,
 }
 
-/// Remove a role, also from those who have it
+/// Remove a role, also from the users who have it
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth role remove app")]
 pub(super) struct RemoveRole {
-    /// Which
+    /// Role name
     name: Name,
 }
 
-/// List roles with what they allow
+/// List roles with their permissions
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth role list")]
 pub(super) struct ListRoles {}
 
-/// Tokens: make, take back, list
+/// Manage tokens
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth token create --user billing --note 'nightly job'")]
 pub(super) enum TokenCommand {
@@ -161,30 +162,30 @@ pub(super) enum TokenCommand {
     List(ListTokens),
 }
 
-/// Make a token, which is printed this once
+/// Create a token; it is printed only once
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth token create --user billing --ttl 90d")]
 pub(super) struct CreateToken {
-    /// Whose it shall be [default: yours]
+    /// User who owns the token [default: you]
     #[arg(long, value_name = "NAME")]
     user: Option<Name>,
-    /// How long it is to be good [default: for ever]
+    /// How long the token is valid [default: it does not expire]
     #[arg(long, value_name = "DURATION", value_parser = wait)]
     ttl: Option<Span>,
-    /// What it is for
+    /// Description of the token's purpose
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     note: String,
 }
 
-/// Take a token back; it is good no more
+/// Revoke a token
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth token revoke 0b1c2d3e4f506172")]
 pub(super) struct RevokeToken {
-    /// Its id, which stands in the token behind 'quorate_'
+    /// Token id: the part of the token that follows 'quorate_'
     id: Name,
 }
 
-/// List your tokens without their secrets; an administrator sees all
+/// List your tokens, without their secrets; an administrator sees all tokens
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth token list")]
 pub(super) struct ListTokens {}
@@ -199,7 +200,7 @@ impl FromStr for RightArgument {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let invalid = || {
             InvalidValue::new(format!(
-                "'{text}' is no right; it must be read, write, watch, lock or admin, a colon, and what the keys begin with: \
+                "'{text}' is not a permission; it must be read, write, watch, lock or admin, a colon, and a key prefix: \
                  read:config/, or read: for all keys"
             ))
         };
@@ -262,11 +263,11 @@ impl AuthCommand {
             Self::Status(Status {}) => {
                 let told = global.client()?.auth().await?.value;
                 let text = match &told.user {
-                    _ if !told.enabled => "everybody is served; 'quorate auth enable' changes that".to_owned(),
+                    _ if !told.enabled => "authentication is disabled; enable it with 'quorate auth enable'".to_owned(),
                     Some(user) => {
-                        format!("users alone are served; you are {user}, with the roles {}", list(&told.roles))
+                        format!("authentication is enabled; you are {user}, with the roles {}", list(&told.roles))
                     }
-                    None => "users alone are served".to_owned(),
+                    None => "authentication is enabled".to_owned(),
                 };
                 say(global, &told, &text)
             }
@@ -276,27 +277,27 @@ impl AuthCommand {
                 let new = global.client()?.enable_auth(&user, Some(own.clone())).await;
                 let new = new.map_err(|error| match error {
                     Error::OutcomeUnknown { .. } => {
-                        Failure::from(error).with(&format!("if it is so, the token is {own}"))
+                        Failure::from(error).with(&format!("if authentication was enabled, the token is {own}"))
                     }
                     error => error.into(),
                 });
                 let new = new?.value;
                 if !new.other_administrators.is_empty() {
                     let others = new.other_administrators.join(", ");
-                    note(&format!("there are other administrators already: {others}; remove whom you don't know"));
+                    note(&format!("other administrators already exist: {others}; remove any that you don't know"));
                 }
                 if global.endpoint.iter().any(|endpoint| endpoint.starts_with("http:")) {
-                    note("without TLS whoever is on the way can read tokens: see docs/security.md");
+                    note("without TLS, tokens are sent in plaintext: see docs/security.md");
                 }
                 tell(global, &new)
             }
             Self::Disable(Disable {}) => {
                 let told = global.client()?.disable_auth().await?.value;
-                say(global, &told, "everybody is served")
+                say(global, &told, "authentication is disabled")
             }
             Self::SignIn(SignIn { user, ttl }) => {
                 let client = global.client()?;
-                let password = password(&format!("Password of {user}: "))?;
+                let password = password(&format!("Password for {user}: "))?;
                 let ttl_seconds = Some(ttl.0.as_secs().max(1));
                 let request = SignInRequest { user: user.to_string(), password, ttl_seconds };
                 tell(global, &client.sign_in(&request).await?.value)
@@ -316,12 +317,12 @@ impl UserCommand {
             Self::Set(SetUser { name, roles, no_roles, password: asks }) => {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
-                let password = if asks { Some(password(&format!("New password of {name}: "))?) } else { None };
+                let password = if asks { Some(password(&format!("New password for {name}: "))?) } else { None };
                 let told = client.set_user(&name, &SetUserRequest { roles, password }).await?.value;
                 say(global, &told, &format!("{name} has the roles: {}", list(&told.roles)))
             }
             Self::Remove(RemoveUser { name }) => {
-                say(global, &client.remove_user(&name).await?.value, &format!("{name} is no user any more"))
+                say(global, &client.remove_user(&name).await?.value, &format!("removed the user {name}"))
             }
             Self::List(ListUsers {}) => {
                 let told = client.users().await?.value;
@@ -344,7 +345,7 @@ impl RoleCommand {
                 say(global, &told, &format!("{name} allows: {}", rights(&told.rights)))
             }
             Self::Remove(RemoveRole { name }) => {
-                say(global, &client.remove_role(&name).await?.value, &format!("{name} is no role any more"))
+                say(global, &client.remove_role(&name).await?.value, &format!("removed the role {name}"))
             }
             Self::List(ListRoles {}) => {
                 let told = client.roles().await?.value;
@@ -366,7 +367,7 @@ impl TokenCommand {
             }
             Self::Revoke(RevokeToken { id }) => {
                 let told = client.revoke_token(&id).await?.value;
-                say(global, &told, &format!("the token {id} of {} is good no more", told.user))
+                say(global, &told, &format!("revoked the token {id} of {}", told.user))
             }
             Self::List(ListTokens {}) => {
                 let told = client.tokens().await?.value;

@@ -1,7 +1,6 @@
-//! `bench`: load, with a live line on standard error and a report on standard output.
+//! `bench`: runs a benchmark, with progress on standard error and a report on standard output.
 //!
-//! Guarantees: the report comes even if requests failed; a run in which nothing succeeded is exit code 3. Leaves out: the
-//! load (`workload`).
+//! The report is printed even if requests failed. The exit code is 3 if no request succeeded.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::output::Format;
 use crate::config::{Size, Span, wait};
 use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
 
-/// Measure rates and latencies under load
+/// Benchmark throughput and latency
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s")]
 pub(super) enum BenchCommand {
@@ -26,7 +25,7 @@ pub(super) enum BenchCommand {
     EchoServer(EchoServer),
 }
 
-/// Write values
+/// Benchmark writes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s --value-size 256")]
 pub(super) struct PutLoad {
@@ -34,7 +33,7 @@ pub(super) struct PutLoad {
     load: Load,
 }
 
-/// Read values, linearizably
+/// Benchmark linearizable reads
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench get --clients 64 --duration 10s --keys 20000")]
 pub(super) struct GetLoad {
@@ -42,7 +41,7 @@ pub(super) struct GetLoad {
     load: Load,
 }
 
-/// Read values as the node that is asked has them
+/// Benchmark stale reads, which each node serves from its local state
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench stale --clients 64 --duration 10s --output json")]
 pub(super) struct StaleLoad {
@@ -50,18 +49,18 @@ pub(super) struct StaleLoad {
     load: Load,
 }
 
-/// Read values, linearizably, and write now and then
+/// Benchmark a mix of linearizable reads and writes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench mixed --reads-per-write 9 --rate 5000")]
 pub(super) struct MixedLoad {
-    /// Reads for each write, on average
+    /// Average number of reads per write
     #[arg(long, value_name = "COUNT", default_value_t = 9)]
     reads_per_write: u32,
     #[command(flatten)]
     load: Load,
 }
 
-/// Carry out transactions: a comparison, a write and a read each
+/// Benchmark transactions with one comparison, one write and one read
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench txn --clients 16 --duration 10s")]
 pub(super) struct TxnLoad {
@@ -69,24 +68,24 @@ pub(super) struct TxnLoad {
     load: Load,
 }
 
-/// Write values that others watch
+/// Benchmark the delivery of writes to watchers
 ///
-/// Each change that a watcher is told of counts as a read; its latency is the time since the write began.
+/// Each event that a watcher receives counts as a read. Its latency is measured from the start of the write.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate bench watch --watchers 1000 --clients 8 --rate 100")]
 pub(super) struct WatchLoad {
-    /// Watchers of all keys, each with a connection
+    /// Number of watchers; each has its own connection and watches all keys
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     watchers: usize,
     #[command(flatten)]
     load: Load,
 }
 
-/// Serve answers without any work, to find the ceiling of this machine with 'bench get'
+/// Serve fixed responses, to find the maximum throughput of this machine with 'bench get'
 #[derive(Debug, clap::Args)]
 #[command(hide = true, after_help = "Example:\n  quorate bench echo-server --listen 127.0.0.1:7400")]
 pub(super) struct EchoServer {
-    /// Where to listen; port 0 takes a free one, which is printed
+    /// Listen address; port 0 picks a free port and prints it
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
     listen: String,
 }
@@ -94,34 +93,34 @@ pub(super) struct EchoServer {
 /// What is asked of the cluster.
 #[derive(Debug, clap::Args)]
 struct Load {
-    /// Clients, each with one request at a time
+    /// Number of concurrent clients; each sends one request at a time
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     clients: usize,
-    /// How long
+    /// Duration of the benchmark
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = wait)]
     duration: Span,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value_t = 10_000)]
     keys: u64,
     /// Size of each value
     #[arg(long, value_name = "SIZE", default_value = "256")]
     value_size: Size,
-    /// Requests a second by all clients together [default: as fast as answers come]
+    /// Total requests per second of all clients [default: unlimited]
     #[arg(long, value_name = "RATE")]
     rate: Option<u64>,
-    /// What every key begins with
+    /// Prefix of all keys
     #[arg(long, value_name = "TEXT", default_value = "bench/")]
     key_prefix: String,
-    /// Determines keys and values
+    /// Random seed for keys and values
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
-    /// Try again at once where a node says when to come back
+    /// Retry immediately, ignoring the Retry-After header
     #[arg(long)]
     ignore_retry_after: bool,
-    /// Don't write the keys before they are read
+    /// Do not write the keys before reading them
     #[arg(long)]
     no_preload: bool,
-    /// What the endpoints speak
+    /// Protocol of the endpoints
     #[arg(long, value_name = "PROTOCOL", value_enum, default_value_t = ProtocolName::Quorate, hide = true)]
     protocol: ProtocolName,
 }
@@ -129,9 +128,9 @@ struct Load {
 /// What the endpoints speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ProtocolName {
-    /// The API of this store
+    /// Quorate's HTTP API
     Quorate,
-    /// The JSON gateway of etcd, to compare with
+    /// etcd's JSON gateway, for comparison
     EtcdGateway,
 }
 

@@ -1,7 +1,7 @@
-//! `check-history`: judges histories that `workload` or anything else has recorded.
+//! `check-history`: checks recorded histories for consistency violations. It needs no cluster.
 //!
-//! Guarantees: exit code 0 only if every file was read whole and is right; 4 if one is not, or can't be judged; 2 if one
-//! can't be read. Needs no cluster. Leaves out: judging (`workload::history`).
+//! The exit code is 0 only if every file is valid, 4 if one has a violation or can't be decided, and 2 if one can't be
+//! read.
 
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -19,13 +19,13 @@ use crate::workload::history::{self, FileError, History, Judgement, Verdict};
 /// What is read from a file at a time, in bytes.
 const READ_BYTES: usize = 1024 * 1024;
 
-/// Judge recorded histories: could one copy of the store have given these answers?
+/// Check recorded histories for linearizability and the other consistency guarantees
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate workload --duration 60s --history run.history && quorate check-history run.history"
 )]
 pub(super) struct CheckHistory {
-    /// Histories; - is standard input
+    /// History files; '-' is standard input
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 }
@@ -52,8 +52,8 @@ impl CheckHistory {
             (0, None) => Ok(()),
             (0, Some(line)) => Err(Failure::usage(line)),
             (wrong, _) => Err(Failure::integrity(match self.files.len() {
-                1 => "the history is not right".to_owned(),
-                files => format!("{wrong} of {files} histories are not right"),
+                1 => "the history failed the check".to_owned(),
+                files => format!("{wrong} of {files} histories failed the check"),
             })),
         }
     }
@@ -102,11 +102,11 @@ fn text_of(name: &str, history: &History, judgement: &Judgement) -> String {
     let kinds: Vec<String> = summary.by_kind.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
     text += &format!("  {}\n", kinds.join(", "));
     text += &format!(
-        "  {} done, {} refused, {} of unknown outcome, {} of those seen to have been done\n",
+        "  {} done, {} refused, {} of unknown outcome, of which {} were observed to be applied\n",
         summary.done, summary.refused, summary.unknown, summary.unknown_seen
     );
     text += &format!(
-        "  {} keys judged by their revisions, {} by a search that tried {} situations; {} without a last read\n",
+        "  {} keys checked by their revisions, {} by a search of {} states; {} without a final read\n",
         summary.keys_by_revision, summary.keys_by_search, summary.search_tried, summary.keys_without_final_read
     );
     for violation in &judgement.violations {

@@ -1,6 +1,4 @@
-//! `status`.
-//!
-//! Guarantees: `status` asks every endpoint for itself and fails if one of them does not answer. Leaves out: the group (`member`).
+//! `status`: asks each endpoint for its own status, and fails if one does not answer.
 
 use super::connect::Global;
 use super::failure::note;
@@ -9,10 +7,10 @@ use super::{Failure, level, quota, sync};
 use crate::api::model::StatusReply;
 use crate::client::Error;
 
-/// Show how nodes see themselves
+/// Show the status of each endpoint
 ///
-/// Asks every --endpoint once. As JSON one object a line, in the order of the endpoints that answer. An endpoint that does
-/// not answer is exit code 3, after the others were shown.
+/// Each --endpoint is asked once. JSON output has one object per line, in the order of the endpoints that answer. If an
+/// endpoint does not answer, the others are still shown, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate status --endpoint http://127.0.0.1:7480,http://127.0.0.1:7482")]
 pub(super) struct Status {}

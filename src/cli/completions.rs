@@ -1,13 +1,11 @@
-//! `completions`: what a shell needs to complete commands.
-//!
-//! Guarantees: generated from the definition of the command line itself. Leaves out: installing it.
+//! `completions`: shell completion scripts, generated from the definition of the command line.
 
 use clap_complete::Shell;
 
 use super::output::Format;
 use super::{Failure, Output};
 
-/// Print the completions of a shell
+/// Print a shell completion script
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate completions bash > /etc/bash_completion.d/quorate")]
 pub(super) struct Completions {

@@ -1,7 +1,6 @@
-//! The options every command has, and what follows from them.
+//! The global options, the clients that are built from them, and arguments that several commands share.
 //!
-//! Guarantees: they may stand before or behind the name of the command. Leaves out: reading the environment; the parser
-//! does that.
+//! Global options are accepted before and after the command name.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
@@ -31,8 +30,8 @@ pub(super) fn make_room_for(clients: usize) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "--clients is {clients}, each with a connection, but this process may have {allowed} files open; use fewer clients, or \
-         raise the hard limit: 'ulimit -n 65536'"
+        "--clients is {clients} and each client needs a connection, but the open file limit is {allowed}; use fewer \
+         clients, or raise the hard limit: 'ulimit -n 65536'"
     )))
 }
 
@@ -58,30 +57,30 @@ impl std::fmt::Debug for Secret {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct Global {
-    /// Nodes to talk to, any of them, tried in turn
+    /// Client URLs of one or more nodes; tried in turn for failover
     #[arg(long, global = true, env = "QUORATE_ENDPOINT", value_name = "URL[,URL]", value_delimiter = ',')]
     #[arg(default_value = ENDPOINT_DEFAULT, hide_env_values = true)]
     pub(super) endpoint: Vec<String>,
-    /// How results are written to standard output
+    /// Output format
     #[arg(long, global = true, value_name = "FORMAT", value_enum, default_value_t = Format::Text)]
     pub(super) output: Format,
-    /// How long a request may take with all its retries
+    /// Timeout for a request, including its retries
     #[arg(long, global = true, env = "QUORATE_TIMEOUT", value_name = "DURATION", default_value = "10s")]
     #[arg(hide_env_values = true, value_parser = wait)]
     pub(super) timeout: Span,
-    /// File with the token that says who you are; the variable QUORATE_TOKEN can hold the token itself
+    /// File with the authentication token; QUORATE_TOKEN can hold the token itself
     #[arg(long, global = true, env = "QUORATE_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
     token_file: Option<PathBuf>,
-    /// The token itself. For its variable alone: others see what is typed here
+    /// The token itself. Accepted only from the environment, because arguments are visible to other users
     #[arg(long, global = true, env = "QUORATE_TOKEN", value_name = "TOKEN", hide = true, hide_env_values = true)]
     token: Option<Secret>,
-    /// Certificates of the authorities to trust at https:// endpoints, in PEM [default: those of the system]
+    /// CA certificates to trust for https:// endpoints, in PEM [default: the system's]
     #[arg(long, global = true, env = "QUORATE_CACERT", value_name = "FILE", hide_env_values = true)]
     cacert: Option<PathBuf>,
-    /// Certificate of this client, in PEM, for nodes that ask for one; goes with --cert-key
+    /// Client certificate for mTLS, in PEM; needs --cert-key
     #[arg(long, global = true, env = "QUORATE_CERT", value_name = "FILE", hide_env_values = true)]
     cert: Option<PathBuf>,
-    /// Key of --cert, in PEM
+    /// Private key of --cert, in PEM
     #[arg(long, global = true, env = "QUORATE_CERT_KEY", value_name = "FILE", hide_env_values = true)]
     cert_key: Option<PathBuf>,
 }
@@ -95,7 +94,7 @@ impl Global {
     /// A client of just these endpoints.
     fn client_of(&self, endpoints: impl IntoIterator<Item = String>) -> Result<Client, Failure> {
         if self.timeout.0.is_zero() {
-            return Err(Failure::usage("--timeout is 0s; it must be longer"));
+            return Err(Failure::usage("--timeout is 0s; it must be greater than zero"));
         }
         let builder = Client::builder().endpoints(endpoints).timeout(self.timeout.0).repeats_writes(true);
         Ok(self.secured(builder)?.build()?)
@@ -106,7 +105,7 @@ impl Global {
         let identity = match (&self.cert, &self.cert_key) {
             (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
             (None, None) => None,
-            _ => return Err(Failure::usage("--cert and --cert-key go together; give both")),
+            _ => return Err(Failure::usage("--cert and --cert-key must be given together")),
         };
         if self.cacert.is_none() && identity.is_none() {
             return Ok(None);
@@ -171,24 +170,24 @@ fn is_token(text: &str) -> bool {
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum ConsistencyName {
-    /// Sees every write acknowledged before
+    /// Sees every write that was acknowledged before the read began
     Linearizable,
-    /// Proven to be no older than --max-staleness
+    /// At most --max-staleness out of date
     Bounded,
-    /// Whatever the node has
+    /// The node's local state, however old (serializable in etcd)
     Stale,
 }
 
 /// What reads can ask for.
 #[derive(Debug, clap::Args)]
 pub(super) struct ReadArgs {
-    /// How fresh the answer must be
+    /// Consistency level of the read
     #[arg(long, value_name = "LEVEL", value_enum, default_value_t = ConsistencyName::Linearizable)]
     consistency: ConsistencyName,
-    /// With --consistency bounded: how old the answer may be
+    /// With --consistency bounded: how out of date the result may be
     #[arg(long, value_name = "DURATION", value_parser = wait)]
     max_staleness: Option<Span>,
-    /// Wait until this revision is there (read your writes)
+    /// Wait until the node has applied this revision (read your writes)
     #[arg(long, value_name = "REVISION")]
     min_revision: Option<u64>,
     /// Read the store as it was at this revision
@@ -203,7 +202,7 @@ impl ReadArgs {
             (ConsistencyName::Bounded, None) => {
                 return Err(Failure::usage("--consistency bounded needs --max-staleness, like --max-staleness 2s"));
             }
-            (_, Some(_)) => return Err(Failure::usage("--max-staleness goes with --consistency bounded only")),
+            (_, Some(_)) => return Err(Failure::usage("--max-staleness needs --consistency bounded")),
             (ConsistencyName::Linearizable, None) => Consistency::Linearizable,
             (ConsistencyName::Stale, None) => Consistency::Stale,
         };
@@ -242,7 +241,7 @@ pub(super) fn range(
 pub(super) fn standard_input(what: &str) -> Result<Vec<u8>, Failure> {
     let input = std::io::stdin();
     if input.is_terminal() {
-        return Err(Failure::usage(format!("no {what} is given; give it, or feed it to standard input")));
+        return Err(Failure::usage(format!("no {what} was given; pass it as an argument, or on standard input")));
     }
     bounded("standard input", input.lock())
 }

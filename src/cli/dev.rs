@@ -1,6 +1,6 @@
-//! `dev`: a whole cluster on loopback in one process, to try things out.
+//! `dev`: a whole cluster on loopback in one process, for development.
 //!
-//! Guarantees: the nodes are those of `serve`, with real listeners and directories. Leaves out: the nodes.
+//! The nodes are the same as those of `serve`, with real listeners and data directories.
 
 use std::path::{Path, PathBuf};
 
@@ -8,17 +8,17 @@ use super::output::Format;
 use super::{Failure, Output, run_server};
 use crate::config::{CLIENT_PORT_DEFAULT, ServeConfig};
 
-/// Run a whole cluster on this machine in one process
+/// Run a development cluster on this machine, in one process
 ///
-/// Node i serves clients on PORT + 2(i-1) and the other members on the port after it. Ctrl-C stops all. Started again with
-/// the same directory, the cluster goes on where it was.
+/// Node i serves clients on PORT + 2(i-1), and peers on the next port. Ctrl-C stops all nodes. The cluster keeps its
+/// data when it is restarted with the same directory.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate dev --nodes 3 --port 7480")]
 pub(super) struct Dev {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     nodes: u16,
-    /// Directory of the nodes
+    /// Parent directory of the nodes' data directories
     #[arg(long, value_name = "DIR", default_value = "./quorate-data")]
     data_dir: PathBuf,
     /// Client port of the first node

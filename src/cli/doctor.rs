@@ -1,7 +1,7 @@
-//! `doctor`: how far apart the members are, how quick their disks, and what follows from it.
+//! `doctor`: collects latencies, fsync times and clocks from the members, and prints a diagnosis.
 //!
-//! Guarantees: each member is asked for itself, under the URL that it advertises or under an --endpoint; what could not be
-//! found out is a dash or `null`; it changes nothing. Leaves out: the judgement (`diagnosis`).
+//! Each member is asked directly, at an `--endpoint` or at its advertised URL. An unknown value is a dash or `null`.
+//! Nothing is changed.
 
 mod diagnosis;
 
@@ -17,11 +17,11 @@ use super::output::{Format, Output};
 use crate::api::model::ClusterReply;
 use crate::clock;
 
-/// Show distances, disks and clocks of the members, and what is wrong with them
+/// Diagnose the cluster: network latency, disks, clocks and zones
 ///
-/// Asks every member for its round-trip times to the others, the time of its fsyncs, its clock and its timers. COMMIT is how
-/// long a write would take with that member as leader: the time until a majority has it on disk. CLOCK is the member's clock
-/// less the one here; behind it stands how wrong that may be. Warnings do not change the exit code.
+/// Each member reports its round-trip times to the others, its fsync time, its clock and its Raft timers. COMMIT is the
+/// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
+/// member's clock minus this machine's, with the margin of error. Warnings do not change the exit code.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate doctor --output json")]
 pub(super) struct Doctor {}
@@ -96,7 +96,7 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
     out.line("")?;
     if let Some(timers) = &diagnosis.timers {
         out.line(&format!(
-            "timers: heartbeat {} ms, election {} to {} ms; made for round trips of up to {} ms",
+            "timers: heartbeat {} ms, election {} to {} ms; suitable for round trips of up to {} ms",
             timers.heartbeat_ms,
             timers.election_min_ms,
             timers.election_max_ms,

@@ -1,8 +1,7 @@
-//! The variables of the environment, as people, env files and compose files leave them.
+//! Cleans up environment variables as shells, env files and compose files leave them.
 //!
-//! Guarantees: a blank variable counts as unset; quotes, spaces and line ends around a value are none of it; a variable that
-//! looks like ours and is read by nothing can be told. Leaves out: which variables there are; the definition of the command
-//! line says so.
+//! A blank variable counts as unset. Quotes, spaces and line ends around a value are removed. Unknown `QUORATE_*`
+//! variables are detected, so that typos can be reported.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -1,6 +1,6 @@
-//! `export`: keys and values into a file.
+//! `export`: arguments and the output file. [`crate::migrate`] does the work.
 //!
-//! Guarantees: all of it is from one revision; a file is there whole or not at all. Leaves out: how forms are written (`write`).
+//! A regular file is replaced atomically, so it is either complete or unchanged.
 
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
@@ -19,17 +19,17 @@ use crate::migrate::formats::{Form, shown};
 /// A file format of `export` and `import`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum FormatName {
-    /// One object a line, as GET /v1/kv streams them: any bytes
+    /// One JSON object per line, as GET /v1/kv streams them; holds any bytes
     Jsonl,
-    /// A table with the columns key, value, and encoding where a value is no text
+    /// Columns key and value, plus encoding for binary data
     Csv,
     /// NAME=value, as shells and docker compose read it
     Env,
     /// name=value, as Java reads it
     Properties,
-    /// A ConfigMap of Kubernetes; import takes Secrets and lists of both as well
+    /// A Kubernetes ConfigMap; import also reads Secrets, and lists of both
     Configmap,
-    /// What 'consul kv export' writes
+    /// The JSON of 'consul kv export'
     Consul,
 }
 
@@ -46,22 +46,23 @@ impl From<FormatName> for Form {
     }
 }
 
-/// Write keys and values to a file, or to standard output
+/// Export keys and values to a file or to standard output
 ///
-/// All are from one revision. What a format can't hold is left out and told, and the exit code is 1 then; jsonl, csv and consul hold all
-/// keys that are text, jsonl and csv any bytes. 'quorate snapshot save' keeps revisions and leases as well.
+/// All keys are from one revision. Keys that the format can't hold are skipped and reported, with exit code 1. jsonl
+/// and csv hold any bytes. consul holds any key that is valid UTF-8. To keep revisions and leases too, use 'quorate
+/// snapshot save'.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate export --prefix app/ app.jsonl\n  quorate export --prefix app/ --format env > .env"
 )]
 pub(super) struct Export {
-    /// Where to; - is standard output
+    /// Output file; '-' is standard output
     #[arg(value_name = "FILE", default_value = "-", hide_default_value = true)]
     file: PathBuf,
-    /// Only the keys that begin so. In env, properties and configmap it is taken off
+    /// Export only keys with this prefix. The formats env, properties and configmap remove the prefix from each key
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// How it is written
+    /// File format
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = FormatName::Jsonl)]
     format: FormatName,
     /// Other prefixes, behind the first. Their keys may be from a later revision.
@@ -116,12 +117,12 @@ impl Export {
         })?;
         if left_out.is_empty() {
             if self.file != Path::new("-") {
-                note(&format!("{written} keys are in {}", self.file.display()));
+                note(&format!("exported {written} keys to {}", self.file.display()));
             }
             return Ok((out, Ok(())));
         }
         let why = format!(
-            "not everything can stand in this format; written: {written}, left out ({}): {}",
+            "this format can't hold every key; written: {written}, skipped ({}): {}",
             left_out.len(),
             shown(&left_out)
         );

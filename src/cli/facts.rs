@@ -1,6 +1,6 @@
-//! Names with values, lined up for people or as one object for programs; and times and sizes as people read them.
+//! Results that are a list of named fields, printed as aligned lines or as one JSON object.
 //!
-//! Guarantees: the same names in both forms; times are RFC 3339 in UTC. Leaves out: tables (`output`).
+//! Both forms use the same names. Times are RFC 3339 in UTC.
 
 use serde_json::{Map, Value};
 

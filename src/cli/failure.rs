@@ -1,6 +1,6 @@
-//! How a command ends when it does not succeed: one line, one exit code.
+//! How a command fails: one line on standard error, and an exit code.
 //!
-//! Guarantees: no line break within the line; a pipe that was closed by its reader is no failure. Leaves out: logs.
+//! The line has no line breaks, and secrets in it are masked. A pipe that its reader closed is not a failure.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -63,7 +63,7 @@ impl Failure {
             // It names better ways itself.
             RecoverError::LostEnd { .. } => Self::integrity(error.to_string()),
             error if error.is_damage() => Self::integrity(format!(
-                "{error}; a snapshot file of this or another node may still be whole: see 'quorate recover --from'"
+                "{error}; a snapshot file of this or another node may still be intact: see 'quorate recover --from'"
             )),
             _ => Self::usage(error.to_string()),
         }

@@ -22,28 +22,29 @@ use crate::migrate::formats::shown;
 use crate::migrate::import::{self, Existing, Importer, Phase};
 use crate::tls::ClientTls;
 
-/// Bring keys and values out of a file into the cluster
+/// Import keys and values from a file or from etcd
 ///
-/// The whole file is read first: with a fault in it nothing is written. Keys that have the same value already are left as they are, so an
-/// import that was broken off goes on with the same command. Beside the formats below it reads what 'etcdctl snapshot save' writes.
+/// The whole input is checked first. If it has an error, nothing is written. Keys that already have the same value are
+/// not written again, so the same command resumes an interrupted import. Besides the formats below, it reads the files
+/// of 'etcdctl snapshot save'.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate import app.jsonl --dry-run\n  quorate import .env --prefix app/ --existing replace\n  consul kv export | quorate import -\n  quorate import etcd.db --prefix old/\n  quorate import http://etcd.example:2379 --follow"
 )]
 pub(super) struct Import {
-    /// Where from: a file, - for standard input, or the URL of an etcd that runs (3.4 and later)
+    /// A file, '-' for standard input, or the URL of a running etcd (3.4 or later)
     #[arg(value_name = "FILE|URL")]
     file: PathBuf,
-    /// What is put before every key
+    /// Prefix to add to every key
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// How it is written [default: by its name, or how it begins]
+    /// File format [default: detected from the file name or the content]
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<FormatName>,
-    /// What becomes of keys that have another value
+    /// What to do with keys that exist with another value
     #[arg(long, value_name = "WHAT", value_enum, default_value_t = ExistingName::Fail)]
     existing: ExistingName,
-    /// Only tell what would be written
+    /// Report what would be written, and write nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -53,11 +54,11 @@ pub(super) struct Import {
 /// What becomes of keys that are there with another value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ExistingName {
-    /// Write nothing, and name them
+    /// Write nothing, and list the conflicting keys
     Fail,
-    /// Keep their values
+    /// Keep the existing values
     Skip,
-    /// Give them the value of the file
+    /// Overwrite the existing values
     Replace,
 }
 
@@ -73,24 +74,25 @@ impl From<ExistingName> for Existing {
 
 /// How an etcd is reached, and what is done behind the copy.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Options for an etcd that runs")]
+#[command(next_help_heading = "Options for a running etcd")]
 struct Running {
-    /// Go on with every change until Ctrl-C or SIGTERM: the time to switch is when both are in step. Keys that etcd changes get its value
+    /// After the copy, apply every change in etcd until Ctrl-C or SIGTERM, overwriting values here. Switch clients over
+    /// once it has caught up
     #[arg(long, conflicts_with = "dry_run")]
     follow: bool,
-    /// Copy nothing, and follow what came behind this revision of etcd: that which an earlier import has told at its end
+    /// Skip the copy, and follow the changes after this etcd revision; an earlier import prints it as followed_to
     #[arg(long, value_name = "REVISION", requires = "follow")]
     after: Option<u64>,
-    /// A user of etcd, whose password is asked for or read from standard input
+    /// User for authentication at etcd; the password is prompted for, or read from standard input
     #[arg(long, value_name = "NAME")]
     source_user: Option<Name>,
-    /// Certificates of the authorities to trust at etcd, in PEM [default: those of the system]
+    /// CA certificates to trust for etcd, in PEM [default: the system's]
     #[arg(long, value_name = "FILE")]
     source_cacert: Option<PathBuf>,
-    /// Certificate to show to etcd, in PEM; goes with --source-cert-key
+    /// Client certificate for mTLS with etcd, in PEM; needs --source-cert-key
     #[arg(long, value_name = "FILE", requires = "source_cert_key")]
     source_cert: Option<PathBuf>,
-    /// Key of --source-cert, in PEM
+    /// Private key of --source-cert, in PEM
     #[arg(long, value_name = "FILE", requires = "source_cert")]
     source_cert_key: Option<PathBuf>,
 }
@@ -100,11 +102,11 @@ impl Import {
         let name = self.file.display().to_string();
         let client = global.client()?;
         if self.running.follow && !is_url(&name) {
-            return Err(Failure::usage(format!("{name}: only an etcd that runs can be followed, by its URL")));
+            return Err(Failure::usage(format!("--follow needs the URL of a running etcd, not {name}")));
         }
         if self.running.follow && self.existing == ExistingName::Skip {
             return Err(Failure::usage(
-                "--existing skip and --follow contradict each other: what is followed is replaced",
+                "--existing skip can't be used with --follow, which overwrites every key that changes in etcd",
             ));
         }
         let mut source = if is_url(&name) { Some(self.running.open(&name).await?) } else { None };
@@ -155,7 +157,7 @@ impl Import {
     fn read_file(&self, name: &str) -> Result<Vec<u8>, Failure> {
         let wrong = |why: String| Failure::usage(format!("{name}: {why}"));
         if name.contains("://") {
-            return Err(wrong("only files can be read, and an etcd at http:// or https://".to_owned()));
+            return Err(wrong("unsupported URL; give a file, or the http:// or https:// URL of an etcd".to_owned()));
         }
         let mut bytes = Vec::new();
         let read_all = if self.file == Path::new("-") {
@@ -175,7 +177,7 @@ impl Running {
             .then(|| ClientTls::new(self.source_cacert.as_deref(), identity));
         let tls = tls.transpose().map_err(|error| Failure::usage(error.to_string()))?;
         let user = self.source_user.as_ref().map(|user| {
-            let password = password(&format!("Password of {user} at etcd: "))?;
+            let password = password(&format!("etcd password for {user}: "))?;
             Ok::<_, Failure>((user.to_string(), password))
         });
         let etcd = Etcd::open(url, tls, user.transpose()?).await?;
@@ -207,7 +209,7 @@ async fn follow(global: &Global, source: &Source, client: &Client, prefix: &[u8]
     if newest > applied {
         let behind = newest - applied;
         return Err(Failure::refused(format!(
-            "etcd is at revision {newest}, {behind} ahead: --follow --after {applied} brings the rest"
+            "etcd is at revision {newest}, {behind} ahead; run again with --follow --after {applied} to import the rest"
         )));
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! Commands that put decrypted data into a scratch folder, and what a signal does to them.
+//! Signal handling for commands that write decrypted data to a temporary directory.
 //!
-//! Guarantees: with SIGTERM or Ctrl-C the command is dropped, and with it all that it would have removed at its end; exit
-//! code 3. Leaves out: the signals of nodes (`run_server`), and SIGKILL, which leaves everything behind.
+//! SIGTERM or Ctrl-C drops the command, which removes its temporary files. The exit code is 3. SIGKILL leaves the files
+//! behind.
 
 use super::Failure;
 use super::run_server::signal;
@@ -16,7 +16,7 @@ pub(super) fn interruptible(
         let signals = signal()?;
         tokio::select! {
             done = work.as_mut() => done,
-            () = signals => Err(Failure::unavailable("interrupted; what it had made to work with is removed")),
+            () = signals => Err(Failure::unavailable("interrupted; the temporary files were removed")),
         }
     }
 }

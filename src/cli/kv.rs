@@ -1,7 +1,6 @@
-//! `put`, `get`, `del`, `list`.
+//! The key commands: `put`, `get`, `del` and `list`.
 //!
-//! Guarantees: keys and values are the very bytes that were typed or fed; a listing is printed page by page and never
-//! held as a whole. Leaves out: transactions (`txn`).
+//! Keys and values are passed on byte for byte. A listing is printed page by page, and is never in memory as a whole.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -25,22 +24,23 @@ use crate::types::{KeyRange, LeaseId, Revision};
 pub(super) struct Put {
     /// The key, 1 to 4096 bytes
     key: OsString,
-    /// The value; '-' or none reads it from standard input, and one with two dashes in front goes behind '--'
+    /// The value; read from standard input if it is '-' or missing. Put '--' before a value that starts with two dashes
     #[arg(allow_hyphen_values = true, value_parser = OsStringValueParser::new().try_map(no_option))]
     value: Option<OsString>,
-    /// Only if the key was last changed by this revision
+    /// Only if the key's mod revision is this one (compare-and-swap)
     #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
     if_match: Option<u64>,
-    /// Only if there is no such key
+    /// Only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// Attach it to this lease: they end together
+    /// Attach the key to this lease; it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     lease: Option<u64>,
-    /// Let it go by itself after this time, unless it is put again; 1s to 90days
+    /// Delete the key after this time, unless it is written again; 1s to 90days
     #[arg(long, value_name = "DURATION", value_parser = wait, conflicts_with = "lease")]
     ttl: Option<Span>,
-    /// End only once it is off-site; if that takes longer than --timeout it is done all the same, and the exit code is 3
+    /// Wait until the write is archived off-site. If that exceeds --timeout, the write stays committed and the exit
+    /// code is 3
     #[arg(long)]
     offsite: bool,
 }
@@ -49,7 +49,7 @@ pub(super) struct Put {
 fn no_option(value: OsString) -> Result<OsString, &'static str> {
     let is_meant = || std::env::args_os().skip_while(|word| word != "--").skip(1).any(|word| word == value);
     match value.as_encoded_bytes().starts_with(b"--") && !is_meant() {
-        true => Err("there is no such option; if it is the value, put '--' in front of it"),
+        true => Err("unknown option; if it is the value, put '--' before it"),
         false => Ok(value),
     }
 }
@@ -87,7 +87,8 @@ impl Put {
 
 /// Read a value
 ///
-/// As text the value is written as it is, with a line end on a terminal only. A key that does not exist is exit code 1.
+/// Text output is the raw value, followed by a newline only on a terminal. The exit code is 1 if the key does not
+/// exist.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate get greeting\n  quorate get greeting --consistency stale\n  \
                         quorate get greeting --revision 5 --output json")]
@@ -116,7 +117,7 @@ impl Get {
 
 /// Delete a key, or all keys of a prefix or range
 ///
-/// A single key that does not exist is exit code 1; a prefix or range without keys is not.
+/// The exit code is 1 if a single key does not exist. A prefix or range without keys is not an error.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate del greeting\n  quorate del --prefix tmp/\n  \
                         quorate del --start a --end b")]
@@ -124,23 +125,24 @@ impl Get {
 pub(super) struct Del {
     /// The key
     key: Option<OsString>,
-    /// Every key that begins with this
+    /// Delete every key with this prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Every key from here on; needs --end
+    /// First key of the range; needs --end
     #[arg(long, value_name = "KEY", requires = "end")]
     start: Option<OsString>,
-    /// Up to, not including, this key
+    /// End of the range (exclusive)
     // Conflicts are said beside what it requires: the parser drops a requirement that conflicts with what was given.
     #[arg(long, value_name = "KEY", requires = "start", conflicts_with_all = ["key", "prefix"])]
     end: Option<OsString>,
-    /// Only if the key was last changed by this revision
+    /// Only if the key's mod revision is this one (compare-and-swap)
     #[arg(long, value_name = "REVISION", requires = "key", conflicts_with_all = ["prefix", "start"])]
     if_match: Option<u64>,
-    /// End only once it is off-site; if that takes longer than --timeout it is done all the same, and the exit code is 3
+    /// Wait until the write is archived off-site. If that exceeds --timeout, the write stays committed and the exit
+    /// code is 3
     #[arg(long)]
     offsite: bool,
-    /// Do not ask before every key of the store is deleted, which is what an empty prefix means; for scripts
+    /// Do not ask for confirmation when an empty prefix would delete every key
     #[arg(long)]
     yes: bool,
 }
@@ -154,9 +156,7 @@ async fn ask_before_all(client: &Client) -> Result<(), Failure> {
     let options = ListOptions { page_records: Some(1), keys_only: true, ..ListOptions::default() };
     match client.list_page(&KeyRange::all(), None, options).await?.value.count {
         0 => Ok(()),
-        count => {
-            ask(&format!("An empty prefix is that of every key: this deletes all {count} keys of the store.")).await
-        }
+        count => ask(&format!("An empty prefix matches every key: this deletes all {count} keys of the store.")).await,
     }
 }
 
@@ -194,26 +194,26 @@ impl Del {
 
 /// List keys and values in order, all at one revision
 ///
-/// As text one record a line: the key, a tab, the value; bytes that are no text are escaped.
+/// Text output has one record per line: the key, a tab and the value. Binary data is escaped.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate list config/\n  quorate list --keys-only --limit 10\n  \
                         quorate list --start a --end b --desc --output json")]
 pub(super) struct List {
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     prefix: Option<OsString>,
-    /// Only keys from here on
+    /// First key of the range
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     start: Option<OsString>,
-    /// Only keys before this
+    /// End of the range (exclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     end: Option<OsString>,
-    /// At most so many records
+    /// Maximum number of records
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Leave the values out
+    /// Omit the values
     #[arg(long)]
     keys_only: bool,
-    /// From the last key to the first
+    /// List in descending order
     #[arg(long)]
     desc: bool,
     #[command(flatten)]

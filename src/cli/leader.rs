@@ -1,6 +1,4 @@
-//! `leader show` and `leader transfer`.
-//!
-//! Guarantees: `transfer` ends with success only if that member leads. Leaves out: what a transfer does (`node`).
+//! `leader show` and `leader transfer`. A transfer succeeds only once its target is the leader.
 
 use super::Failure;
 use super::connect::Global;
@@ -8,7 +6,7 @@ use super::member;
 use super::output::Format;
 use crate::api::model::{LeaderReply, MemberInfo, ViewSource};
 
-/// Who leads the cluster
+/// Show the leader, or transfer leadership (planned failover)
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate leader show\n  quorate leader transfer n2")]
 pub(super) enum LeaderCommand {
@@ -16,16 +14,17 @@ pub(super) enum LeaderCommand {
     Transfer(LeaderTransfer),
 }
 
-/// Show who leads
+/// Show the current leader
 ///
 /// If no leader answers, the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate leader show --output json")]
 pub(super) struct LeaderShow {}
 
-/// Have another voter lead
+/// Transfer leadership to another voter (planned failover)
 ///
-/// Ends when it was elected. Writes that come meanwhile wait; none fails. The voter must answer and have the log.
+/// The command returns when the target is elected. Writes wait during the transfer, and none fails. The target must be
+/// reachable and caught up.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate leader transfer n2")]
 pub(super) struct LeaderTransfer {
@@ -47,12 +46,14 @@ async fn show(global: &Global) -> Result<(), Failure> {
     let cluster = global.client()?.cluster().await?.value;
     let leads = |member: &&MemberInfo| cluster.leader == Some(member.id) && cluster.view == ViewSource::Leader;
     let Some(leader) = cluster.members.iter().find(leads) else {
-        return Err(Failure::unavailable("no leader answers; 'quorate member list' tells who is reachable"));
+        return Err(Failure::unavailable("no leader answers; 'quorate member list' shows which members are reachable"));
     };
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(leader)?,
-        Format::Text => out.text(&format!("{} (id {}) leads in term {}\n", leader.name, leader.id, cluster.term))?,
+        Format::Text => {
+            out.text(&format!("{} (id {}) is the leader in term {}\n", leader.name, leader.id, cluster.term))?
+        }
     }
     out.finish()
 }
@@ -65,7 +66,7 @@ async fn transfer(global: &Global, to: &str) -> Result<(), Failure> {
     match out.format {
         Format::Json => out.json(&LeaderReply { leader, term, moved })?,
         Format::Text => {
-            let how = if moved { "leads now," } else { "led already," };
+            let how = if moved { "is now the leader" } else { "was already the leader" };
             out.text(&format!("{} (id {}) {how} in term {term}\n", leader.name, leader.id))?;
         }
     }

@@ -1,6 +1,6 @@
 //! `lease grant`, `keepalive`, `revoke`, `list` and `show`.
 //!
-//! Guarantees: ids and nothing else go to standard output where a script wants them. Leaves out: when a lease ends (`node::leases`).
+//! As text, `grant` prints only the id, so that a script can capture it.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::clock;
 use crate::config::{Span, wait};
 use crate::types::LeaseId;
 
-/// Leases: keys that go together unless somebody keeps them
+/// Manage leases: keys that expire together unless they are kept alive
 #[derive(Debug, clap::Subcommand)]
 #[command(
     after_help = "Example:\n  id=$(quorate lease grant 30s)\n  quorate put workers/7 here --lease $id\n  quorate lease keepalive $id"
@@ -26,33 +26,33 @@ pub(super) enum LeaseCommand {
     Show(Show),
 }
 
-/// Grant a lease; its id is printed
+/// Grant a lease, and print its id
 ///
-/// Takes format level 4; a cluster below it is raised.
+/// Leases need format level 4. A cluster below it is raised to it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease grant 30s")]
 pub(super) struct Grant {
-    /// How long it lasts unless it is kept alive, 1s to 90days
+    /// Time to live without a keepalive, 1s to 90days
     #[arg(value_name = "TTL", value_parser = wait)]
     ttl: Span,
 }
 
-/// Keep a lease alive, until Ctrl-C or its end
+/// Keep a lease alive until Ctrl-C, or until it expires or is revoked
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease keepalive 4711 --once")]
 pub(super) struct Keepalive {
-    /// Its id
+    /// Lease id
     id: u64,
-    /// Only now
+    /// Renew the lease once, and exit
     #[arg(long)]
     once: bool,
 }
 
-/// End a lease and delete its keys
+/// Revoke a lease and delete its keys
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease revoke 4711")]
 pub(super) struct Revoke {
-    /// Its id
+    /// Lease id
     id: u64,
 }
 
@@ -61,11 +61,11 @@ pub(super) struct Revoke {
 #[command(after_help = "Example:\n  quorate lease list --output json")]
 pub(super) struct List {}
 
-/// Show how much time a lease has left, and its keys
+/// Show a lease's remaining TTL and its keys
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease show 4711")]
 pub(super) struct Show {
-    /// Its id
+    /// Lease id
     id: u64,
 }
 
@@ -83,7 +83,7 @@ fn seconds(seconds: u64) -> String {
 pub(super) fn whole_seconds(ttl: Span) -> Result<u64, Failure> {
     match ttl.0.subsec_nanos() {
         0 => Ok(ttl.0.as_secs()),
-        _ => Err(Failure::usage("a lease lasts whole seconds, such as 30s")),
+        _ => Err(Failure::usage("a lease's TTL must be whole seconds, such as 30s")),
     }
 }
 
@@ -100,7 +100,7 @@ async fn keep(client: &Client, lease: LeaseId) -> Result<(), Failure> {
             }
             // Nobody may answer for a while, as when all nodes start again.
             Err(error) if !matches!(error, Error::Refused(_)) && ends.is_some_and(|ends| ends > clock::now()) => {
-                note(&format!("the lease was not kept alive, and is tried again: {error}"));
+                note(&format!("the keepalive failed; retrying: {error}"));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             Err(error) => return Err(error.into()),
@@ -125,14 +125,14 @@ impl LeaseCommand {
                 let lease = client.keep_lease(LeaseId::new(id), None).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
-                    Format::Text => out.line(&format!("lease {id} lasts {} from now", seconds(lease.ttl_seconds)))?,
+                    Format::Text => out.line(&format!("lease {id} expires in {}", seconds(lease.ttl_seconds)))?,
                 }
             }
             Self::Revoke(Revoke { id }) => {
                 let reply = client.revoke_lease(LeaseId::new(id)).await?.value;
                 match out.format {
                     Format::Json => out.json(&reply)?,
-                    Format::Text => out.line(&format!("lease {id} has ended, and with it {} keys", reply.deleted))?,
+                    Format::Text => out.line(&format!("revoked lease {id} and deleted {} keys", reply.deleted))?,
                 }
             }
             Self::List(List {}) => {

@@ -1,6 +1,4 @@
-//! `level show` and `level raise`, and `compact`.
-//!
-//! Guarantees: each ends with success only if it is so. Leaves out: what a level stands for (`state`).
+//! `level show`, `level raise` and `compact`: the cluster's format level, and compaction of history.
 
 use super::Failure;
 use super::connect::Global;
@@ -8,10 +6,11 @@ use super::output::Format;
 use crate::api::model::{CompactReply, FormatInfo, LevelReply};
 use crate::types::Revision;
 
-/// The format level: what the members of the cluster write
+/// Show or raise the format level, for rolling upgrades and downgrades
 ///
-/// Programs of two versions can be in one cluster, because none writes what another does not know. Once all members know the next
-/// level, the leader raises it by itself after a day. Until then every member can go back to the older program.
+/// The format level determines which data formats the members write. Two versions can run in one cluster during a
+/// rolling upgrade, because no member writes a format that another can't read. Once all members support the next level,
+/// the leader raises it automatically after a day. Until then, every member can be downgraded.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate level show\n  quorate level raise")]
 pub(super) enum LevelCommand {
@@ -19,30 +18,31 @@ pub(super) enum LevelCommand {
     Raise(LevelRaise),
 }
 
-/// Show the format level, the newest one, and who holds it back
+/// Show the current and newest format levels, and which members block an upgrade
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate level show --output json")]
 pub(super) struct LevelShow {}
 
 /// Raise the format level now
 ///
-/// From then on no member can go back to a program that does not know it.
+/// After this, no member can be downgraded to a version that does not support the level.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate level raise")]
 pub(super) struct LevelRaise {
-    /// The level [default: the newest that the node knows which is asked]
+    /// The new level [default: the newest that the contacted node supports]
     #[arg(value_name = "LEVEL")]
     to: Option<u8>,
 }
 
-/// Give up history below a revision
+/// Compact the history before a revision
 ///
-/// Versions of keys that were current only before it are removed, and can't be read any more; current values stay. The leader does
-/// so by itself as --history of 'quorate serve' says. If the cluster is at format level 1, it is raised to 2.
+/// Versions of keys that were superseded before the revision are removed, and can no longer be read. Current values are
+/// kept. The leader also compacts automatically, as set by 'quorate serve --history'. A cluster at format level 1 is
+/// raised to 2.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate compact 120000")]
 pub(super) struct Compact {
-    /// The oldest revision that can be read from then on; 'quorate status' shows the newest
+    /// The oldest revision that stays readable; 'quorate status' shows the latest
     #[arg(value_name = "REVISION")]
     revision: u64,
 }
@@ -58,8 +58,7 @@ impl LevelCommand {
 
 async fn format(global: &Global) -> Result<FormatInfo, Failure> {
     let status = global.client()?.status().await?.value;
-    let older =
-        || format!("{} runs a program that knows no format levels; ask a newer one with --endpoint", status.name);
+    let older = || format!("{} runs a version without format levels; choose a newer node with --endpoint", status.name);
     status.format.clone().ok_or_else(|| Failure::usage(older()))
 }
 
@@ -67,7 +66,9 @@ async fn format(global: &Global) -> Result<FormatInfo, Failure> {
 pub(super) fn told(FormatInfo { level, newest, held_back_by }: &FormatInfo) -> String {
     let more = match &held_back_by[..] {
         _ if level >= newest => "the newest".to_owned(),
-        [] => format!("all members know {newest}, which comes by itself after a day, or with 'quorate level raise'"),
+        [] => format!(
+            "all members support {newest}, which is enabled automatically after a day, or with 'quorate level raise'"
+        ),
         reasons => format!("{newest} is held back: {}", reasons.join(", ")),
     };
     format!("format level {level}; {more}")

@@ -1,7 +1,7 @@
-//! `lock` and `elect`: a command that runs only while this process holds a lock.
+//! `lock` and `elect`: run a command only while this process holds a lock.
 //!
-//! Guarantees: the lock is released when the command ends; where its lease can't be kept alive, the command is ended before anybody
-//! else can have the lock; a signal that ends this process ends the command first. Leaves out: who is next (`service::locks`).
+//! The lock is released when the command exits. If its lease can't be kept alive, the command is stopped before another
+//! client can acquire the lock. A signal to this process stops the command first.
 
 use std::ffi::OsString;
 use std::process::{Child, Command};
@@ -34,11 +34,13 @@ const GRACE_PART: u32 = 6;
 /// Where the lock is lost already, the command has so long to end before it is killed.
 const LOST_GRACE: Duration = Duration::from_secs(5);
 
-/// Hold a lock, and run a command while it is held
+/// Acquire a lock, and run a command while holding it
 ///
-/// Waits for the lock as long as it takes, or as --wait says. The command finds the fencing token in QUORATE_LOCK_TOKEN, and the lease in
-/// QUORATE_LOCK_LEASE; its exit code is that of this one. SIGTERM is passed on to it, and the lock is held until it has ended. If the lock
-/// is lost, the command is ended, and the exit code is 3. Without a command the lock is held until Ctrl-C.
+/// It waits for the lock indefinitely, or for --wait. Without a command, it holds the lock until Ctrl-C.
+///
+/// The command gets the fencing token in QUORATE_LOCK_TOKEN, and the lease id in QUORATE_LOCK_LEASE. Its exit code is
+/// passed on. SIGTERM is forwarded to it, and the lock is held until it exits. If the lock is lost, the command is
+/// stopped, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate lock nightly -- ./backup.sh\n  quorate lock nightly --wait 0s -- ./backup.sh"
@@ -48,14 +50,14 @@ pub(super) struct Lock {
     name: OsString,
     #[command(flatten)]
     claim: Claim,
-    /// What is run while it is held
+    /// Command to run while the lock is held
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Stand for an election, and lead until Ctrl-C or the end of a command
+/// Campaign in an election, and lead until Ctrl-C or until a command exits
 ///
-/// All who ask see VALUE while this one leads. Otherwise as 'quorate lock'.
+/// While this candidate leads, observers of the election see VALUE. Everything else works as in 'quorate lock'.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate elect scheduler 10.0.0.7:80\n  quorate elect scheduler 10.0.0.7:80 -- ./scheduler"
@@ -63,21 +65,21 @@ pub(super) struct Lock {
 pub(super) struct Elect {
     /// The name of the election
     name: OsString,
-    /// What the others are told
+    /// Value to publish while leading
     value: String,
     #[command(flatten)]
     claim: Claim,
-    /// What is run while this one leads
+    /// Command to run while leading
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 #[derive(Debug, clap::Args)]
 struct Claim {
-    /// How long the lock outlives this process if it ends without releasing it
+    /// TTL of the lock's lease: how long the lock is kept if this process dies
     #[arg(long, value_name = "TTL", default_value = "30s", value_parser = wait)]
     ttl: Span,
-    /// Give up if it is not free within this time [default: wait]
+    /// Fail if the lock is not acquired within this time [default: wait indefinitely]
     #[arg(long, value_name = "DURATION", value_parser = wait)]
     wait: Option<Span>,
 }
@@ -114,7 +116,7 @@ impl Kept {
                     self.until = asked + self.ttl;
                     match self.is_held().await {
                         true => continue,
-                        false => "somebody has released it".to_owned(),
+                        false => "another client released it".to_owned(),
                     }
                 }
                 Err(Error::Refused(problem)) => problem.detail,
@@ -186,7 +188,7 @@ async fn hold(
     .await;
     // What fails here ends with the lease.
     if let Err(error) = client.revoke_lease(lease).await {
-        note(&format!("the lock was not released, and lasts up to {seconds} s: {error}"));
+        note(&format!("can't release the lock, which expires within {seconds} s: {error}"));
     }
     done
 }
@@ -232,7 +234,8 @@ fn tell(global: &Global, held: &LockReply) -> Result<(), Failure> {
 }
 
 fn held_key(held: &LockReply) -> Result<Key, Failure> {
-    Key::new(held.key.clone()).map_err(|error| Failure::integrity(format!("the answer names no key: {error}")))
+    Key::new(held.key.clone())
+        .map_err(|error| Failure::integrity(format!("the response has an invalid lock key: {error}")))
 }
 
 /// Runs the command, and ends it where the lock is lost.
@@ -266,7 +269,7 @@ async fn run(command: &[OsString], held: &LockReply, kept: &mut Kept, signals: &
 }
 
 fn wait_for(mut child: Child) -> Result<i32, Failure> {
-    let status = child.wait().map_err(|error| Failure::unavailable(format!("the command is lost: {error}")))?;
+    let status = child.wait().map_err(|error| Failure::unavailable(format!("can't wait for the command: {error}")))?;
     Ok(status.code().unwrap_or_else(|| std::os::unix::process::ExitStatusExt::signal(&status).map_or(1, by_signal)))
 }
 

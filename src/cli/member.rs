@@ -1,7 +1,6 @@
 //! `member list`, `add`, `remove`, `promote` and `set`.
 //!
-//! Guarantees: a member is meant by its name or its id, and by nothing that fits two; `--dry-run` changes nothing. Leaves
-//! out: what a change takes (`node`).
+//! A member is selected by name or id, and an ambiguous selection is rejected. `--dry-run` changes nothing.
 
 use super::Failure;
 use super::connect::Global;
@@ -14,7 +13,7 @@ use crate::client::MemberOptions;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::types::NodeId;
 
-/// Members of the cluster
+/// List, add, remove and update cluster members
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate member list\n  quorate member remove n3 --dry-run")]
 pub(super) enum MemberCommand {
@@ -25,49 +24,50 @@ pub(super) enum MemberCommand {
     Set(MemberSet),
 }
 
-/// Show the members as their leader sees them
+/// List the members, as the leader sees them
 ///
-/// Where no leader answers, as the node that answers sees them; a line on standard error says so.
+/// If no leader answers, the list is the local view of the contacted node, and a note on standard error says so.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member list --output json")]
 pub(super) struct MemberList {}
 
-/// Add a node that runs and waits for it
+/// Add a running node to the cluster
 ///
-/// A node that is started with --join adds itself; this is for adding it by hand, or for one that shall take the place of
-/// another. The leader dials it before anything is changed. It is a learner first, and votes by itself once it has caught
-/// up.
+/// A node that is started with --join adds itself. Use this command to add one manually, or to replace a member. The
+/// leader checks that it can reach the node before it changes anything. The node starts as a learner, and is promoted
+/// automatically once it has caught up.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member add n4 --peer-addr 10.0.0.4:7481\n  \
     quorate member add n5 --peer-addr 10.0.0.5:7481 --replaces n2 --dry-run")]
 pub(super) struct MemberAdd {
-    /// Name it was started with
+    /// The node's --name
     name: Name,
-    /// Address of its peer listener, as the other members dial it
+    /// Peer address at which the other members reach the node
     #[arg(long, value_name = "HOST:PORT")]
     peer_addr: HostPort,
-    /// URL of its client listener [default: as it says itself]
+    /// Client URL of the node [default: the one it advertises]
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
-    /// Data centre it stands in [default: as it says itself]
+    /// Zone (data centre) of the node [default: the one it advertises]
     #[arg(long, value_name = "ZONE")]
     zone: Option<Name>,
-    /// Add it as a learner: with all data and no vote
+    /// Keep the node as a learner, which has all data but does not vote
     #[arg(long, conflicts_with = "replaces")]
     learner: bool,
-    /// How much it is preferred as the leader
+    /// Leader priority; higher is preferred
     #[arg(long, value_name = "0..255")]
     priority: Option<u8>,
-    /// Name or id of the member whose place it takes once it has caught up, in one change
+    /// Name or id of the member to replace, in one membership change, once the new node has caught up
     #[arg(long, value_name = "MEMBER")]
     replaces: Option<String>,
     #[command(flatten)]
     how: How,
 }
 
-/// Take a member out
+/// Remove a member
 ///
-/// It loses its vote, hears so, and is taken out. A leader hands over first. Its id is never given again.
+/// The member is demoted, notified and then removed. A leader transfers leadership first. The member's id is never
+/// reused.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member remove n3 --dry-run")]
 pub(super) struct MemberRemove {
@@ -78,7 +78,7 @@ pub(super) struct MemberRemove {
     how: How,
 }
 
-/// Have a learner vote once it has caught up
+/// Promote a learner to a voter once it has caught up
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member promote n4")]
 pub(super) struct MemberPromote {
@@ -89,7 +89,7 @@ pub(super) struct MemberPromote {
     how: How,
 }
 
-/// Change what is known of a member, or whether it votes
+/// Update a member's role, zone, priority, name or addresses
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member set n2 --priority 10\n  quorate member set n3 --role learner")]
 #[group(id = "change", required = true, multiple = true, args = ["role", "zone", "priority", "name", "peer_addr", "client_url"])]
@@ -97,22 +97,22 @@ pub(super) struct MemberSet {
     /// Name or id of the member
     #[arg(value_name = "MEMBER")]
     member: String,
-    /// Whether it votes; a learner votes once it has caught up
+    /// New role; a learner is promoted once it has caught up
     #[arg(long, value_name = "ROLE")]
     role: Option<Role>,
-    /// Data centre it stands in; empty for none
+    /// Zone (data centre); empty for none
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
-    /// How much it is preferred as the leader: among voters that could lead, one of the greatest does
+    /// Leader priority; an eligible voter with the highest priority leads
     #[arg(long, value_name = "0..255")]
     priority: Option<u8>,
-    /// Another name; from its next start on the node must be given that one
+    /// New name; the node needs it as --name from its next start
     #[arg(long, value_name = "NAME")]
     name: Option<Name>,
-    /// Another address of its peer listener; it must answer there already
+    /// New peer address; the node must already be reachable there
     #[arg(long, value_name = "HOST:PORT")]
     peer_addr: Option<HostPort>,
-    /// Another URL of its client listener
+    /// New client URL
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
     #[command(flatten)]
@@ -122,18 +122,18 @@ pub(super) struct MemberSet {
 /// Whether a member votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Role {
-    /// Counts for the quorum
+    /// Counts towards the quorum
     Voter,
-    /// Has all data, but no vote
+    /// Has all data, but does not vote
     Learner,
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct How {
-    /// Only tell what would happen
+    /// Report what would happen, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Also where too few voters would be reachable: then writes stop until enough are back
+    /// Proceed even if the quorum would be lost; writes then stop until enough voters are back
     #[arg(long)]
     force: bool,
 }
@@ -162,7 +162,8 @@ impl MemberCommand {
                 let client = global.client()?;
                 let id = find(&client.cluster().await?.value, &member)?;
                 let reply = client.remove_member(id, how.into()).await?.value;
-                let done = if reply.done { "is out" } else { "has no vote any more and leaves once it has heard so" };
+                let done =
+                    if reply.done { "is removed" } else { "is demoted, and will be removed once it has been notified" };
                 show(global, &member, &reply, done)
             }
             Self::Promote(MemberPromote { member, how }) => {
@@ -203,8 +204,8 @@ impl MemberAdd {
         let reply = client.add_member(&member, self.how.into()).await?.value;
         let done = match (self.learner, reply.done) {
             (true, _) => "is a learner",
-            (false, true) => "votes",
-            (false, false) => "is a learner and votes once it has caught up",
+            (false, true) => "is a voter",
+            (false, false) => "is a learner, and will be promoted once it has caught up",
         };
         show(global, &member.name, &reply, done)
     }
@@ -214,7 +215,7 @@ async fn update(global: &Global, member: &str, change: &UpdateMemberRequest, how
     let client = global.client()?;
     let id = find(&client.cluster().await?.value, member)?;
     let reply = client.update_member(id, change, how.into()).await?.value;
-    let done = if reply.done { "is changed" } else { "votes once it has caught up" };
+    let done = if reply.done { "is updated" } else { "will be promoted once it has caught up" };
     show(global, member, &reply, done)
 }
 
@@ -290,7 +291,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     out.table(&rows)?;
     out.finish()?;
     if cluster.view == ViewSource::Local {
-        super::failure::note("no leader answers; this is what the node that was asked could find out itself");
+        super::failure::note("no leader answers; this is the local view of the node that was asked");
     }
     Ok(())
 }
@@ -311,9 +312,7 @@ pub(super) fn find(cluster: &ClusterReply, wanted: &str) -> Result<NodeId, Failu
         // One that comes back without its data has its old id beside the new one for a while.
         _ => {
             let all = show(&mut found.into_iter());
-            Err(Failure::usage(format!(
-                "{wanted} is the name or the id of several members, {all}; say which by what only it has"
-            )))
+            Err(Failure::usage(format!("{wanted} matches several members: {all}; use a name or id that is unique")))
         }
     }
 }

@@ -1,8 +1,7 @@
-//! The command line: what can be typed, and what comes back.
+//! The command line: the list of commands, and dispatch to them.
 //!
-//! Guarantees: results go to standard output and nothing else does; an error is one line on standard error that begins
-//! with `quorate:`; the exit code is that of `failure::Exit`; a reader that closes the pipe ends a command quietly.
-//! Leaves out: the work itself; commands talk to [`crate::client`], [`crate::workload`] and the node.
+//! Only results go to standard output. An error is one line on standard error that begins with `quorate:`, and its exit
+//! code is a `failure::Exit`. A closed pipe ends a command quietly.
 
 mod admin_recovery;
 mod alarms;
@@ -63,8 +62,11 @@ use output::Output;
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, propagate_version = true, max_term_width = 100)]
 #[command(
-    after_help = "Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unavailable or outcome unknown, 4 damaged data\n\n\
-                        Example:\n  quorate dev &\n  quorate put greeting hello\n  quorate get greeting"
+    after_help = "Exit codes: 0 success, 1 rejected, 2 usage error, 3 unavailable or outcome unknown, 4 corrupt data\n\n\
+     Example:\n  \
+     quorate dev &\n  \
+     quorate put greeting hello\n  \
+     quorate get greeting"
 )]
 struct Cli {
     #[command(flatten)]
@@ -129,7 +131,8 @@ pub fn run() -> ExitCode {
     let mut definition = environment::as_meant(Cli::command(), &variables);
     let matches = definition.try_get_matches_from_mut(std::env::args_os());
     if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
-        return Failure::usage("--token shows it in the list of processes; use QUORATE_TOKEN or --token-file").report();
+        return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")
+            .report();
     }
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
@@ -146,7 +149,7 @@ fn dispatch(cli: Cli, unread: &[String]) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     // A node tells it in its log. A script may take all that a command says for the answer.
     if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
-        unread.iter().for_each(|name| failure::note(&format!("{name} is no variable of this program, and ignored")));
+        unread.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
     }
     prepare_process(&cli.command)?;
     let done = match cli.command {

@@ -1,7 +1,7 @@
-//! Standard output: text for people, JSON for programs.
+//! Standard output: text and tables for people, JSON for programs.
 //!
-//! Guarantees: everything is written through one buffer whose errors come back, so that a closed pipe never panics; keys
-//! and values in text show control and non-UTF-8 bytes escaped, one record a line. Leaves out: standard error.
+//! All output goes through one buffer that returns errors, so a closed pipe never causes a panic. Text output escapes
+//! control characters and invalid UTF-8, so each record is one line.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
@@ -12,10 +12,10 @@ use super::Failure;
 /// How results are written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Format {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// For programs
+    /// JSON, for scripts
     Json,
 }
 
@@ -94,7 +94,8 @@ pub(super) fn known(value: Option<impl ToString>) -> String {
 
 /// A value as JSON text.
 pub(super) fn json_text(value: &impl Serialize) -> Result<String, Failure> {
-    serde_json::to_string(value).map_err(|error| Failure::integrity(format!("the result is no JSON: {error}")))
+    serde_json::to_string(value)
+        .map_err(|error| Failure::integrity(format!("can't encode the result as JSON: {error}")))
 }
 
 /// Bytes for people: text as it is, control characters, backslashes and other bytes escaped as in Rust.

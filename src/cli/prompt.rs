@@ -18,7 +18,7 @@ pub(super) fn password(question: &str) -> Result<String, Failure> {
 /// Tells on standard error, as the output may be for a program, and asks whether to go on.
 pub(super) async fn ask(told: &str) -> Result<(), Failure> {
     let mut terminal = io::stderr();
-    write!(terminal, "{told}\nTo go on, type yes: ")?;
+    write!(terminal, "{told}\nTo proceed, type yes: ")?;
     terminal.flush()?;
     // On a thread of its own, so that a signal ends the command meanwhile.
     let asked = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));

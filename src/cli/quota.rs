@@ -1,7 +1,6 @@
 //! `quota set`, `list` and `delete`.
 //!
-//! Guarantees: `set` ends with success only if the quota is declared, and says so if it does not hold yet. Leaves out: what counts
-//! (`state`).
+//! `set` reports when a quota is saved but not yet enforced, because existing keys are still being counted.
 
 use std::ffi::OsString;
 
@@ -13,10 +12,10 @@ use crate::api::model::QuotaInfo;
 use crate::config::Size;
 use crate::types::Key;
 
-/// Quotas: how much may be stored, in all or under a prefix
+/// Manage storage quotas, for the whole store or for a prefix
 ///
-/// The bytes of key and value count, of each key that has a value. A write that would take more is refused; deletes, smaller values,
-/// reads and compaction go on.
+/// A quota counts the bytes of the keys and their current values. A write that would exceed it is rejected. Deletes,
+/// writes of smaller values, reads and compaction still work.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota list")]
 pub(super) enum QuotaCommand {
@@ -26,34 +25,34 @@ pub(super) enum QuotaCommand {
     Delete(Delete),
 }
 
-/// Limit what is stored under a prefix, or in all
+/// Set the quota of a prefix, or of the whole store
 ///
-/// What is there already is counted first. If the cluster is below format level 3, it is raised.
+/// Existing keys are counted first. A cluster below format level 3 is raised to it.
 #[derive(Debug, clap::Args)]
 #[command(allow_missing_positional = true)]
 #[command(after_help = "Examples:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota set 100GiB")]
 pub(super) struct Set {
-    /// What the keys begin with [default: the whole store]
+    /// Key prefix [default: the whole store]
     #[arg(value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// The most bytes of keys and values, such as 500MiB
+    /// Maximum size of keys and values, such as 500MiB
     #[arg(value_name = "SIZE")]
     limit: Size,
-    /// Also if more is stored: then nothing is taken there that grows until less is
+    /// Set the quota even if usage already exceeds it; writes that increase usage are then rejected
     #[arg(long)]
     force: bool,
 }
 
-/// Show how much is stored, and all quotas
+/// Show storage usage and all quotas
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate quota list --output json")]
 pub(super) struct List {}
 
-/// Remove a quota; what is stored stays
+/// Remove a quota; the keys are kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate quota delete tenants/a/\n  quorate quota delete")]
 pub(super) struct Delete {
-    /// What the keys begin with [default: the whole store]
+    /// Key prefix [default: the whole store]
     #[arg(value_name = "PREFIX")]
     prefix: Option<OsString>,
 }
@@ -69,7 +68,7 @@ impl QuotaCommand {
             Self::List(List {}) => list(global).await,
             Self::Delete(Delete { prefix }) => {
                 let quota = global.client()?.delete_quota(prefix_of(prefix)?.as_ref()).await?.value;
-                tell(global, &quota, &format!("no quota for {} any more", subject(&quota)))
+                tell(global, &quota, &format!("removed the quota for {}", subject(&quota)))
             }
         }
     }
@@ -91,7 +90,7 @@ pub(super) fn told(quota: &QuotaInfo) -> String {
         Some(used) => format!("{} of the {limit} for {} are used", size(used), subject(quota)),
         None => {
             format!(
-                "{limit} are declared for {}; what is stored is still being counted, and nothing refused",
+                "the quota for {} is {limit}; it is not enforced until the existing keys have been counted",
                 subject(quota)
             )
         }

@@ -1,7 +1,7 @@
-//! `recover`: a new cluster out of what one node has, once the quorum is lost for good.
+//! `recover`: creates a new cluster from one node's data after the quorum is permanently lost.
 //!
-//! Guarantees: without `--as-new-cluster` it only tells; with it, it tells first and asks, and nothing is changed by a "no".
-//! Leaves out: how it is done (`node`, `raft`), and running the node.
+//! Without `--as-new-cluster` it only reports. With it, it reports first and asks for confirmation; declining changes
+//! nothing.
 
 use std::io::{BufRead, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -23,16 +23,18 @@ use crate::types::{ClusterId, LogPosition, Member, NodeId};
 /// second, and nine million such recoveries before revisions reach 2^53.
 pub(super) const SKIPPED_REVISIONS_DEFAULT: u64 = 1_000_000_000;
 
-/// Found a new cluster on what one node still has
+/// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
-/// For when more than half of the voters are lost for good. Stop every node that is left. Without --as-new-cluster this
-/// command only tells what a stopped node has; run it on each and choose the one whose last_log is greatest, compared
-/// number by number from the left. With it, that node becomes the only member of a new cluster: everything in its log is
-/// kept, what it never got is lost, and the data of all other nodes is refused from then on. They join again with empty
-/// directories. What was in the directory is moved aside, not removed.
+/// Use this when a majority of the voters is permanently lost. First stop every surviving node. Without
+/// --as-new-cluster, the command only reports what a stopped node has. Run it on each node, and choose the one with the
+/// greatest last_log, comparing the numbers from left to right.
 ///
-/// A log that has lost its end, so that no node starts with it, is read up to there, and lost_end_bytes tells how much is
-/// missing; --accept-lost-end gives that up.
+/// With --as-new-cluster, that node becomes the only member of a new cluster. Everything in its log is kept, and writes
+/// that it never received are lost. The new cluster rejects the data of all other nodes, which must join again with
+/// empty directories. The previous contents of the directory are moved aside, not deleted.
+///
+/// If the end of the log is corrupt or missing, so that the node does not start, the log is read up to that point.
+/// lost_end_bytes shows how much is missing, and --accept-lost-end accepts the loss.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example, on the one survivor:\n  \
     quorate recover --data-dir /var/lib/quorate\n  \
@@ -41,33 +43,34 @@ pub(super) const SKIPPED_REVISIONS_DEFAULT: u64 = 1_000_000_000;
     quorate recover --from backup.snapshot --data-dir /var/lib/quorate --as-new-cluster \\\n    \
     --name n1 --peer-addr 10.0.0.1:7481 --client-url http://10.0.0.1:7480")]
 pub(super) struct Recover {
-    /// Directory of the stopped node; with --from one that is empty or not there yet
+    /// Data directory of the stopped node; with --from, an empty or new directory
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: PathBuf,
-    /// Do it: make the node the only member of a new cluster
+    /// Perform the recovery: make this node the only member of a new cluster
     #[arg(long)]
     pub(super) as_new_cluster: bool,
-    /// Go on although the log has lost its end, and with it perhaps acknowledged writes; only where no other node has more
+    /// Proceed although the end of the log is lost, possibly with acknowledged writes; use it only if no other node has
+    /// more
     #[arg(long, requires = "as_new_cluster", conflicts_with = "from")]
     pub(super) accept_lost_end: bool,
-    /// Take the data from this snapshot file, not from a node
+    /// Recover from this snapshot file instead of a node's data
     #[arg(long, value_name = "FILE", requires_all = ["name", "peer_addr"])]
     pub(super) from: Option<PathBuf>,
-    /// With --from: name of the new cluster's first node; a survivor keeps its own
+    /// With --from: name of the new cluster's first node; a surviving node keeps its name
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(super) name: Option<Name>,
-    /// Where members reach the node; a survivor's own if not given
+    /// Advertised peer address of the node [default: the surviving node's]
     #[arg(long, value_name = "HOST:PORT")]
     pub(super) peer_addr: Option<HostPort>,
-    /// Where clients reach the node; a survivor's own if not given
+    /// Advertised client URL of the node [default: the surviving node's]
     #[arg(long, value_name = "URL")]
     pub(super) client_url: Option<BaseUrl>,
-    /// Leave out so many revisions, more than can have been written and lost; history is given up. 0 for neither
+    /// Skip this many revisions, more than can have been lost, and compact the history; 0 does neither
     #[arg(long, value_name = "COUNT", default_value_t = SKIPPED_REVISIONS_DEFAULT)]
     pub(super) bump_revision: u64,
     #[command(flatten)]
     pub(super) encryption: EncryptionArg,
-    /// Do not ask; for scripts
+    /// Do not ask for confirmation
     #[arg(long)]
     pub(super) yes: bool,
 }
@@ -77,7 +80,7 @@ impl Recover {
         let asks = self.as_new_cluster && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(
-                "standard input is no terminal, so nobody can confirm; give --yes to go on without",
+                "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
             ));
         }
         // No directory is made where a name is mistyped.
@@ -168,7 +171,7 @@ fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     // On standard error: the output may be for a program.
     let mut terminal = std::io::stderr().lock();
     let told = format!("{}{}{notice}", text(&facts(survivor)), meaning(survivor));
-    write!(terminal, "{told}\nThis can't be taken back by a command. To go on, type the cluster id {cluster}: ")?;
+    write!(terminal, "{told}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
     terminal.flush()?;
     confirmed(cluster, &mut std::io::stdin().lock())
 }
@@ -272,13 +275,13 @@ fn meaning(survivor: &Survivor) -> String {
     let mut lines = Vec::new();
     if survivor.identity().is_some() && survivor.member().is_none_or(|(.., voter)| !voter) {
         lines.push(
-            "It does not vote: what was acknowledged need not have reached it. Look for a voter first.".to_owned(),
+            "It is not a voter, so acknowledged writes may not have reached it. Look for a voter first.".to_owned(),
         );
     }
     if let Some(end) = &survey.lost_end {
         lines.push(format!(
-            "The log has lost its end: at byte {} of {} {}. It is whole up to {}, which is revision {} at most. What was \
-             acknowledged behind that is lost unless another node has it.",
+            "The log has lost its end: at byte {} of {} {}. It is intact up to {}, which is revision {} at most. Writes \
+             that were acknowledged after that are lost, unless another node has them.",
             end.offset,
             end.file.display(),
             end.reason,
@@ -290,31 +293,31 @@ fn meaning(survivor: &Survivor) -> String {
     lines.push(match doubtful.entries {
         0 => format!("Kept: everything up to {}.", survey.last),
         entries => format!(
-            "Kept: everything up to {}. Of that, {entries} entries with {} writes are not marked as committed here: they may \
-             have been acknowledged, and may as well be writes that nobody was told of.",
+            "Kept: everything up to {}. Of that, {entries} entries with {} writes are not marked as committed here: they \
+             may or may not have been acknowledged.",
             survey.last, doubtful.commands
         ),
     });
     lines.push(match (survey.last_command_at, &survey.snapshot) {
         (Some(at), _) => format!(
-            "Lost: what was acknowledged without this node. Writes after {} (by the leader's clock) may be missing; how \
-             many can't be known here.",
+            "Lost: writes that were acknowledged without this node. Writes after {} (by the leader's clock) may be missing; \
+             their number is unknown.",
             time(at)
         ),
         (None, Some(snapshot)) => format!(
-            "Lost: what the snapshot does not have. It was written at {}, by a node that may have lagged behind then; how \
-             many writes are missing can't be known here.",
+            "Lost: writes that are not in the snapshot. It was taken at {}, by a node that may have been lagging; the \
+             number of missing writes is unknown.",
             time(snapshot.created_at)
         ),
-        (None, None) => "Lost: what was acknowledged without this node; how much can't be known here.".to_owned(),
+        (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
     let others = survivor.cut_off().count();
     if others > 0 {
-        lines.push(format!("Cut off: {others} members. Their data is refused by the new cluster."));
+        lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));
     }
     if others > 0 && survivor.identity().is_some() {
-        let advice = "If another node is left, run this there, too, and take the one whose last_log is greatest, compared \
-                      number by number from the left.";
+        let advice = "If another node survives, run this command there too, and choose the node with the greatest last_log, comparing \
+         the numbers from left to right.";
         lines.push(advice.to_owned());
     }
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
@@ -329,16 +332,16 @@ pub(super) fn next_steps(founded: &NewCluster, dir: &str) -> String {
         known => known,
     };
     let mut text = format!(
-        "\n{} is the only member of a new cluster. Start it as before; 'quorate serve' needs --name {}, --data-dir {dir} and, \
-         where it listens on every interface, --advertise-peer-addr {address}.\n\
-         Then have the others join, each with an EMPTY directory and --join. Never start one with its old data.\n",
+        "\n{} is the only member of a new cluster. Start it as before; 'quorate serve' needs --name {}, --data-dir {dir} \
+         and, if it listens on every interface, --advertise-peer-addr {address}.\n\
+         Then join the other nodes, each with an EMPTY directory and --join. Never start one with its old data.\n",
         member.name, member.name
     );
     if encryption::keyring_of(dir.as_ref()).is_some() {
         text += "The directory is encrypted: 'quorate serve' needs the same --encryption-key-from.\n";
     }
     if let Some(aside) = &founded.aside {
-        text += &format!("Keep {} until you have looked at the data; then it may be removed.\n", aside.display());
+        text += &format!("Keep {} until you have checked the data; then you can remove it.\n", aside.display());
     }
     text
 }

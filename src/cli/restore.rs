@@ -1,8 +1,8 @@
-//! `restore`: a new cluster out of a snapshot file or of an off-site archive, at any point that is archived.
+//! `restore`: creates a new cluster from a snapshot file, or from any point in an archive.
 //!
-//! Guarantees: `plan` only tells and needs no private key; a restore tells first and asks; a directory that holds anything
-//! is refused; what was interrupted goes on when the same command is given again. Leaves out: how it is done (`backup`,
-//! `node`), a part of the data (`restore_prefix`), and running the node.
+//! `plan` only reports, and needs no private key. A restore reports first and asks for confirmation. It rejects a
+//! directory that is not empty. The same command resumes an interrupted restore. `restore_prefix` restores a part of
+//! the data.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -35,18 +35,21 @@ use crate::types::{LogIndex, Member, Revision, WallTime};
 /// What is to be done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Step {
-    /// Tell what would be read, how much, the point that is reached, and what is lost behind it
+    /// Show what would be downloaded, which point is reached, and what is lost after it
     Plan,
-    /// Do it
+    /// Perform the restore
     Run,
 }
 
-/// Make a new cluster out of a backup
+/// Restore a backup as a new cluster, or one prefix of it (point-in-time recovery)
 ///
-/// From an off-site archive, at its end or at any point of its window, or from a snapshot file. The new cluster has one
-/// member, in a directory that must be empty, and an id of its own: members and archives of the old one can't mix with
-/// it. Revisions go on above all that clients may have seen, and history below is given up. The other members join with
-/// empty directories. 'plan' tells before, without a private key. What was interrupted goes on with the same command.
+/// The source is a snapshot file or an off-site archive. An archive can be restored at its end, or at any point in its
+/// window. 'restore plan' previews a restore, and needs no private key. The same command resumes an interrupted
+/// restore.
+///
+/// The new cluster has one member, whose directory must be empty. The other members then join with empty directories.
+/// The cluster has a new id, so it can't be mixed with members or archives of the old one. Its revisions continue above
+/// any that clients may have seen, and earlier history is compacted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate restore plan --from s3://bucket/prefix --to-time 2026-11-20T09:30:00Z\n  \
@@ -55,27 +58,27 @@ enum Step {
     Example, one subtree into a running cluster:\n  \
     quorate restore --from s3://bucket/prefix --identity key.txt --prefix users/ --into http://10.0.0.1:7480")]
 pub(super) struct Restore {
-    /// Whether it is done or only told
+    /// Whether to preview or perform the restore [default: run]
     #[arg(value_enum, default_value_t = Step::Run, value_name = "STEP", hide_default_value = true)]
     step: Step,
-    /// A snapshot file, or a repository: its URL (s3://, az://, gs://, file:///) or folder
+    /// A snapshot file, or a repository's URL (s3://, az://, gs://, file:///) or directory
     #[arg(long, value_name = "FILE|URL")]
     from: String,
     #[command(flatten)]
     point: PointArgs,
-    /// Directory of the new node: empty, or not there yet
+    /// Data directory of the new node; must be empty or not exist yet
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Name of the new cluster's first node
     #[arg(long, value_name = "NAME")]
     name: Option<Name>,
-    /// Where members reach it
+    /// Advertised peer address of the new node
     #[arg(long, value_name = "HOST:PORT")]
     peer_addr: Option<HostPort>,
-    /// Where clients reach it
+    /// Advertised client URL of the new node
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
-    /// Leave out so many revisions, not as many as clients may have seen; history is given up. 0 for neither
+    /// Skip this many revisions, instead of all that clients may have seen, and compact the history; 0 does neither
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
     #[command(flatten)]
@@ -88,7 +91,7 @@ pub(super) struct Restore {
     keys: KeyArgs,
     #[command(flatten)]
     store: StoreArgs,
-    /// Do not ask; for scripts
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }
@@ -97,13 +100,13 @@ pub(super) struct Restore {
 #[derive(Debug, Clone, clap::Args)]
 #[group(multiple = false)]
 pub(super) struct PointArgs {
-    /// Restore the state right behind this revision
+    /// Restore the state at this revision
     #[arg(long, value_name = "REVISION")]
     to_revision: Option<u64>,
-    /// Restore the state before the first write that was proposed later, in UTC: 2026-11-20T09:30:00Z
+    /// Restore the state just before the first write proposed after this time, in UTC: 2026-11-20T09:30:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     to_time: Option<WallTime>,
-    /// Restore the state behind this entry of the log
+    /// Restore the state after this Raft log entry
     #[arg(long, value_name = "INDEX")]
     to_index: Option<u64>,
 }
@@ -137,7 +140,7 @@ impl Restore {
         let asks = self.step == Step::Run && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(
-                "standard input is no terminal, so nobody can confirm; give --yes to go on without",
+                "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
             ));
         }
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
@@ -171,7 +174,7 @@ impl Restore {
             Restorable::Unfinished(unfinished) => {
                 let same = unfinished.is_restore_of(plan.cluster, plan.target, &place.member.name);
                 same.map_err(Failure::of_recovery)?;
-                failure::note("an earlier restore was complete but for its last step; finishing that one");
+                failure::note("an earlier restore was interrupted before its last step; finishing it");
                 let mut founded = unfinished.finish().map_err(Failure::of_recovery)?;
                 founded.founder.member.peer_addr.clone_from(&place.member.peer_addr);
                 return tell(global, Vec::new(), recover::result(&founded), &founded, &place);
@@ -348,7 +351,8 @@ fn meaning(plan: &Plan) -> String {
         Target::Index(index) => format!("Reached: index {index}."),
         Target::Time(at) if exact => format!("Reached: index {low}, the last before {}.", rfc3339(at)),
         Target::Time(at) => format!(
-            "Reached: the last write before {} (by the leaders' clocks), from index {low} to {high}; only reading tells which.",
+            "Reached: the last write before {} (by the leaders' clocks), from index {low} to {high}; the exact index is \
+             known only after the restore.",
             rfc3339(at)
         ),
     });
@@ -357,8 +361,8 @@ fn meaning(plan: &Plan) -> String {
         (0, _) => {
             format!("Lost: nothing that is archived; writes after {} may be missing.", rfc3339(plan.archived_until))
         }
-        (most, least) if most == least => format!("Left behind: {most} archived entries, up to index {newest}."),
-        (most, least) => format!("Left behind: {least} to {most} archived entries, up to index {newest}."),
+        (most, least) if most == least => format!("Not restored: {most} archived entries, up to index {newest}."),
+        (most, least) => format!("Not restored: {least} to {most} archived entries, up to index {newest}."),
     });
     lines.extend(plan.astray.map(warning));
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
@@ -367,10 +371,10 @@ fn meaning(plan: &Plan) -> String {
 /// What a clock that was wrong means for who wants a time, and what to ask for instead.
 fn warning(Astray { from, to, ahead_ms, until }: Astray) -> String {
     format!(
-        "Warning: a leader's clock was wrong. The entries {} to {} are stamped up to {} later than what follows them. The \
-         restore weighs all times around them, and tells the revision that it reached. To decide yourself, give \
-         --to-revision or --to-index: before those entries it was {from}, behind them {to}; by the times that follow, \
-         the point is {until}.",
+        "Warning: a leader's clock was wrong. The entries {} to {} are stamped up to {} later than the entries after them. \
+         The restore considers all nearby timestamps, and reports the revision that it reached. To choose the point \
+         yourself, give --to-revision or --to-index: before those entries it was {from}, after them {to}; by the later \
+         timestamps, the point is {until}.",
         from.index.next(),
         to.index,
         humantime::format_duration(Duration::from_secs(ahead_ms / 1_000)),
@@ -423,7 +427,7 @@ mod tests {
         for what in [
             "entries 11 to 14 are stamped up to 2h later",
             "before those entries it was revision 7, index 10",
-            "behind them revision 9, index 14",
+            "after them revision 9, index 14",
             "the point is revision 80, index 90",
         ] {
             assert!(told.contains(what), "{what}: {told}");

@@ -1,8 +1,8 @@
-//! `restore --prefix … --into …`: one subtree out of an archive, into a cluster that runs, as one transaction.
+//! `restore --prefix … --into …`: restores one prefix from an archive into a running cluster, in one transaction.
 //!
-//! Guarantees: all of it at one revision, or nothing; keys that are there already are refused or, with `--replace`, replaced;
-//! what was there stays in history. Leaves out: subtrees beyond the limits of a transaction, which are refused with the
-//! numbers; the old revisions of keys, which mean nothing in another history. `leases` handles keys that had a lease.
+//! Existing keys with the prefix are an error, unless `--replace` is given; replaced values stay in history. A prefix
+//! that exceeds the limits of a transaction is rejected. The keys get new revisions. `leases` handles keys that had a
+//! lease.
 
 mod leases;
 
@@ -39,16 +39,16 @@ const KEYS_MAX: usize = TXN_OPERATIONS_MAX - 1;
 /// A part of the data, into a cluster that runs.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct PrefixArgs {
-    /// Bring the keys with this prefix into a running cluster, as one transaction, instead of making a new one
+    /// Restore only the keys with this prefix into a running cluster, in one transaction
     #[arg(long, value_name = "PREFIX", requires = "into", conflicts_with_all = ["data_dir", "name", "peer_addr", "client_url", "bump_revision"])]
     prefix: Option<OsString>,
-    /// With --prefix: a node of that cluster
+    /// With --prefix: client URL of a node of that cluster
     #[arg(long, value_name = "URL", requires = "prefix")]
     into: Option<String>,
-    /// With --prefix: replace all keys with the prefix that are there; otherwise any is a reason to refuse
+    /// With --prefix: replace all existing keys with the prefix; without it, any such key is an error
     #[arg(long, requires = "prefix")]
     replace: bool,
-    /// With --prefix: where what is read lies meanwhile; the system's temporary directory if not given
+    /// With --prefix: directory for temporary files [default: the system's temporary directory]
     #[arg(long, value_name = "DIR", requires = "prefix")]
     scratch: Option<PathBuf>,
 }
@@ -75,7 +75,7 @@ impl PrefixArgs {
         let there = there(&client, &range).await?;
         if there > 0 && !self.replace {
             return Err(Failure::refused(format!(
-                "{into} has {there} keys with this prefix; give --replace to have them replaced"
+                "{into} has {there} keys with this prefix; give --replace to replace them"
             )));
         }
         let folder = scratch(self.scratch.as_ref())?;
@@ -103,8 +103,8 @@ impl PrefixArgs {
         let bytes = page.records.iter().map(|record| record.key.as_bytes().len() + record.value.len()).sum::<usize>();
         if page.more || page.records.len() > KEYS_MAX || bytes + prefix.len() > TXN_BYTES_MAX {
             return Err(Failure::usage(format!(
-                "the archive has more keys with this prefix than one transaction takes: {KEYS_MAX} keys and {} are the most; \
-                 restore longer prefixes, one after the other, or a whole cluster beside the running one to copy from",
+                "the archive has more data with this prefix than fits in one transaction (at most {KEYS_MAX} keys and {}); \
+                 restore longer prefixes one at a time, or restore a separate cluster and copy the keys from it",
                 size(TXN_BYTES_MAX as u64)
             )));
         }
@@ -117,7 +117,7 @@ impl PrefixArgs {
         }
         if asks {
             ask(&format!(
-                "{} keys with {} from revision {} of cluster {} are written into {into}; {there} that are there are replaced.",
+                "{} keys ({}) from revision {} of cluster {} will be written to {into}, replacing {there} existing keys.",
                 subtree.records.len(),
                 size(bytes as u64),
                 reached.revision,
@@ -138,7 +138,9 @@ async fn there(client: &Client, range: &KeyRange) -> Result<u64, Failure> {
 
 fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: &Reached) -> Result<(), Failure> {
     if !answer.succeeded {
-        return Err(Failure::refused("a key with this prefix was made meanwhile; nothing was changed. Run it again"));
+        return Err(Failure::refused(
+            "a key with this prefix was created during the restore; nothing was changed. Run it again",
+        ));
     }
     let facts = vec![
         ("keys", json!(keys)),

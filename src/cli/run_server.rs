@@ -1,8 +1,7 @@
-//! The process of `serve` and `dev`: logs, signals, threads, nodes, until told to stop.
+//! The server process of `serve` and `dev`: logging, signals, runtimes and shutdown.
 //!
-//! Each node has a runtime of its own, so that nodes of one process disturb each other no more than processes would.
-//! Guarantees: returns only after every node has closed its files, except after a failed disk: then at once, with the
-//! reason. Leaves out: flags and their checks (`serve`, `dev`), and what a node is (`server`).
+//! Each node has its own runtime, so that nodes in one process are as independent as separate processes. The functions
+//! return after every node has closed its files. After a disk failure they return at once, with the reason.
 
 use std::future::Future;
 use std::io;
@@ -53,7 +52,7 @@ const CONNECTIONS_MIN: usize = 8;
 pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure> {
     init_logs(config.log_format, LOG_DEFAULT)?;
     for variable in unread {
-        tracing::warn!(variable, "there is no such setting: the variable is ignored; see 'quorate serve --help'");
+        tracing::warn!(variable, "ignoring an unknown environment variable; see 'quorate serve --help'");
     }
     raise_file_limit(std::slice::from_ref(&config))?;
     let stop = CancellationToken::new();
@@ -152,14 +151,14 @@ fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
     drop(set_aside);
     if room < CONNECTIONS_MIN {
         return Err(Failure::usage(format!(
-            "this process may have {allowed} files open, which is too few for its data and for clients; nothing was changed. \
-             {RAISE_LIMIT}"
+            "the open file limit is {allowed}, which is too low for the data files and client connections; nothing was \
+             changed. {RAISE_LIMIT}"
         )));
     }
     if room < wanted {
         tracing::warn!(
             allowed,
-            "so few files may be open that clients can have {room} connections at a time, not {wanted}. {RAISE_LIMIT}"
+            "the open file limit allows only {room} client connections, not {wanted}. {RAISE_LIMIT}"
         );
     }
     Ok(())
@@ -171,7 +170,7 @@ fn await_ready(news: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> Resu
     for _ in 0..nodes {
         match news.recv_timeout(deadline.saturating_duration_since(clock::now())) {
             Ok(result) => result?,
-            Err(_) => return Err(Failure::unavailable("the nodes did not come up in time; their log tells why")),
+            Err(_) => return Err(Failure::unavailable("the nodes did not become ready in time; see their log")),
         }
     }
     Ok(())
@@ -187,7 +186,8 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
         config.api.local_hosts_only = true;
         let server = Server::open_with(extras, config).await.map_err(|error| match error {
             ServerError::Listen { address, source, .. } => Failure::usage(format!(
-                "can't listen on {address}: {source}; stop the cluster that runs there, or give other ports with --port"
+                "can't listen on {address}: {source}; stop the cluster that uses this port, or choose other ports with \
+                 --port"
             )),
             error => failure(&error),
         })?;
@@ -215,13 +215,13 @@ async fn run_server(
         }
         tracing::info!(clients = server.client_addr(), "serving");
         ready();
-        Err(Failure::integrity(format!("ending after a local failure: {}", server.failed().await)))
+        Err(Failure::integrity(format!("exiting after a local failure: {}", server.failed().await)))
     };
     let result = tokio::select! {
         result = work => result,
-        reason = server.failed() => Err(Failure::integrity(format!("ending after a local failure: {reason}"))),
+        reason = server.failed() => Err(Failure::integrity(format!("exiting after a local failure: {reason}"))),
         () = signals => {
-            tracing::info!("stopping: a signal came");
+            tracing::info!("stopping: received a signal");
             // Where all nodes end at once there is nobody to hand over to.
             if !stop.is_cancelled() {
                 server.hand_over().await;

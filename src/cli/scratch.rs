@@ -57,7 +57,7 @@ pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
         encryption::unlock(folder.path(), Keyring::ephemeral());
     }
     made.map(Scratch).map_err(|error| {
-        Failure::usage(format!("can't make a folder to work in: {error}; name another with --scratch"))
+        Failure::usage(format!("can't create a temporary directory: {error}; choose another location with --scratch"))
     })
 }
 

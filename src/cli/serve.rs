@@ -1,6 +1,6 @@
 //! `serve`: runs one node.
 //!
-//! Guarantees: nothing is touched before the whole configuration was found good. Leaves out: the node.
+//! The whole configuration is validated before anything is changed on disk.
 
 use std::path::PathBuf;
 
@@ -9,15 +9,19 @@ use crate::config::{ServeConfig, Settings};
 
 /// Run one node of a cluster
 ///
-/// Every option can also be given as QUORATE_... in the environment, or in the file named by --config, where the keys are
-/// the options with '_' for '-'. Options win over the environment, the environment over the file.
+/// Every option can also be set by a QUORATE_* environment variable, or in the --config file, whose keys are the
+/// options with '_' for '-'. Options override the environment, and the environment overrides the file.
+///
+/// To bootstrap a cluster, start each initial member with the same --initial-cluster. To add a node later, use --join.
+/// For a rolling restart or upgrade, restart one node at a time. On SIGTERM a leader transfers leadership before it
+/// exits.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example, on the first of three machines:\n  \
     quorate serve --name n1 --data-dir /var/lib/quorate \\\n    \
     --client-addr 10.0.0.1:7480 --peer-addr 10.0.0.1:7481 \\\n    \
     --initial-cluster n1=10.0.0.1:7481,n2=10.0.0.2:7481,n3=10.0.0.3:7481")]
 pub(super) struct Serve {
-    /// TOML file with settings
+    /// TOML configuration file
     #[arg(long, env = "QUORATE_CONFIG", value_name = "FILE", hide_env_values = true)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -29,7 +33,7 @@ impl Serve {
     pub(super) fn run(self, unread: &[String]) -> Result<(), Failure> {
         let config = ServeConfig::load(self.settings, self.config.as_deref()).map_err(|error| match unread {
             [] => Failure::from(error),
-            names => Failure::usage(format!("{error}; these variables are no settings: {}", names.join(", "))),
+            names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
         })?;
         run_server::run(config, unread)
     }

@@ -1,6 +1,6 @@
-//! `snapshot save`, `inspect`, `verify`.
+//! `snapshot save`, `inspect` and `verify`.
 //!
-//! Guarantees: `inspect` and `verify` need no cluster; a damaged file is exit code 4. Leaves out: restoring.
+//! `inspect` and `verify` need no cluster. A corrupt file is exit code 4.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::output::Format;
 use super::unlocking::EncryptionArg;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 
-/// Snapshot files: save, look into, verify
+/// Save, inspect and verify snapshot files
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate snapshot save backup.snapshot && quorate snapshot verify backup.snapshot")]
 pub(super) enum SnapshotCommand {
@@ -23,10 +23,10 @@ pub(super) enum SnapshotCommand {
     Verify(Verify),
 }
 
-/// Save a snapshot of this moment to a file
+/// Save a snapshot of the current state to a file
 ///
-/// The file appears under its name once it is complete and its digest was checked; one that was there is replaced. What goes
-/// to standard output is complete only if the exit code is 0.
+/// The file gets its name only after it is complete and its digest is checked. An existing file is replaced. A snapshot
+/// on standard output is complete only if the exit code is 0.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate snapshot save backup.snapshot\n  \
                         set -o pipefail; quorate snapshot save - | gzip > backup.snapshot.gz")]
@@ -35,7 +35,7 @@ pub(super) struct Save {
     file: PathBuf,
 }
 
-/// Show what a snapshot file says it is, without reading all of it
+/// Show a snapshot file's metadata, without reading all of it
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate snapshot inspect backup.snapshot --output json")]
 pub(super) struct Inspect {
@@ -45,7 +45,7 @@ pub(super) struct Inspect {
     encryption: EncryptionArg,
 }
 
-/// Read a snapshot file to its end and check everything in it
+/// Read a whole snapshot file, and check that it is not corrupt
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate snapshot verify backup.snapshot && echo sound")]
 pub(super) struct Verify {
@@ -105,7 +105,7 @@ impl SnapshotCommand {
 /// Hands a snapshot to whoever reads standard output, as it comes.
 async fn pipe(global: &Global) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
-        return Err(Failure::usage("a snapshot is nothing for a terminal; name a file, or pipe it on"));
+        return Err(Failure::usage("refusing to write a snapshot to a terminal; give a file name, or use a pipe"));
     }
     let mut download = global.client()?.snapshot().await?;
     let mut out = global.out();
@@ -119,7 +119,7 @@ async fn pipe(global: &Global) -> Result<(), Failure> {
 fn source(file: &Path) -> Result<&Path, Failure> {
     match file.as_os_str() == "-" {
         true if io::stdin().is_terminal() => {
-            Err(Failure::usage("standard input is a terminal; name a file, or feed it"))
+            Err(Failure::usage("standard input is a terminal; give a file name, or use a pipe"))
         }
         true => Ok(Path::new("/dev/stdin")),
         false => Ok(file),

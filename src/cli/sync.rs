@@ -1,6 +1,6 @@
-//! `sync`: keys that are kept as they are in another cluster, and changes that others are told of.
+//! `sync`: manages mirrors of another cluster, and feeds to webhooks, NATS and Kafka.
 //!
-//! Guarantees: how far a sync is behind is asked of the leader, who alone knows it. Leaves out: bringing the data over (`sync`).
+//! Lag is read from the leader, because only the leader knows it.
 
 mod switch;
 
@@ -23,10 +23,11 @@ use crate::types::{Sink, WallTime};
 /// How often is asked whether a sync has compared everything.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Syncs: keep keys as they are in another cluster, or tell others of changes
+/// Manage mirrors of another cluster, and change feeds to webhooks, NATS and Kafka
 ///
-/// A sync copies what stands under prefixes of another cluster, and then brings over every change, in order and each once. Until it ends
-/// nobody else writes to these keys here. Or it tells a webhook, NATS or Kafka of every change here, at least once.
+/// A sync is a mirror or a feed. A mirror copies key prefixes from another cluster, then replicates every change in
+/// order and exactly once. Clients can't write to mirrored keys here until the mirror ends. A feed delivers every
+/// change in this cluster to a webhook, NATS or Kafka, at least once.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Examples:\n  quorate sync add shop --from http://10.1.0.1:7480 --data shop/\n  \
     quorate sync add orders --to kafka://10.2.0.1:9092/orders --data orders/\n  quorate sync list\n  quorate sync switch shop")]
@@ -42,14 +43,14 @@ pub(super) enum SyncCommand {
     Remove(Remove),
 }
 
-/// Show all syncs, and how far each is behind
+/// List all syncs with their lag
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync list --output json")]
 pub(super) struct List {}
 
-/// Keep keys as they are in another cluster, or tell others of changes
+/// Create or update a mirror (--from) or a feed (--to)
 ///
-/// If this cluster is below format level 7, it is raised.
+/// A cluster below format level 7 is raised to it.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate sync add shop --from http://10.1.0.1:7480,http://10.1.0.2:7480 --data shop/\n  \
@@ -57,15 +58,16 @@ pub(super) struct List {}
     quorate sync add hook --to https://hooks.example/quorate --data orders/ --secret-file hook.secret"
 )]
 pub(super) struct Add {
-    /// What to call it
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
-    /// Nodes of the other cluster
+    /// Client URLs of the source cluster
     #[arg(long, value_name = "URL[,URL]", value_delimiter = ',', required_unless_present = "to")]
     from: Vec<BaseUrl>,
     #[command(flatten)]
     what: What,
-    /// Also if there are keys already: what the other cluster has not is deleted. Or to change a sync that writes the same keys
+    /// Proceed even if the keys exist here, deleting those that the source does not have. Also needed to change a sync
+    /// that writes the same keys
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
@@ -75,54 +77,56 @@ pub(super) struct Add {
 /// Which keys, and who this cluster is where they come from or go.
 #[derive(Debug, clap::Args)]
 pub(super) struct What {
-    /// What the keys begin with; behind a = what takes the place of that where they go. May be given several times
+    /// Key prefix to sync; FROM=TO replaces the prefix at the destination. Can be repeated
     #[arg(long, value_name = "PREFIX[=PREFIX]", required = true)]
     data: Vec<String>,
-    /// Bring over what has changed once in this time, instead of each change at once
+    /// Send changes in batches at this interval, instead of immediately
     #[arg(long, value_name = "DURATION")]
     period: Option<Span>,
-    /// Compare everything once in this time [default: 1day]
+    /// Interval between full comparisons with the source [default: 1day]
     #[arg(long, value_name = "DURATION")]
     verify: Option<Span>,
-    /// File with the token or password by which this cluster is known there
+    /// File with the token or password for authentication at the remote side
     ///
-    /// This and all other files lie on each node here: in 'sync-files' of its data directory, or where --sync-files says
+    /// This file and the other files of a sync must be on every node of this cluster: in 'sync-files' in the data
+    /// directory, or in the directory given by --sync-files
     #[arg(long, value_name = "FILE", alias = "source-token-file")]
     remote_token_file: Option<PathBuf>,
-    /// File with certificates of the authorities to trust there, in PEM [default: those of the system]
+    /// File with the CA certificates to trust for the remote side, in PEM [default: the system's]
     #[arg(long, value_name = "FILE", alias = "source-cacert")]
     remote_cacert: Option<PathBuf>,
-    /// File with the certificate to show there, in PEM; goes with --remote-cert-key
+    /// File with the client certificate for mTLS with the remote side, in PEM; needs --remote-cert-key
     #[arg(long, value_name = "FILE", requires = "remote_cert_key", alias = "source-cert")]
     remote_cert: Option<PathBuf>,
-    /// File with the key of --remote-cert, in PEM
+    /// File with the private key of --remote-cert, in PEM
     #[arg(long, value_name = "FILE", requires = "remote_cert", alias = "source-cert-key")]
     remote_cert_key: Option<PathBuf>,
 }
 
 /// What only a sink has.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Options for telling others of changes")]
+#[command(next_help_heading = "Feed options")]
 pub(super) struct ToSink {
-    /// Whom to tell: a webhook, nats://HOST:PORT/SUBJECT or kafka://HOST:PORT,HOST:PORT/TOPIC; nats+tls:// and kafka+tls:// are encrypted
+    /// Sink: a webhook URL, nats://HOST:PORT/SUBJECT or kafka://HOST:PORT,HOST:PORT/TOPIC; nats+tls:// and kafka+tls://
+    /// use TLS
     #[arg(long, value_name = "URL", conflicts_with = "from")]
     to: Option<Sink>,
-    /// Tell only what changes from now on, and not first what is there
+    /// Deliver only future changes, without the existing keys
     #[arg(long, requires = "to")]
     changes_only: bool,
-    /// While nobody takes them, keep changes that --history would give up, and at most so many bytes
+    /// Delay compaction to keep undelivered changes, up to this size
     #[arg(long, value_name = "SIZE", requires = "to")]
     hold: Option<Size>,
-    /// Send a webhook up to so many events at once, as a JSON array
+    /// Maximum number of events per webhook request, sent as a JSON array
     #[arg(long, value_name = "EVENTS", requires = "to")]
     batch: Option<u32>,
-    /// File with the secret that requests to a webhook are signed with
+    /// File with the secret that signs webhook requests
     #[arg(long, value_name = "FILE", requires = "to")]
     secret_file: Option<PathBuf>,
-    /// As whom this cluster is known to a broker; the password stands in --remote-token-file
+    /// User name at the broker; the password is in --remote-token-file
     #[arg(long, value_name = "NAME", requires = "to")]
     user: Option<String>,
-    /// How Kafka is shown the password: plain, scram-sha-256 or scram-sha-512 [default: scram-sha-512]
+    /// SASL mechanism for Kafka: plain, scram-sha-256 or scram-sha-512 [default: scram-sha-512]
     #[arg(long, value_name = "MECHANISM", requires = "to", value_parser = sasl)]
     sasl: Option<SaslMechanism>,
 }
@@ -132,71 +136,73 @@ fn sasl(text: &str) -> Result<SaslMechanism, String> {
     serde_json::from_value(text).map_err(|_| "it must be plain, scram-sha-256 or scram-sha-512".to_owned())
 }
 
-/// Have a cluster that was the source follow the one that took its place
+/// After a failover, make the old source a mirror of the cluster that replaced it
 ///
-/// What stands here is saved to a file, then all is made as it is there, and the file keeps only what was replaced or deleted by that.
-/// Whatever was put here alone is among it: 'quorate import' brings it back.
+/// The local keys are saved to a file, and then overwritten to match the other cluster. In the end the file keeps only
+/// the keys that were replaced or deleted. That includes writes that were never replicated; 'quorate import' can
+/// restore them.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate sync rejoin shop --from http://10.2.0.1:7480 --data shop/ --save shop-before.jsonl"
 )]
 pub(super) struct Rejoin {
-    /// What to call it
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
-    /// Nodes of the other cluster
+    /// Client URLs of the source cluster
     #[arg(long, value_name = "URL[,URL]", value_delimiter = ',', required = true)]
     from: Vec<BaseUrl>,
     #[command(flatten)]
     what: What,
-    /// Where to save what differs, as JSON lines; must not be there yet
+    /// File for the keys that differ, as JSON lines; must not exist yet
     #[arg(long, value_name = "FILE", required = true)]
     save: PathBuf,
 }
 
-/// End a sync: a sink is told nothing more; keys that came from elsewhere stay, and clients write there
+/// Remove a sync. A feed stops delivering; mirrored keys are kept and become writable
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync remove orders")]
 pub(super) struct Remove {
-    /// Which
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
 }
 
-/// Have a sync wait; its keys stay as they are
+/// Pause a sync; its keys are left unchanged
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync pause shop")]
 pub(super) struct Pause {
-    /// Which
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
 }
 
-/// Have a sync go on
+/// Resume a paused sync
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync resume shop")]
 pub(super) struct Resume {
-    /// Which
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
 }
 
-/// Compare every key with the other cluster, and mend what differs; or tell a sink of every key once more
+/// Compare a mirror with its source and repair differences, or resend every key to a feed's sink
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync verify shop")]
 pub(super) struct Verify {
-    /// Which
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
 }
 
-/// End a sync as it stands, so that clients write here: for when the other cluster is lost
+/// Failover: end a mirror whose source is lost, so that clients can write here
 ///
-/// What that one has and has not been brought over stays there. The answer tells how much that was when it was last seen.
+/// Changes that were not replicated yet remain only at the source. The output shows the lag when the source was last
+/// seen.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync promote shop")]
 pub(super) struct Promote {
-    /// Which
+    /// Name of the sync
     #[arg(value_name = "NAME")]
     name: Name,
 }
@@ -211,11 +217,9 @@ impl SyncCommand {
                 let sync = global.client()?.remove_sync(&name).await?.value;
                 return tell(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
             }
-            Self::Pause(Pause { name }) => (name, SyncOrder::Pause, "waits"),
-            Self::Resume(Resume { name }) => (name, SyncOrder::Resume, "goes on"),
-            Self::Verify(Verify { name }) => {
-                (name, SyncOrder::Verify, "goes through all keys; 'quorate sync list' tells")
-            }
+            Self::Pause(Pause { name }) => (name, SyncOrder::Pause, "is paused"),
+            Self::Resume(Resume { name }) => (name, SyncOrder::Resume, "is resumed"),
+            Self::Verify(Verify { name }) => (name, SyncOrder::Verify, "is checking all keys; see 'quorate sync list'"),
             Self::Switch(switch) => return switch.run(global).await,
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
@@ -239,17 +243,19 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
     let here = match sync.state {
         _ if sync.compared.is_none() => "its first copy was not finished, so any key may be missing".to_owned(),
         SyncState::Verifying => format!("keys that were not compared yet may be older than revision {}", sync.revision),
-        _ => format!("all up to revision {} of the other cluster is here", sync.revision),
+        _ => format!("everything up to revision {} of the source is replicated", sync.revision),
     };
     let lost = match behind(&sync).zip(last_seen(&sync)) {
         Some((behind, seen)) => {
-            format!("{seen}; revisions missing of those known then: {behind}; all that it took since is missing")
+            format!("{seen}; revisions missing at that time: {behind}; all later writes at the source are missing too")
         }
-        None => "how much is missing is not known: the sync was paused, or the leader tells nothing of the source"
-            .to_owned(),
+        None => {
+            "how much is missing is not known: the sync was paused, or the leader has no information about the source"
+                .to_owned()
+        }
     };
     switch::warn_of_low_level(global).await;
-    tell(global, &sync, &format!("{name} has ended; clients write here; {here}; {lost}"))
+    tell(global, &sync, &format!("{name} has ended, and clients can write here; {here}; {lost}"))
 }
 
 fn file(path: Option<PathBuf>) -> Option<String> {
@@ -290,18 +296,20 @@ impl Add {
             ..self.what.declaration(&self.from)
         };
         let sync = global.client()?.put_sync(&self.name, &declaration, self.overwrite, false).await?.value;
-        tell(global, &sync, &format!("{} is declared; 'quorate sync list' tells how far it is", self.name))
+        tell(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
     }
 }
 
 impl Rejoin {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         if self.save.as_os_str() == "-" {
-            return Err(Failure::usage("--save is read again, so it can't be standard output; name a file"));
+            return Err(Failure::usage(
+                "--save can't be standard output, because the file is read again; give a file name",
+            ));
         }
         // What an earlier try has saved is nowhere else by now.
         if self.save.exists() {
-            return Err(Failure::usage(format!("{} is there already; name another file", self.save.display())));
+            return Err(Failure::usage(format!("{} already exists; choose another file name", self.save.display())));
         }
         let declaration = self.what.declaration(&self.from);
         let client = global.client()?;
@@ -312,16 +320,21 @@ impl Rejoin {
         client.order_sync(&self.name, SyncOrder::Resume).await?;
         let saved = self.save.display();
         let whole = |failure: Failure| {
-            failure.with(&format!("all that stood here is in {saved}; 'quorate sync list' tells how it goes on"))
+            failure.with(&format!(
+                "all previous local keys are saved in {saved}; 'quorate sync list' shows the mirror's progress"
+            ))
         };
         // The nodes compare: they alone have the files by which the other cluster is reached.
-        note("comparing them with the other cluster; Ctrl-C leaves all of them in the file, and the sync goes on");
+        note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
         let sync = following(global, &self.name).await.map_err(whole)?;
         let kept = keep_differing(&client, &self.save).await.map_err(|error| whole(error.into()))?;
         tell(
             global,
             &sync,
-            &format!("{} follows; the keys that differed ({kept}) are in {saved}, as they stood here", self.name),
+            &format!(
+                "{} is following; the keys that differed ({kept}) are saved in {saved}, with their previous local values",
+                self.name
+            ),
         )
     }
 }
@@ -330,7 +343,7 @@ impl Rejoin {
 async fn following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
     loop {
         match known_to_leader(global).await?.syncs.into_iter().find(|sync| sync.name == name.as_str()) {
-            None => return Err(Failure::refused(format!("{name} was ended meanwhile"))),
+            None => return Err(Failure::refused(format!("{name} was removed while waiting for it"))),
             Some(sync) if sync.state == SyncState::Following => return Ok(sync),
             Some(sync) if sync.trouble.is_some() || sync.state == SyncState::Paused => {
                 return Err(Failure::unavailable(told(&sync)));
@@ -418,7 +431,7 @@ fn trouble(sync: &SyncInfo) -> Option<String> {
 /// How a sync stands, in a line.
 pub(super) fn told(sync: &SyncInfo) -> String {
     let behind = behind(sync).map(|behind| format!(", behind by {behind}")).unwrap_or_default();
-    let trouble = trouble(sync).map(|why| format!(", and does not come further: {why}")).unwrap_or_default();
+    let trouble = trouble(sync).map(|why| format!(", and is stalled: {why}")).unwrap_or_default();
     format!("the sync {} is {} at revision {}{behind}{trouble}", sync.name, state(sync), sync.revision)
 }
 
@@ -429,7 +442,7 @@ fn row(sync: &SyncInfo) -> Vec<String> {
     };
     let verified = sync.compared.map_or("-".to_owned(), |compared| {
         let at = time(WallTime::new(compared.at_unix_ms));
-        format!("{at}: {} equal, {} mended", compared.equal, compared.repaired)
+        format!("{at}: {} equal, {} repaired", compared.equal, compared.repaired)
     });
     vec![
         sync.name.clone(),

@@ -1,7 +1,7 @@
-//! `tls`: certificates for trying and for small sites.
+//! `tls`: generates a CA and certificates, for tests and small deployments.
 //!
-//! Guarantees: an authority that is there is used and never written over; a file is there whole or not at all, and keys are for
-//! their owner alone. Leaves out: what stands in a certificate (`tls`).
+//! An existing CA is reused, never overwritten. Files are written atomically, and only their owner can read private
+//! keys.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -25,33 +25,36 @@ const AUTHORITY_DAYS: u32 = 3_650;
 /// What the files of the authority are called, so that nobody else can be.
 const AUTHORITY: &str = "ca";
 
-/// Make certificates
+/// Generate certificates for TLS and mTLS
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TlsCommand {
     Init(Init),
 }
 
-/// Make a private authority, and certificates for nodes and clients
+/// Generate a private CA, and certificates for nodes and clients
 ///
-/// Writes ca.crt and ca.key, and NAME.crt and NAME.key for each node and client that is named. Run again, it keeps the
-/// authority and makes new certificates for those that are named: for nodes that come later, and before the old ones expire.
-/// A node needs ca.crt and its own two files. Whoever has ca.key can be any node: keep it away from them.
+/// It writes ca.crt and ca.key, plus NAME.crt and NAME.key for each node and client. A later run keeps the CA and
+/// issues new certificates for the given names. Use that to add nodes, and to renew certificates before they expire.
+///
+/// A node needs ca.crt and its own two files. Anyone with ca.key can impersonate any node, so do not store it on the
+/// nodes.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate tls init --node n1=10.0.0.1 --node n2=10.0.0.2 --node n3=10.0.0.3,db3.example.org\n  \
                         quorate serve --name n1 --tls-cert tls/n1.crt --tls-key tls/n1.key --tls-ca tls/ca.crt ..."
 )]
 pub(super) struct Init {
-    /// A node, with the names and addresses by which clients call it; localhost is always among them
+    /// A node, with the host names and IP addresses that clients use for it; localhost is always included
     #[arg(long = "node", value_name = "NAME[=HOST,...]")]
     nodes: Vec<Node>,
-    /// A client, for nodes with --tls-client-ca
+    /// A client certificate for mTLS, for nodes with --tls-client-ca
     #[arg(long = "client", value_name = "NAME")]
     clients: Vec<Name>,
-    /// Where the files are
+    /// Directory for the certificates and keys
     #[arg(long, value_name = "DIR", default_value = "tls")]
     dir: PathBuf,
-    /// Name of the cluster: nodes of another one are no members [default: quorate, or that of the authority]
+    /// Cluster name in the certificates; members reject nodes with another one [default: quorate, or that of the
+    /// existing CA]
     #[arg(long, value_name = "NAME")]
     cluster: Option<Name>,
     /// How long the certificates are valid
@@ -99,7 +102,7 @@ impl Init {
             let issued = issued.map_err(|error| Failure::usage(format!("{name}: {error}")))?;
             if name.as_str() == AUTHORITY || files.insert(name.to_string(), issued).is_some() {
                 return Err(Failure::usage(format!(
-                    "{name} is named twice, or as the authority's files are; give other names"
+                    "{name} is given twice, or is reserved for the CA's files; choose another name"
                 )));
             }
         }
@@ -118,7 +121,7 @@ impl Init {
         let usage = |error: InvalidValue| Failure::usage(error.to_string());
         if !certificate.exists() && !key.exists() {
             if self.nodes.is_empty() && self.clients.is_empty() {
-                return Err(Failure::usage("no node is named; give each, like --node n1=10.0.0.1"));
+                return Err(Failure::usage("no node was given; give each one, like --node n1=10.0.0.1"));
             }
             let cluster = self.cluster.clone().map_or_else(|| "quorate".parse(), Ok).map_err(usage)?;
             return Ok((Authority::new(cluster, AUTHORITY_DAYS).map_err(usage)?, true));
@@ -126,7 +129,7 @@ impl Init {
         let authority = Authority::read(&certificate, &key).map_err(usage)?;
         match &self.cluster {
             Some(cluster) if cluster != authority.cluster() => Err(Failure::usage(format!(
-                "{} is the authority of the cluster {}, not of {cluster}; leave --cluster out, or give another --dir",
+                "{} is the CA of the cluster {}, not of {cluster}; omit --cluster, or give another --dir",
                 certificate.display(),
                 authority.cluster()
             ))),

@@ -1,6 +1,4 @@
-//! `txn`: a transaction out of a file.
-//!
-//! Guarantees: a file that is no transaction is refused before anything is sent. Leaves out: limits; the cluster has them.
+//! `txn`: runs a transaction from a JSON file. Invalid JSON is rejected before anything is sent.
 
 use std::path::{Path, PathBuf};
 
@@ -10,9 +8,9 @@ use super::output::{Format, Output, readable};
 use crate::api::model::{FoundReply, GetReply, PutReply, Record, TxnOpReply, TxnRequest};
 use crate::client::WriteOptions;
 
-/// Carry out a transaction
+/// Run a transaction
 ///
-/// The file holds the JSON of POST /v1/txn. Whichever branch was taken, the exit code is 0; the output says which.
+/// The file holds the JSON body of POST /v1/txn. The exit code is 0 for either branch; the output shows which one ran.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  echo '{\"compare\":[{\"key\":\"a\",\"target\":\"version\",\"op\":\"==\",\"value\":0}],\n    \
@@ -22,7 +20,8 @@ use crate::client::WriteOptions;
 pub(super) struct TxnFile {
     /// The file; '-' is standard input
     file: PathBuf,
-    /// End only once it is off-site; if that takes longer than --timeout it is done all the same, and the exit code is 3
+    /// Wait until the write is archived off-site. If that exceeds --timeout, the write stays committed and the exit
+    /// code is 3
     #[arg(long)]
     offsite: bool,
 }
@@ -32,7 +31,7 @@ impl TxnFile {
         let client = global.client()?;
         let text = file_or_standard_input(&self.file, "transaction")?;
         let request = TxnRequest::from_json(&text)
-            .map_err(|error| Failure::usage(format!("{} is no transaction: {error}", name_of(&self.file))))?;
+            .map_err(|error| Failure::usage(format!("{} is not a valid transaction: {error}", name_of(&self.file))))?;
         let reply =
             client.txn(&request, WriteOptions { offsite: self.offsite, ..WriteOptions::default() }).await?.value;
         let mut out = global.out();
@@ -73,7 +72,7 @@ fn show(out: &mut Output, responses: &[TxnOpReply], indent: &str) -> Result<(), 
                 records(out, &taken.prev)?;
             }
             TxnOpReply::Grant(granted) => out.line(&format!("{indent}granted lease {}", granted.lease))?,
-            TxnOpReply::Revoke(ended) => out.line(&format!("{indent}ended a lease, deleted {}", ended.deleted))?,
+            TxnOpReply::Revoke(ended) => out.line(&format!("{indent}revoked a lease, deleted {}", ended.deleted))?,
             TxnOpReply::Txn(inner) => {
                 out.line(&format!("{indent}{}", if inner.succeeded { "succeeded" } else { "failed" }))?;
                 show(out, &inner.responses, &format!("{indent}  "))?;

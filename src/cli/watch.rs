@@ -1,7 +1,6 @@
-//! `watch`.
+//! `watch`: prints each change as one line, as soon as it arrives.
 //!
-//! Guarantees: each change is one line, written as soon as it comes; it goes on over failures of nodes, and ends where history was
-//! given up or the reader closes the pipe. Leaves out: where the changes come from (`client`).
+//! It continues across node failures. It ends if the history that it needs is compacted, or the reader closes the pipe.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -18,16 +17,16 @@ use crate::types::{Revision, Selector};
 /// Which changes are told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Kind {
-    /// Values that are set
+    /// Keys that are created or updated
     Put,
-    /// Keys that go
+    /// Keys that are deleted
     Delete,
 }
 
-/// Follow the changes of a key, or of all keys with a prefix
+/// Watch a key, or all keys with a prefix
 ///
-/// One line a change, until Ctrl-C. It connects again by itself, and misses nothing. With --output json all changes of a revision are one
-/// line, as GET /v1/watch has them.
+/// It prints one line per change until Ctrl-C. It reconnects after a failover, without missing a change. With --output
+/// json, each line holds all changes of one revision, as in GET /v1/watch.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate watch greeting\n  quorate watch --prefix config/ --from 120 --prev\n  \
                         quorate watch --prefix \"\" --output json")]
@@ -35,13 +34,13 @@ enum Kind {
 pub(super) struct Watch {
     /// The key
     key: Option<OsString>,
-    /// Every key that begins with this
+    /// Watch every key with this prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Begin with this revision instead of now
+    /// Start at this revision, instead of now
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
-    /// Tell what was there before
+    /// Also print the previous value
     #[arg(long)]
     prev: bool,
     /// Only changes of this kind

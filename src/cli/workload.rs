@@ -1,7 +1,7 @@
-//! `workload`: a bit of everything, done to a cluster and noted down as a history that `check-history` judges.
+//! `workload`: runs mixed operations against a cluster, and records a history for `check-history`.
 //!
-//! Guarantees: with a signal it ends in order, with a whole file; a file that is there already is not touched; a file that
-//! can't be written any more ends the run; exit code 4 if an answer made no sense. Leaves out: the work (`workload::recording`).
+//! After a signal the file is still complete. An existing file is never overwritten, and a write error ends the run. An
+//! invalid response is exit code 4.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -25,47 +25,48 @@ use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, Summary
 /// How often progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Do a bit of everything to a cluster and note down what it answers, to be judged by 'check-history'
+/// Run a mixed workload, and record its history for 'check-history'
 ///
-/// Clients put, delete, read in every way, and run transactions, on keys that nobody else uses, and go on whatever fails: what
-/// is refused or of unknown outcome is noted as that, and never sent again. At the end, or with SIGTERM or Ctrl-C, every key is
-/// read once more at every node; a second signal cuts that short.
+/// Clients put, delete, read at every consistency level and run transactions, on keys that only this run uses. They
+/// continue after failures. An operation that is rejected or has an unknown outcome is recorded as such, and is never
+/// retried. At the end, or on SIGTERM or Ctrl-C, every key is read once more from every node. A second signal skips
+/// these final reads.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate workload --duration 60s --history run.history && quorate check-history run.history"
 )]
 pub(super) struct WorkloadCommand {
-    /// Where the history is written; must not be there yet; - is standard output
+    /// History file to write; must not exist yet. '-' is standard output
     #[arg(long, value_name = "FILE")]
     history: PathBuf,
-    /// Clients, each with one operation at a time
+    /// Number of concurrent clients; each runs one operation at a time
     #[arg(long, value_name = "COUNT", default_value_t = 20)]
     clients: usize,
-    /// How long, without the reads at the end
+    /// Duration of the run, without the final reads
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = wait)]
     duration: Span,
-    /// Keys in use at a time; each is given up for a new one after some hundred operations
+    /// Number of keys in use at a time; each is replaced after a few hundred operations
     #[arg(long, value_name = "COUNT", default_value_t = 50)]
     keys: u64,
-    /// What is done
+    /// Mix of operations
     #[arg(long, value_name = "MIX", value_enum, default_value_t = MixName::Default)]
     mix: MixName,
-    /// Operations a second by all clients together [default: 2 ms between two of a client]
+    /// Total operations per second of all clients [default: each client pauses 2 ms between operations]
     #[arg(long, value_name = "RATE")]
     rate: Option<u64>,
-    /// Determines what is done
+    /// Random seed for the operations
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
-    /// How long each operation may take
+    /// Timeout for each operation
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = wait)]
     deadline: Span,
-    /// The least size of each value
+    /// Minimum size of each value
     #[arg(long, value_name = "SIZE", default_value = "0")]
     value_size: Size,
-    /// What every key begins with; the name of the run follows
+    /// Prefix of all keys; the name of the run is appended
     #[arg(long, value_name = "TEXT", default_value = "history/")]
     key_prefix: String,
-    /// How long the reads at the end may take
+    /// Timeout for the final reads
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = wait)]
     final_timeout: Span,
 }
@@ -73,16 +74,16 @@ pub(super) struct WorkloadCommand {
 /// What clients do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum MixName {
-    /// A bit of everything
+    /// All kinds of operations
     Default,
-    /// Puts and linearizable gets alone
+    /// Only puts and linearizable gets
     Registers,
 }
 
 impl WorkloadCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         if self.duration.0.is_zero() {
-            return Err(Failure::usage("the duration is zero; it must be longer"));
+            return Err(Failure::usage("--duration is 0s; it must be greater than zero"));
         }
         make_room_for(self.clients)?;
         let config = self.config(global);
@@ -143,8 +144,8 @@ impl WorkloadCommand {
         }
         if summary.malformed > 0 {
             return Err(Failure::integrity(format!(
-                "{} answers made no sense: a value that was never written, or an answer without what it must tell; 'quorate \
-                 check-history {name}' names them",
+                "{} responses were invalid: a value that was never written, or a missing field; 'quorate check-history \
+                 {name}' lists them",
                 summary.malformed
             )));
         }
@@ -153,7 +154,8 @@ impl WorkloadCommand {
         }
         if summary.keys_without_final_read > 0 {
             return Err(Failure::unavailable(format!(
-                "{} of {} keys were told by no node at the end; {name} is whole, but does not show what became of them",
+                "{} of {} keys could not be read from any node at the end; {name} is complete, but does not show their \
+                 final values",
                 summary.keys_without_final_read, summary.keys
             )));
         }
@@ -214,7 +216,7 @@ fn create(path: &Path) -> Result<Box<dyn Write + Send>, Failure> {
     match File::create_new(path) {
         Ok(file) => Ok(Box::new(BufWriter::new(file))),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            Err(Failure::usage(format!("{} is there already; name another file", path.display())))
+            Err(Failure::usage(format!("{} already exists; choose another file name", path.display())))
         }
         Err(error) => Err(unwritable(path, &error)),
     }

@@ -1,7 +1,7 @@
-//! Places for backups: the `[[backup]]` blocks of the file.
+//! Backup targets: parsing and validation of the `[[backup]]` blocks in the configuration file.
 //!
-//! Guarantees: what is refused is refused with what is allowed; a secret is never shown, wherever it was given. Leaves out:
-//! whether a store can be reached: a node starts without it, and says so.
+//! An error names the allowed values, and never shows a secret. The object store is not contacted: a node starts
+//! without it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -157,7 +157,7 @@ pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<Ba
         type Value = Vec<BackupSettings>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a [[backup]] block for each place")
+            f.write_str("a [[backup]] block for each target")
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, blocks: A) -> Result<Self::Value, A::Error> {
@@ -213,18 +213,18 @@ fn care(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
     let number = block.verify_level.unwrap_or(VERIFY_LEVEL_DEFAULT);
     let Some(level) = Level::of(number) else {
         return Err(format!(
-            "verify_level is {number}; it must be 1 (objects are there), 2 (and the chain is whole), 3 (and \
-                            all can be read) or 4 (and a replay gives the state of the cluster)"
+            "verify_level is {number}; it must be 1 (objects exist), 2 (and the manifest chain is complete), 3 (and every \
+             object can be decoded) or 4 (and a replay matches the cluster's state)"
         ));
     };
     if level >= Level::Content && encrypted && block.identity_file.is_none() {
         return Err(format!(
-            "verify_level is {number}, and what is encrypted can't be read without a private key; give \
-                            identity_file, or, better, run 'quorate backup verify --level {number}' on a machine that is no server"
+            "verify_level is {number}, but an encrypted archive can't be read without a private key; give identity_file or, \
+             preferably, run 'quorate backup verify --level {number}' on a machine that is not a member"
         ));
     }
     if block.prune.is_some() && block.keep.is_none() {
-        return Err("prune says when, and nothing says what is kept; add a [backup.keep] table".to_owned());
+        return Err("prune is set, but there is no retention policy; add a [backup.keep] table".to_owned());
     }
     Ok(Care {
         verify: schedule("verify", block.verify.as_ref(), VERIFY_DEFAULT)?,
@@ -239,7 +239,7 @@ fn care(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
 pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError> {
     let blocks = settings.backup.as_deref().unwrap_or_default();
     if blocks.len() > BACKUPS_MAX {
-        return invalid(format!("{} [[backup]] blocks are given; {BACKUPS_MAX} are the most", blocks.len()));
+        return invalid(format!("{} [[backup]] blocks are given; the maximum is {BACKUPS_MAX}", blocks.len()));
     }
     let mut places: Vec<TargetSettings> = Vec::new();
     for block in blocks {
@@ -291,8 +291,8 @@ fn drill(block: &BackupSettings, encrypted: bool) -> Result<Option<Schedule>, St
     match block.drill.as_deref() {
         Some(DRILL_NEVER) => Ok(None),
         None if !readable => Ok(None),
-        Some(_) if !readable => Err("drill is given, and what is encrypted can't be restored without a private key; give \
-            identity_file, or, better, run 'quorate backup drill --every 7d' where the key is, on a machine that is no server"
+        Some(_) if !readable => Err("drill is set, but an encrypted archive can't be restored without a private key; give identity_file or, preferably, \
+         run 'quorate backup drill --every 7d' on a machine that has the key and is not a member"
             .to_owned()),
         given => {
             let text = given.unwrap_or(DRILL_DEFAULT);
@@ -331,7 +331,7 @@ pub(super) fn place(block: &BackupSettings, lookup: Lookup) -> Result<TargetSett
     let wrong = |what: String| ConfigError::Invalid(format!("[[backup]] {name}: {what}"));
     let data = block.data.as_deref().unwrap_or(&[Data::Log, Data::Full]);
     if !data.contains(&Data::Full) {
-        let what = "data must hold \"full\", with or without \"log\": the log alone can't be restored from";
+        let what = "data must include \"full\", with or without \"log\": a restore needs a full backup";
         return Err(wrong(what.to_owned()));
     }
     target::check(&block.url).map_err(|error| wrong(error.to_string()))?;
@@ -356,9 +356,7 @@ pub(super) fn place(block: &BackupSettings, lookup: Lookup) -> Result<TargetSett
         return Err(wrong(format!("flush_bytes is {flush_bytes}; it must be {FLUSH_BYTES_MIN} to {FLUSH_BYTES_MAX}")));
     }
     if let Some(rate) = block.bandwidth.filter(|rate| *rate < BANDWIDTH_MIN) {
-        return Err(wrong(format!(
-            "bandwidth is {rate}; it must be at least {BANDWIDTH_MIN}; leave it out for no limit"
-        )));
+        return Err(wrong(format!("bandwidth is {rate}; it must be at least {BANDWIDTH_MIN}; omit it for no limit")));
     }
     let recipients = Recipients::parse(block.recipients.as_deref().unwrap_or_default());
     let (options, credentials) = looked_up(block, lookup).map_err(wrong)?;

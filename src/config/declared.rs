@@ -1,10 +1,8 @@
-//! Places for backups that are declared to the cluster: the same block as in the file, as JSON.
+//! Backup targets that are added through the API: the JSON form of a `[[backup]]` block.
 //!
-//! Guarantees: whatever the file takes is taken and checked alike, but for two things. What is declared stands on the disk of
-//! every member, so anything that could hold a secret is refused. And it comes from whoever reaches the client port, so by
-//! itself it can neither have a file or a variable of a node read, nor have the credentials of a node go to a host that is not
-//! its cloud's: that needs the very same setting in `backup_declare_allow` of the node's own configuration. Leaves out: keeping
-//! the declaration (`state`) and trying the store (`node`).
+//! A declaration is validated like a block in the file, with two more rules. It is stored on every member's disk, so
+//! options that could hold a secret are rejected. It comes from a client, so it can make a node read a file or
+//! variable, or send credentials to another host, only if the node's `backup_declare_allow` has exactly that setting.
 
 use super::backup::{BackupSettings, Lookup, place};
 use super::paths;
@@ -122,7 +120,7 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
         return Ok(format!("{setting}={}", value.display()));
     }
     Err(format!(
-        "\"{setting}\" is nothing that could be allowed; it must be credentials_file=PATH, identity_file=PATH, \
+        "\"{setting}\" is not a valid entry; it must be credentials_file=PATH, identity_file=PATH, \
          credentials_env.OPTION=VARIABLE, or options.OPTION=VALUE with one of: {}",
         OPTIONS_BY_NODE.join(", ")
     ))
@@ -143,7 +141,7 @@ fn check_bucket(url: &str) -> Result<(), String> {
     if plain {
         return Ok(());
     }
-    Err("the bucket in the url must have letters, digits, '-', '_' and '.' alone".to_owned())
+    Err("the bucket in the url can have only letters, digits, '-', '_' and '.'".to_owned())
 }
 
 fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), String> {
@@ -153,22 +151,21 @@ fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), Strin
     open.sort_unstable();
     if !by_node && !open.contains(&name.as_str()) {
         return Err(format!(
-            "the option {option} may hold a secret, or is not known to hold none, and what is declared stands on the disks of \
-             all members; let the nodes have credentials in their environment (AWS_…) or an instance role, or give a \
-             reference: credentials_file (a path on each node) or credentials_env (options by the name of a variable in each \
-             node's environment). Options that are allowed: {}",
+            "the option {option} may hold a secret, and a declaration is stored on the disks of all members; give the nodes \
+             credentials in their environment (AWS_…) or by an instance role, or use a reference: credentials_file (a path \
+             on each node) or credentials_env (the name of a variable in each node's environment). Allowed options: {}",
             open.join(", ")
         ));
     }
     if value.contains("://") && value.contains(['@', '?']) {
-        return Err(format!("the URL in the option {option} holds credentials or a query; leave them out"));
+        return Err(format!("the URL in the option {option} holds credentials or a query; remove them"));
     }
     if by_node {
         return check_allowed(&format!("options.{name}"), value, allow);
     }
     let is_name = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if OPTIONS_IN_ADDRESS.contains(&name.as_str()) && !is_name {
-        return Err(format!("the option {option} must have letters, digits and '-' alone"));
+        return Err(format!("the option {option} can have only letters, digits and '-'"));
     }
     Ok(())
 }
@@ -181,9 +178,9 @@ fn check_allowed(setting: &str, value: &str, allow: &[String]) -> Result<(), Str
     }
     let here = if allow.is_empty() { "nothing".to_owned() } else { redact_urls(&allow.join(", ")) };
     Err(format!(
-        "{setting} has a node use its credentials elsewhere, or read its files or variables, so this value must stand in the \
-         node's own configuration, too: backup_declare_allow = [\"{setting}=…\"], at the top of the file of every node. \
-         This one allows: {here}"
+        "{setting} makes a node read its files or variables, or send its credentials elsewhere, so the node's configuration \
+         must allow this value: add backup_declare_allow = [\"{setting}=…\"] at the top of every node's configuration file. \
+         This node allows: {here}"
     ))
 }
 
@@ -271,7 +268,7 @@ mod tests {
         ] {
             let json = with(url, field, value);
             let error = declared(&json).unwrap_err();
-            assert!(error.contains("alone"), "{json}: {error}");
+            assert!(error.contains("can have only letters, digits"), "{json}: {error}");
         }
         declared(&with("az://b/x", "options", r#"{"account_name": "backups1"}"#)).unwrap();
     }

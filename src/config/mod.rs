@@ -1,8 +1,7 @@
-//! The configuration of a node: read from flags, environment and file, checked as a whole, then never changed.
+//! The configuration of a node: read from flags, the environment and a file, validated as a whole, and then immutable.
 //!
-//! Guarantees: a [`ServeConfig`] that exists is complete and consistent; each refusal says which setting is wrong and what
-//! to do. Leaves out: what the disk and the network say (an occupied port, a directory in use), but for whether the directory
-//! has an identity; starting finds those.
+//! A [`ServeConfig`] is always complete and consistent. Each error names the setting and what to do. Problems such as a
+//! port or directory in use are found later, at start-up.
 
 mod backup;
 mod declared;
@@ -137,10 +136,10 @@ pub enum ConfigError {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line
     Json,
 }
 
@@ -387,9 +386,7 @@ fn tls_files(settings: &Settings) -> Result<Option<TlsFiles>, ConfigError> {
             Ok(Some(TlsFiles { certificate, key, authority, clients: tls_client_ca }))
         }
         (None, None, None) if tls_client_ca.is_none() && tls_optional != Some(true) => Ok(None),
-        _ => invalid(
-            "--tls-cert, --tls-key and --tls-ca go together, and the other settings of TLS with them; give all three",
-        ),
+        _ => invalid("TLS needs --tls-cert, --tls-key and --tls-ca; give all three, or no TLS settings"),
     }
 }
 
@@ -401,7 +398,7 @@ fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
             Ok(Some(JwtSettings { keys, issuer, audience, claim: jwt_claim.unwrap_or_else(|| "sub".to_owned()) }))
         }
         (None, None, None) if jwt_claim.is_none() => Ok(None),
-        _ => invalid("--jwt-keys, --jwt-issuer and --jwt-audience go together; give all three"),
+        _ => invalid("JWT authentication needs --jwt-keys, --jwt-issuer and --jwt-audience; give all three"),
     }
 }
 

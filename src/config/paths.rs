@@ -1,7 +1,7 @@
-//! Paths as people write them where no shell has looked at them: in files, in variables, behind `--flag=`.
+//! Expands paths that no shell has processed: in configuration files, in variables and after `--flag=`.
 //!
-//! Guarantees: `~` is the home directory, and never a new folder of that name; what is there under the very name that was
-//! given is what is meant, so that a node goes on with the directory it has. Leaves out: making anything.
+//! `~` is the home directory, and never becomes a new directory of that name. If a path exists exactly as it was given,
+//! it is used unchanged, so that a node keeps its data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ pub fn at_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
     let rest = parts.as_path();
     if first == "~" {
         let home = std::env::home_dir().filter(|home| !home.as_os_str().is_empty());
-        let home = home.ok_or_else(|| InvalidValue::new("'~' stands for a home directory, and this user has none"))?;
+        let home = home.ok_or_else(|| InvalidValue::new("'~' means the home directory, but this user has none"))?;
         return Ok(if rest.as_os_str().is_empty() { home } else { home.join(rest) });
     }
     if rest.as_os_str().is_empty() {
@@ -37,7 +37,7 @@ pub fn at_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
     }
     let path = path.display();
     Err(InvalidValue::new(format!(
-        "'{path}' begins with the home of another user; write it out, or ./{path} for a folder"
+        "'{path}' begins with the home of another user; give the full path, or ./{path} for a local directory"
     )))
 }
 

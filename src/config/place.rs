@@ -1,8 +1,7 @@
-//! Where a node is for others, and whether it forms a cluster or joins one: what several settings say together.
+//! Derives a node's advertised addresses and zone from its settings, and checks the settings for bootstrap and joining.
 //!
-//! Guarantees: what is advertised is an address that can be called; the list of first members binds a node only while it is to
-//! form a cluster, which is for as long as its directory has no identity and nobody orders it to join. Leaves out: whether
-//! the others know it (`node`).
+//! An advertised address is never a wildcard. `--initial-cluster` constrains a node only while it bootstraps, that is,
+//! while its directory has no identity and `--join` is not given.
 
 use std::path::Path;
 
@@ -49,8 +48,8 @@ fn client_url(given: Option<BaseUrl>, scheme: &str, listener: &HostPort) -> Resu
     match given {
         Some(url) => Ok(url),
         None if listener.is_unspecified() => invalid(format!(
-            "--client-addr {listener} listens on every interface, which is no address to call; \
-             add --advertise-client-url {scheme}://HOST:{}",
+            "--client-addr {listener} listens on every interface, so it can't be advertised; add --advertise-client-url \
+             {scheme}://HOST:{}",
             listener.port()
         )),
         None => format!("{scheme}://{listener}")
@@ -74,7 +73,8 @@ fn advertised_peer(
         (_, None) if forms => {
             let cluster = cluster.map(ToString::to_string).unwrap_or_default();
             invalid(format!(
-                "--name {name} is not in --initial-cluster {cluster}; the list must hold this node and every other first member"
+                "--name {name} is not in --initial-cluster {cluster}; the list must include this node and every other \
+                 initial member"
             ))
         }
         (Some(address), Some(listed)) if forms && address != listed => invalid(format!(
@@ -83,14 +83,14 @@ fn advertised_peer(
         (Some(address), _) => Ok((advertisable(address)?, true)),
         // Nothing says that a port mapping lies between, so the ports were more likely mixed up.
         (None, Some(listed)) if listed.port() != listener.port() => invalid(format!(
-            "--peer-addr listens on port {}, but --initial-cluster has {name}={listed}; make the ports the same, \
-             or add --advertise-peer-addr {listed} if a port mapping lies between",
+            "--peer-addr listens on port {}, but --initial-cluster has {name}={listed}; make the ports the same, or add \
+             --advertise-peer-addr {listed} if a port mapping is in between",
             listener.port()
         )),
         (None, Some(listed)) => Ok((advertisable(listed)?, true)),
         (None, None) if listener.is_unspecified() => invalid(format!(
-            "--peer-addr {listener} listens on every interface, which is no address to call; \
-             add --advertise-peer-addr HOST:{}",
+            "--peer-addr {listener} listens on every interface, so it can't be advertised; add --advertise-peer-addr \
+             HOST:{}",
             listener.port()
         )),
         (None, None) => Ok((listener.clone(), false)),
@@ -99,7 +99,9 @@ fn advertised_peer(
 
 fn advertisable(address: &HostPort) -> Result<HostPort, ConfigError> {
     if address.is_unspecified() {
-        return invalid(format!("{address} is no address the other members could call; name the host"));
+        return invalid(format!(
+            "{address} is a wildcard address that other members can't connect to; give a host name or IP address"
+        ));
     }
     Ok(address.clone())
 }
@@ -107,11 +109,11 @@ fn advertisable(address: &HostPort) -> Result<HostPort, ConfigError> {
 fn joins_without_vote(settings: &Settings, forms: bool) -> Result<bool, ConfigError> {
     let learner = settings.learner.unwrap_or(false);
     if learner && forms {
-        return invalid("--learner goes with --join; the first members all vote".to_owned());
+        return invalid("--learner needs --join; all initial members are voters".to_owned());
     }
     if settings.replaces.is_some() && (learner || forms) {
         return invalid(
-            "--replaces goes with --join, and not with --learner: a voter takes the place of another".to_owned(),
+            "--replaces needs --join, and can't be used with --learner: the new member must be a voter".to_owned(),
         );
     }
     Ok(learner)

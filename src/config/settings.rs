@@ -1,9 +1,8 @@
-//! What an operator can set, each once: a flag, a `QUORATE_*` variable and a key of the configuration file share one field.
-//! Backups are in the file alone: they are blocks of several settings each. The table of `docs/configuration.md` is made from
-//! the texts here; `-h` shows the first paragraph of each.
+//! The settings of a node. One field defines a flag, its `QUORATE_*` variable and its key in the configuration file.
 //!
-//! Guarantees: flags win over environment, environment over file; an unknown key in the file is an error that names the
-//! file and the line. Leaves out: defaults and relations between settings ([`super::ServeConfig::resolve`]).
+//! The doc comments of the fields are the help texts, and the table in `docs/configuration.md`; `-h` shows their first
+//! paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that names the file
+//! and line. [`super::ServeConfig::resolve`] adds the defaults.
 
 use std::path::{Path, PathBuf};
 
@@ -42,151 +41,174 @@ settings! {
 #[derive(Debug, Clone, Default, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Name of this node, unique in the cluster; must be given
+    /// Name of this node, unique in the cluster; required
     ///
-    /// 1 to 64 characters out of a-z, A-Z, 0-9, '.', '_' and '-'
+    /// 1 to 64 characters from a-z, A-Z, 0-9, '.', '_' and '-'
     #[arg(long, env = "QUORATE_NAME", hide_env_values = true, value_name = "NAME")]
     pub name: Option<Name>,
-    /// Directory of this node: identity, log, state and snapshots; must be given
+    /// Data directory for the node's identity, log, state and snapshots; required
     ///
-    /// On a local disk whose syncs can be believed
+    /// Use a local disk that honours fsync
     #[arg(long, env = "QUORATE_DATA_DIR", hide_env_values = true, value_name = "DIR")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub data_dir: Option<PathBuf>,
-    /// Where clients are served [default: 127.0.0.1:7480]
+    /// Listen address for clients [default: 127.0.0.1:7480]
     #[arg(long, env = "QUORATE_CLIENT_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub client_addr: Option<HostPort>,
-    /// Where the other members are served [default: 127.0.0.1:7481]
+    /// Listen address for the other members [default: 127.0.0.1:7481]
     #[arg(long, env = "QUORATE_PEER_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub peer_addr: Option<HostPort>,
-    /// URL under which clients reach this node [default: http:// or with TLS https://, and the client address]
+    /// URL at which clients reach this node [default: http:// (https:// with TLS) and the client address]
     ///
-    /// Must be given where --client-addr stands for all interfaces
+    /// Required if --client-addr listens on all interfaces
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENT_URL", hide_env_values = true, value_name = "URL")]
     pub advertise_client_url: Option<BaseUrl>,
     /// Address at which the other members reach this node [default: as in --initial-cluster, or the peer address]
     #[arg(long, env = "QUORATE_ADVERTISE_PEER_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub advertise_peer_addr: Option<HostPort>,
-    /// Data centre this node stands in
+    /// Zone (data centre) of this node
     ///
-    /// 'quorate doctor' and the dry run of a change of members judge by it which data centre may fail. It is taken from here
-    /// when the node becomes a member; another one at a later start changes it, as 'quorate member set --zone' does at once.
-    /// What members of different zones send each other is compressed above 4KiB
+    /// 'quorate doctor' and dry runs of membership changes use zones to check which ones may fail. The zone is recorded
+    /// when the node joins. Change it by restarting with another value, or at once with 'quorate member set --zone'.
+    /// Messages above 4KiB between zones are compressed
     #[arg(long, env = "QUORATE_ZONE", hide_env_values = true, value_name = "ZONE")]
     pub zone: Option<Name>,
-    /// All first members, the same list on each; forms the cluster once. Not needed once the directory has an identity
+    /// Initial members that bootstrap a new cluster; the same list on each. Not needed once the node is a member
     ///
-    /// A node with an empty directory also looks there for a cluster that is formed already
+    /// A node with an empty data directory also asks these addresses whether the cluster already exists
     #[arg(long, env = "QUORATE_INITIAL_CLUSTER", hide_env_values = true, value_name = "NAME=HOST:PORT,...")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub initial_cluster: Option<InitialCluster>,
-    /// Peer addresses of members of a cluster that this node joins. Not needed once the directory has an identity
+    /// Peer addresses of an existing cluster to join. Not needed once the node is a member
     ///
-    /// Such a node forms no cluster, whatever --initial-cluster says
+    /// With this option the node never bootstraps a cluster, even if --initial-cluster is given
     #[arg(long, env = "QUORATE_JOIN", hide_env_values = true, value_name = "HOST:PORT,...")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub join: Option<Addresses>,
-    /// Join as a learner: a member with all data and no vote [default: false]
+    /// Join as a learner, which has all data but does not vote [default: false]
     #[arg(long, env = "QUORATE_LEARNER", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub learner: Option<bool>,
-    /// Name of the member whose place this node takes once it has caught up; goes with --join
+    /// Name of the member that this node replaces once it has caught up; needs --join
     #[arg(long, env = "QUORATE_REPLACES", hide_env_values = true, value_name = "NAME")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub replaces: Option<Name>,
-    /// Where this node's data is damaged or gone: put aside what is left, and come back as a new member, if the cluster has a
-    /// quorum without it [default: true]
+    /// If local data is corrupt or missing, quarantine what is left and rejoin as a new member, provided that the
+    /// cluster has a quorum without this node [default: true]
     #[arg(long, env = "QUORATE_REJOIN", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub rejoin: Option<bool>,
-    /// Take out a member that the leader has not heard from for this long; never below --remove-silent-floor voters, one at
-    /// a time [default: never]
+    /// Automatically remove a member that the leader has not heard from for this long [default: never]
     ///
-    /// At least a minute, and a thousand times --rtt; 'm' are minutes, 'M' months
+    /// Members are removed one at a time, and never below --remove-silent-floor voters. The minimum is one minute, or
+    /// 1000 times --rtt if that is longer. 'm' means minutes, 'M' months
     #[arg(long, env = "QUORATE_REMOVE_SILENT_AFTER", hide_env_values = true, value_name = "DURATION")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub remove_silent_after: Option<Span>,
-    /// Voters that --remove-silent-after leaves at least [default: 3]
+    /// Minimum number of voters that --remove-silent-after leaves [default: 3]
     #[arg(long, env = "QUORATE_REMOVE_SILENT_FLOOR", hide_env_values = true, value_name = "COUNT")]
+    #[arg(help_heading = "Bootstrap and membership")]
     pub remove_silent_floor: Option<usize>,
-    /// Greatest round-trip time between members; heartbeat and election timeouts follow from it [default: 10ms]
+    /// Maximum round-trip time between members; sets the heartbeat and election timeouts, and so the failover time
+    /// [default: 10ms]
     ///
-    /// The same on every node. Above 10ms, appends and rounds of writes also go out ahead of the answers to those before
+    /// Use the same value on every node. Above 10ms, appends and write batches are pipelined
     #[arg(long, env = "QUORATE_RTT", hide_env_values = true, value_name = "DURATION")]
     pub rtt: Option<Span>,
-    /// Which older versions of keys are kept: those of an age (7d), of so many bytes of changes (10GiB) or revisions (100000), or
-    /// all [default: as many bytes of changes as a tenth of the disk holds]
+    /// Automatic compaction: keep history by age (7d), size (10GiB) or number of revisions (100000), or keep all
+    /// [default: a tenth of the disk's size]
     ///
-    /// The leader's counts, so it should be the same on every node. The last ten minutes are kept in any case; 'quorate compact'
-    /// gives up more. Begins at format level 2: see 'quorate level'
+    /// The leader's value applies, so use the same on every node. The last ten minutes are always kept; 'quorate
+    /// compact' can remove more. Needs format level 2: see 'quorate level'
     #[arg(long, env = "QUORATE_HISTORY", hide_env_values = true, value_name = "AGE|SIZE|COUNT|all")]
     pub history: Option<Kept>,
-    /// Certificate of this node, in PEM: has it serve clients and members over TLS
+    /// Certificate of this node, in PEM; enables TLS for clients and mTLS between members
     ///
-    /// Must name cluster and node as quorate://CLUSTER/NODE, as 'quorate tls init' does it. Goes with --tls-key and --tls-ca. A
-    /// new one is taken over while the node serves, from files as from these
+    /// It must name the cluster and node as quorate://CLUSTER/NODE, as those from 'quorate tls init' do. Needs
+    /// --tls-key and --tls-ca. The files are reloaded without a restart
     #[arg(long, env = "QUORATE_TLS_CERT", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub tls_cert: Option<PathBuf>,
-    /// Key of --tls-cert, in PEM and without a passphrase
+    /// Private key of --tls-cert, in PEM and without a passphrase
     #[arg(long, env = "QUORATE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub tls_key: Option<PathBuf>,
-    /// Certificates of the authorities that sign members' certificates, in PEM
+    /// CA certificates that sign the members' certificates, in PEM
     #[arg(long, env = "QUORATE_TLS_CA", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub tls_ca: Option<PathBuf>,
-    /// Certificates of the authorities that sign clients' certificates, in PEM: clients must have one then
+    /// CA certificates that sign client certificates, in PEM; requires mTLS from all clients
     #[arg(long, env = "QUORATE_TLS_CLIENT_CA", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Also serve whoever comes in the clear, and call members without TLS that have none [default: false]
+    /// Also accept plaintext connections, and use plaintext towards members without TLS [default: false]
     ///
-    /// For as long as a cluster is moved to TLS while it serves: see docs/security.md
+    /// Use it only during a rolling migration to TLS: see docs/security.md
     #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
     pub tls_optional: Option<bool>,
-    /// Public keys of whoever signs web tokens (JWT), in a JWKS file: users are known by them as well
+    /// JWKS file with public keys; enables authentication by JWT
     ///
-    /// Goes with --jwt-issuer and --jwt-audience. A token must have an end. New keys are taken over while the node serves
+    /// Needs --jwt-issuer and --jwt-audience. A JWT must have an expiry. The file is reloaded without a restart
     #[arg(long, env = "QUORATE_JWT_KEYS", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub jwt_keys: Option<PathBuf>,
-    /// Who must have made a web token: what stands in its 'iss'
+    /// Required issuer ('iss') of a JWT
     #[arg(long, env = "QUORATE_JWT_ISSUER", hide_env_values = true, value_name = "TEXT")]
+    #[arg(help_heading = "Security")]
     pub jwt_issuer: Option<String>,
-    /// For whom a web token must be made: what stands in its 'aud'
+    /// Required audience ('aud') of a JWT
     #[arg(long, env = "QUORATE_JWT_AUDIENCE", hide_env_values = true, value_name = "TEXT")]
+    #[arg(help_heading = "Security")]
     pub jwt_audience: Option<String>,
-    /// What in a web token names the user [default: sub]
+    /// JWT claim that holds the user name [default: sub]
     #[arg(long, env = "QUORATE_JWT_CLAIM", hide_env_values = true, value_name = "NAME")]
+    #[arg(help_heading = "Security")]
     pub jwt_claim: Option<String>,
-    /// File with a secret that orders to the cluster must show as their token until users are asked for
+    /// File with a secret that admin requests must send as their token while authentication is disabled
     ///
-    /// So that no stranger makes the first administrator. The same on every node; 'openssl rand -hex 32' makes one
+    /// It keeps strangers from creating the first administrator. Use the same secret on every node; 'openssl rand -hex
+    /// 32' generates one
     #[arg(long, env = "QUORATE_SETUP_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub setup_secret_file: Option<PathBuf>,
-    /// Encrypt log, state and snapshots with the key from FILE, env:NAME or command:LINE
+    /// Key for encryption at rest of the log, state and snapshots: FILE, env:NAME or command:LINE
     ///
-    /// 'openssl rand -hex 32' makes one. A directory is encrypted from its first start on, or never. A key that is put before the
-    /// old one takes its place while the node serves
+    /// 'openssl rand -hex 32' generates one. Only a new data directory can be encrypted. To rotate the key without a
+    /// restart, put the new key before the old one
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
+    #[arg(help_heading = "Security")]
     pub encryption_key_from: Option<KeyFrom>,
-    /// What is done with keys that the audit log records, beside orders to the cluster, sign-ins and refusals [default: nothing]
+    /// Key accesses to record in the audit log, in addition to admin requests, sign-ins and denied requests [default:
+    /// nothing]
     ///
-    /// read:secrets/,write: are reads of the keys that begin with secrets/, and all writes
+    /// For example, read:secrets/,write: records reads of keys with the prefix secrets/, and all writes
     #[arg(long, env = "QUORATE_AUDIT", hide_env_values = true, value_name = "RIGHT:PREFIX,...")]
+    #[arg(help_heading = "Security")]
     pub audit: Option<AuditRules>,
-    /// Room for the audit log; its oldest records go once it takes more [default: 256MiB]
+    /// Maximum size of the audit log; the oldest records are removed beyond it [default: 256MiB]
     #[arg(long, env = "QUORATE_AUDIT_BYTES", hide_env_values = true, value_name = "SIZE")]
+    #[arg(help_heading = "Security")]
     pub audit_bytes: Option<Size>,
-    /// How logs are written to standard error [default: text]
+    /// Format of the log on standard error [default: text]
     ///
-    /// RUST_LOG sets what is logged, as in RUST_LOG=quorate=debug
+    /// RUST_LOG sets the log level, as in RUST_LOG=quorate=debug
     #[arg(long, env = "QUORATE_LOG_FORMAT", hide_env_values = true, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
-    /// Largest value a client may store [default: 4MiB]
+    /// Maximum size of a value [default: 4MiB]
     ///
-    /// At most 8MiB less 4KiB, and the same on every node
+    /// At most 8MiB minus 4KiB. Use the same value on every node
     #[arg(long, env = "QUORATE_VALUE_BYTES_MAX", hide_env_values = true, value_name = "SIZE", help_heading = "Tuning")]
     pub value_bytes_max: Option<Size>,
-    /// Most client connections at a time [default: 4096]
+    /// Maximum number of client connections [default: 4096]
     ///
-    /// Fewer where the process may have few files open. One more gets a seat for a single request
+    /// A low open file limit reduces it. A connection over the limit is served for a single request
     #[arg(
         long,
         env = "QUORATE_CONNECTIONS_MAX",
@@ -195,9 +217,9 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub connections_max: Option<usize>,
-    /// Most client connections from one address [default: 1024]
+    /// Maximum number of client connections per IP address [default: 1024]
     ///
-    /// Raise it if clients come through a proxy
+    /// Raise it if clients connect through a proxy
     #[arg(
         long,
         env = "QUORATE_CONNECTIONS_PER_IP_MAX",
@@ -206,9 +228,10 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub connections_per_ip_max: Option<usize>,
-    /// Most requests a second of each user, or of each address while everybody is served [default: no limit]
+    /// Rate limit in requests per second, per user (per IP address while authentication is disabled) [default: no
+    /// limit]
     ///
-    /// As many may come at once. What is about the node itself, like its health, does not count
+    /// The burst size is the same number. Requests about the node itself, such as health checks, are exempt
     #[arg(
         long,
         env = "QUORATE_CLIENT_RATE_MAX",
@@ -217,7 +240,7 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub client_rate_max: Option<u32>,
-    /// Memory for the bodies of requests under way, and as much again for answers [default: 128MiB]
+    /// Memory limit for in-flight request bodies; responses have a second limit of the same size [default: 128MiB]
     #[arg(
         long,
         env = "QUORATE_IN_FLIGHT_BYTES_MAX",
@@ -226,9 +249,10 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub in_flight_bytes_max: Option<Size>,
-    /// Time that writes may take before fewer are taken at a time [default: 500ms and four round trips]
+    /// Target write latency; above it, backpressure admits fewer concurrent writes [default: 500ms and four round
+    /// trips]
     ///
-    /// One in a hundred may take longer
+    /// It applies to the 99th percentile
     #[arg(
         long,
         env = "QUORATE_WRITE_TIME_TARGET",
@@ -237,11 +261,11 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub write_time_target: Option<Span>,
-    /// A snapshot is made once the log grew by this much, or by the size of the last snapshot if that is more
+    /// Take a snapshot when the log has grown by this much, or by the size of the last snapshot if that is larger
     /// [default: 256MiB]
     ///
-    /// While the last snapshot is small, from a quarter of it on. By up to a quarter more, another part of it on each node, so that
-    /// not all make theirs at the same time
+    /// While the last snapshot is small, the threshold can be as low as a quarter of this value. Each node adds a
+    /// different margin of up to a quarter, so that nodes do not take snapshots at the same time
     #[arg(
         long,
         env = "QUORATE_SNAPSHOT_LOG_BYTES",
@@ -250,17 +274,17 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub snapshot_log_bytes: Option<Size>,
-    /// Most that this node sends of snapshots, to all members that catch up together [default: 50MiB/s]
+    /// Total throughput limit for snapshots that this node sends to lagging members [default: 50MiB/s]
     ///
-    /// At least 64KiB/s. For no limit give more than the network carries
+    /// At least 64KiB/s. For no limit, give more than the network's bandwidth
     #[arg(long, env = "QUORATE_CATCHUP_LIMIT", hide_env_values = true, value_name = "SIZE/s", help_heading = "Tuning")]
     pub catchup_limit: Option<Rate>,
-    /// Memory for recent log entries [default: 64MiB]
+    /// Cache size for recent log entries [default: 64MiB]
     #[arg(long, env = "QUORATE_LOG_CACHE_BYTES", hide_env_values = true, value_name = "SIZE", help_heading = "Tuning")]
     pub log_cache_bytes: Option<Size>,
-    /// Memory for pages of the state on disk, read or freshly written [default: 640MiB]
+    /// Cache size for pages of the on-disk state [default: 640MiB]
     ///
-    /// A fifth is for those that were read, the rest for those freshly written, and for these 64MiB at least
+    /// A fifth is for pages that were read. The rest, and at least 64MiB, is for pages that were recently written
     #[arg(
         long,
         env = "QUORATE_STATE_CACHE_BYTES",
@@ -269,10 +293,10 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub state_cache_bytes: Option<Size>,
-    /// Memory for the latest values of keys [default: 512MiB]
+    /// Cache size for the latest values of keys [default: 512MiB]
     ///
-    /// Each takes about 200 bytes beside its key and value. Short ones that have no room go to a temporary file of up to four
-    /// times this size
+    /// Each entry takes about 200 bytes plus its key and value. Small values that do not fit spill to a temporary file
+    /// of up to four times this size
     #[arg(
         long,
         env = "QUORATE_VALUE_CACHE_BYTES",
@@ -281,9 +305,9 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub value_cache_bytes: Option<Size>,
-    /// Memory for applied writes on their way to the state on disk [default: 256MiB]
+    /// Buffer size for applied writes that are not yet in the on-disk state [default: 256MiB]
     ///
-    /// A checkpoint begins at a quarter of it; the more it takes at once, the less is written in all
+    /// A checkpoint starts when it is a quarter full. Larger checkpoints write less to disk in total
     #[arg(
         long,
         env = "QUORATE_WRITE_BUFFER_BYTES",
@@ -292,9 +316,9 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub write_buffer_bytes: Option<Size>,
-    /// Threads that serve requests [default: half the cores, 1 to 8]
+    /// Number of threads that serve requests [default: half the cores, 1 to 8]
     ///
-    /// The log and checkpoints have threads of their own
+    /// The log and checkpoints have their own threads
     #[arg(
         long,
         env = "QUORATE_RUNTIME_THREADS",
@@ -303,23 +327,24 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub runtime_threads: Option<usize>,
-    /// Folder with the files that syncs refer to: tokens, secrets, certificates [default: sync-files in the data directory]
+    /// Directory for the tokens, secrets and certificates that syncs refer to [default: sync-files in the data
+    /// directory]
     ///
-    /// Nothing else is read for them, whoever declares one
+    /// A sync can't read files outside of it
     #[arg(long, env = "QUORATE_SYNC_FILES", hide_env_values = true, value_name = "DIR")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub sync_files: Option<PathBuf>,
-    /// Syncs that this node declares to the cluster when it starts, a block `[[sync]]` for each
+    /// Mirrors and feeds that this node declares to the cluster at start-up, one `[[sync]]` block each
     #[arg(skip)]
     pub sync: Option<Vec<SyncSettings>>,
-    /// Archives off-site, a block `[[backup]]` for each
+    /// Backup targets, one `[[backup]]` block each
     #[arg(skip)]
     #[serde(default, deserialize_with = "super::backup::blocks")]
     pub backup: Option<Vec<BackupSettings>>,
-    /// What archives that are declared to the cluster may refer to, as `SETTING=VALUE`
+    /// Files, variables and hosts that backup targets added at runtime may refer to, as `SETTING=VALUE`
     #[arg(skip)]
     pub backup_declare_allow: Option<Vec<String>>,
-    /// Archives that a write with `durability=offsite` must be in before it is answered [default: 1]
+    /// Number of archives that must have a write with `durability=offsite` before it is acknowledged [default: 1]
     #[arg(skip)]
     pub offsite_min_copies: Option<usize>,
     /// Keys with these prefixes are always written with `durability=offsite`
@@ -337,7 +362,7 @@ impl Settings {
         let unreadable = |why: String| ConfigError::File { path: path.to_owned(), why };
         let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
         if size > FILE_BYTES_MAX {
-            return Err(unreadable(format!("it has {size} bytes, a configuration file at most {FILE_BYTES_MAX}")));
+            return Err(unreadable(format!("it has {size} bytes; the maximum is {FILE_BYTES_MAX}")));
         }
         let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
         let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;

@@ -1,6 +1,6 @@
-//! Syncs in the configuration file: a block `[[sync]]` for each, with its name and what `/v1/syncs` takes.
+//! Mirrors and feeds in the configuration file: one `[[sync]]` block each, with a name and a [`SyncDeclaration`].
 //!
-//! Guarantees: one that makes no sense is refused before the node starts. Leaves out: what each setting means ([`SyncDeclaration`]).
+//! An invalid block is rejected before the node starts.
 
 use serde::de::{Deserialize, Deserializer, Error};
 

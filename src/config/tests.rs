@@ -1,4 +1,4 @@
-//! What a configuration is made of, and every relation between settings that is refused.
+//! Tests of the defaults, of each source of settings, and of every invalid combination.
 
 use std::path::Path;
 
@@ -85,7 +85,7 @@ fn flags_win_over_the_file() {
 fn errors_in_the_file_name_the_file_and_the_line() {
     let error = |text: &str| parse(text).unwrap_err().to_string();
     assert!(error("name = 'n1'\n\nzoom = 3").starts_with("node.toml:3: unknown field `zoom`"));
-    assert!(error("name = 'n1'\nrtt = 'soon'").starts_with("node.toml:2: 'soon' is no duration"));
+    assert!(error("name = 'n1'\nrtt = 'soon'").starts_with("node.toml:2: 'soon' is not a duration"));
     assert!(error("name = 'n1'\nname = 'n2'").starts_with("node.toml:2: duplicate key"));
     assert!(error("name = \n").starts_with("node.toml:1: "));
     assert!(error("client_addr = true").contains("an address as \"host:port\""));
@@ -147,11 +147,11 @@ fn contradictions_are_refused_with_a_way_out() {
         ("client_addr = '0.0.0.0:7481'", "share a port"),
         ("client_addr = '0.0.0.0:7480'", "add --advertise-client-url http://HOST:7480"),
         ("peer_addr = '[::]:7481'", "add --advertise-peer-addr HOST:7481"),
-        ("advertise_peer_addr = '0.0.0.0:7481'", "no address the other members could call"),
+        ("advertise_peer_addr = '0.0.0.0:7481'", "a wildcard address that other members can't connect to"),
         ("initial_cluster = 'n2=h2:7481'", "--name n1 is not in --initial-cluster n2=h2:7481"),
         ("initial_cluster = 'n1=h1:9999'", "or add --advertise-peer-addr h1:9999 if a port mapping"),
         ("initial_cluster = 'n1=h1:7481'\nadvertise_peer_addr = 'h9:7481'", "make them the same"),
-        ("initial_cluster = 'n1=0.0.0.0:7481'", "no address the other members could call"),
+        ("initial_cluster = 'n1=0.0.0.0:7481'", "a wildcard address that other members can't connect to"),
         ("rtt = '0ms'", "it must be 1ms to 2s"),
         ("rtt = '1m'", "it must be 1ms to 2s"),
         ("value_bytes_max = 0", "it must be at least 1"),
@@ -159,7 +159,7 @@ fn contradictions_are_refused_with_a_way_out() {
         ("snapshot_log_bytes = 1", "it must be at least 64KiB"),
         ("catchup_limit = 0", "--catchup-limit is 0/s; it must be at least 64KiB/s; to have no limit,"),
         ("catchup_limit = '50'", "--catchup-limit is 50/s"),
-        ("catchup_limit = 'much'", "'much' is no rate; it must be like 50MiB/s"),
+        ("catchup_limit = 'much'", "'much' is not a rate; it must be like 50MiB/s"),
         ("log_cache_bytes = 1", "it must be at least 1MiB"),
         ("write_buffer_bytes = '1MiB'", "it must be at least 16MiB"),
         ("runtime_threads = 0", "it must be 1 to 256"),
@@ -188,8 +188,8 @@ fn history_is_an_age_a_size_or_a_number_and_never_nothing() {
         assert_eq!(resolve(&format!("history = {value}")).unwrap().history, kept, "{value}");
     }
     for (values, expected) in [
-        (["'0s'", "'0d'", "'0B'", "'0'", "0"], "keeps nothing; the least are 1, 1B and 1s"),
-        (["'10M'", "'-1d'", "-1", "''", "'for ever'"], "is neither an age such as 7d, nor a size"),
+        (["'0s'", "'0d'", "'0B'", "'0'", "0"], "keeps nothing; the minimum is 1, 1B or 1s"),
+        (["'10M'", "'-1d'", "-1", "''", "'for ever'"], "is not an age such as 7d, a size"),
     ] {
         for value in values {
             let refused = refusal(&format!("history = {value}"));
@@ -348,7 +348,7 @@ fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
         ("flush_bytes = 1000", "it must be 64KiB to 64MiB"),
         ("merge_interval = '2d'", "merge_interval is 2days; it must be 200ms to 1day"),
         ("bandwidth = '1KiB'", "it must be at least 64KiB/s"),
-        ("data = ['log']", "data must hold \"full\""),
+        ("data = ['log']", "data must include \"full\""),
         ("data = ['log', 'state']", "unknown variant"),
         ("direction = 'in'", "unknown variant"),
         ("recipients = ['AGE-SECRET-KEY-1ABC']", "servers need no private key"),
@@ -357,7 +357,7 @@ fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
         ("passphrase = 'x'", "unknown field `passphrase`"),
         ("verify = 'often'", "verify: 'often' is no schedule"),
         ("verify_level = 5", "verify_level is 5; it must be 1"),
-        ("prune = '0 4 * * *'", "nothing says what is kept"),
+        ("prune = '0 4 * * *'", "there is no retention policy"),
         ("[backup.keep]\nyearly = 3", "unknown field `yearly`"),
         ("[[backup]]\nname = 'main'\nurl = 's3://bucket/other'", "have the same name or url"),
         ("[[backup]]\nname = 'other'\nurl = 's3://bucket/prefix'", "have the same name or url"),
@@ -393,7 +393,7 @@ fn one_place_for_backups_may_be_a_single_table() {
     assert_eq!((place.name.as_str(), place.care.keep.is_some()), ("main", true));
     let wrong = refusal("[backup]\nname = 'main'\nurl = 'file:///srv/backup'\ncolour = 'red'");
     assert!(wrong.contains("unknown field `colour`"), "{wrong}");
-    assert!(refusal("backup = 'file:///srv/backup'").contains("a [[backup]] block for each place"));
+    assert!(refusal("backup = 'file:///srv/backup'").contains("a [[backup]] block for each target"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! The values that flags, environment and file are made of: addresses, durations, sizes, the first members.
+//! The value types of settings: durations, sizes, rates, address lists and the initial members.
 //!
-//! Guarantees: each is valid by itself once it exists, is read by the same parser wherever it comes from, and prints as it
-//! is read. Leaves out: relations between two of them; those are [`super::ServeConfig`]'s.
+//! Each type validates itself, has one parser for flags, variables and the file, and prints in a form that it can
+//! parse.
 
 use std::fmt;
 use std::str::FromStr;
@@ -78,7 +78,7 @@ impl FromStr for Span {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         humantime::parse_duration(text)
             .map(Self)
-            .map_err(|_| InvalidValue::new(format!("'{text}' is no duration; it must be like 80ms, 2s or 1m30s")))
+            .map_err(|_| InvalidValue::new(format!("'{text}' is not a duration; it must be like 80ms, 2s or 1m30s")))
     }
 }
 
@@ -110,11 +110,11 @@ impl FromStr for Kept {
         };
         match kept {
             Some(History::Revisions(0) | History::Bytes(0) | History::Age(Duration::ZERO)) => {
-                Err(InvalidValue::new(format!("'{text}' keeps nothing; the least are 1, 1B and 1s")))
+                Err(InvalidValue::new(format!("'{text}' keeps nothing; the minimum is 1, 1B or 1s")))
             }
             Some(kept) => Ok(Self(kept)),
             None => Err(InvalidValue::new(format!(
-                "'{text}' is neither an age such as 7d, nor a size such as 10GiB, nor a number of revisions, nor 'all'"
+                "'{text}' is not an age such as 7d, a size such as 10GiB, a number of revisions, or 'all'"
             ))),
         }
     }
@@ -161,7 +161,7 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         text.parse::<bytesize::ByteSize>()
             .map(|size| Self(size.as_u64()))
-            .map_err(|_| InvalidValue::new(format!("'{text}' is no size; it must be like 65536, 64KiB or 256MiB")))
+            .map_err(|_| InvalidValue::new(format!("'{text}' is not a size; it must be like 65536, 64KiB or 256MiB")))
     }
 }
 
@@ -189,7 +189,7 @@ impl FromStr for Rate {
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let size = text.strip_suffix("/s").unwrap_or(text);
-        let invalid = |_| InvalidValue::new(format!("'{text}' is no rate; it must be like 50MiB/s or 512KiB/s"));
+        let invalid = |_| InvalidValue::new(format!("'{text}' is not a rate; it must be like 50MiB/s or 512KiB/s"));
         size.parse().map(Self).map_err(invalid)
     }
 }
@@ -200,7 +200,7 @@ impl fmt::Display for Rate {
     }
 }
 
-from_file_as_string!(Rate, "bytes a second, or a string like \"50MiB/s\"");
+from_file_as_string!(Rate, "bytes per second, or a string like \"50MiB/s\"");
 
 /// The members a cluster is formed with: the same list, in any order, on each of them. Names and addresses are unique.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -223,7 +223,7 @@ impl InitialCluster {
     pub fn new(members: Vec<InitialMember>) -> Result<Self, InvalidValue> {
         if members.is_empty() || members.len() > INITIAL_MEMBERS_MAX {
             return Err(InvalidValue::new(format!(
-                "{} members are listed; a cluster is formed with 1 to {INITIAL_MEMBERS_MAX}",
+                "{} members are listed; a cluster is bootstrapped with 1 to {INITIAL_MEMBERS_MAX}",
                 members.len()
             )));
         }
@@ -261,7 +261,9 @@ impl FromStr for InitialCluster {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let member = |entry: &str| {
             let (name, address) = entry.trim().split_once('=').ok_or_else(|| {
-                InvalidValue::new(format!("'{entry}' is no member; the list must be like n1=h1:7481,n2=h2:7481"))
+                InvalidValue::new(format!(
+                    "'{entry}' is not NAME=HOST:PORT; the list must be like n1=h1:7481,n2=h2:7481"
+                ))
             })?;
             Ok(InitialMember { name: name.parse()?, peer_addr: address.parse()? })
         };
@@ -297,11 +299,13 @@ impl FromStr for Addresses {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let addresses: Vec<HostPort> = text.split(',').map(|one| one.trim().parse()).collect::<Result<_, _>>()?;
         if let Some(address) = addresses.iter().find(|address| address.is_unspecified()) {
-            return Err(InvalidValue::new(format!("{address} is no address to call; name the host")));
+            return Err(InvalidValue::new(format!(
+                "{address} is a wildcard address that can't be connected to; give a host name or IP address"
+            )));
         }
         if addresses.len() > ADDRESSES_MAX {
             let count = addresses.len();
-            return Err(InvalidValue::new(format!("{count} addresses are listed; {ADDRESSES_MAX} are the most")));
+            return Err(InvalidValue::new(format!("{count} addresses are listed; the maximum is {ADDRESSES_MAX}")));
         }
         Ok(Self(addresses))
     }
@@ -318,8 +322,8 @@ impl FromStr for AuditRules {
         let rule = |rule: &str| {
             Grant::parse(rule.trim()).ok_or_else(|| {
                 InvalidValue::new(format!(
-                    "'{rule}' is no rule; it must be read or write, a colon, and what the keys begin with: read:secrets/, or write: \
-                     for all keys"
+                    "'{rule}' is not an audit rule; it must be read or write, a colon, and a key prefix: read:secrets/, or \
+                     write: for all keys"
                 ))
             })
         };
@@ -387,7 +391,7 @@ mod tests {
     fn nobody_waits_for_months() {
         assert_eq!(wait("10m"), Ok(Span(Duration::from_secs(600))));
         assert!(wait("10M").unwrap_err().to_string().contains("minutes are 'm'"));
-        assert!(wait("soon").unwrap_err().to_string().contains("is no duration"));
+        assert!(wait("soon").unwrap_err().to_string().contains("is not a duration"));
         // What is kept may well be kept for months.
         assert!("10M".parse::<Span>().is_ok());
     }
@@ -409,7 +413,7 @@ mod tests {
         let rules = |text: &str| text.parse::<AuditRules>().map(|rules| rules.0.len());
         assert_eq!((rules("read:secrets/, write:"), rules("read:a:b")), (Ok(2), Ok(1)));
         for bad in ["", "read", "reads:a", "read:a,", "a/"] {
-            assert!(rules(bad).unwrap_err().to_string().contains("is no rule"), "{bad}");
+            assert!(rules(bad).unwrap_err().to_string().contains("is not an audit rule"), "{bad}");
         }
     }
 
@@ -430,7 +434,7 @@ mod tests {
         assert!("n1=h1:7481,n2=h2:7481".parse::<InitialCluster>().is_ok());
         assert_eq!(refusal("n1=h1:7481,n1=h2:7481"), "the name 'n1' is listed twice");
         assert_eq!(refusal("n1=h1:7481,n2=h1:7481"), "'n1' and 'n2' have the same address h1:7481");
-        assert!(refusal("n1").contains("is no member"));
+        assert!(refusal("n1").contains("is not NAME=HOST:PORT"));
         assert!(refusal("n 1=h1:7481").contains("a name has 1 to 64"));
         assert!(refusal("n1=h1").contains("is no address"));
     }

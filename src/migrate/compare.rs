@@ -71,7 +71,7 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
             let entry = read(Form::Jsonl, &line).0.pop().and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
-            batch.push(entry.ok_or_else(|| failed(io::Error::other("it was changed meanwhile")))?);
+            batch.push(entry.ok_or_else(|| failed(io::Error::other("the file was changed by another process")))?);
             bytes += line.len();
             lines.push(line);
         }

@@ -1,7 +1,7 @@
-//! Keys of an etcd that runs, over its JSON gateway (etcd 3.4 and later): for those who move here.
+//! A client for the JSON gateway of etcd 3.4 and later, used by imports.
 //!
-//! Guarantees: all pages of one revision, and then every change behind it, in order; where the connection breaks it goes on behind what
-//! came. Leaves out: what is done with them.
+//! It reads all pages of one revision, then every change after it, in order. After a broken connection it resumes where
+//! it stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,11 +167,11 @@ enum Miss {
 }
 
 fn strange(why: impl std::fmt::Display) -> Error {
-    Error::Integrity(format!("this is not what an etcd answers: {why}"))
+    Error::Integrity(format!("unexpected response for an etcd: {why}"))
 }
 
 fn number(text: &str) -> Result<u64, Error> {
-    if text.is_empty() { Ok(0) } else { text.parse().map_err(|_| strange(format!("'{text}' is no number"))) }
+    if text.is_empty() { Ok(0) } else { text.parse().map_err(|_| strange(format!("'{text}' is not a number"))) }
 }
 
 fn bytes(text: &str) -> Result<Bytes, Error> {
@@ -213,7 +213,7 @@ impl Etcd {
             request = request.header(AUTHORIZATION, token);
         }
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await;
-        let answer = answer.map_err(|_| Miss::Lost(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())))?;
+        let answer = answer.map_err(|_| Miss::Lost(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())))?;
         let answer = answer.map_err(|error| Miss::Lost(root_cause(&error)))?;
         let status = answer.status();
         if status.is_success() {
@@ -262,7 +262,7 @@ impl Etcd {
                 Ok(Ok(Some(chunk))) => text.extend_from_slice(&chunk),
                 Ok(Ok(None)) => return Ok(text),
                 Ok(Err(error)) => return Err(Miss::Lost(error.to_string())),
-                Err(_) => return Err(Miss::Lost("the answer stood still".to_owned())),
+                Err(_) => return Err(Miss::Lost("the response stalled".to_owned())),
             }
         }
     }
@@ -287,7 +287,7 @@ impl Etcd {
         });
         let RangeReply { header, kvs, more } = serde_json::from_slice(&text.await?).map_err(strange)?;
         if header.revision.is_empty() {
-            return Err(strange("it tells no revision"));
+            return Err(strange("it has no revision"));
         }
         let keys = kvs.iter().map(Stored::read).collect::<Result<_, _>>()?;
         Ok(EtcdPage { keys, revision: number(&header.revision)?, more })
@@ -340,9 +340,10 @@ impl EtcdChanges {
                 if result.canceled {
                     let (given, oldest) = (self.given, number(&result.compact_revision)?);
                     let why = match oldest {
-                        0 => format!("etcd has ended the watch: {}", result.cancel_reason),
+                        0 => format!("etcd cancelled the watch: {}", result.cancel_reason),
                         oldest => format!(
-                            "etcd has given up its history up to revision {oldest}, and {given} is needed: begin anew"
+                            "etcd has compacted its history up to revision {oldest}, but the changes after {given} are \
+                             needed; start the import again"
                         ),
                     };
                     return Err(Error::Usage(why));

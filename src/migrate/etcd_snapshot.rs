@@ -1,9 +1,9 @@
-//! The newest values in a snapshot of etcd: what `etcdctl snapshot save` writes, and the file `member/snap/db` of a stopped member.
+//! Reads the latest values from an etcd snapshot: the output of `etcdctl snapshot save`, or `member/snap/db` of a
+//! stopped member.
 //!
-//! It is a file of bbolt: pages of equal size, in which trees of buckets lie (`internal/common` of bbolt). In the bucket `key` each
-//! version of a key stands under its revision, as etcd's message `mvccpb.KeyValue`. Guarantees: a damaged file is told, whatever is in
-//! it; a snapshot that carries its hash is checked by it. Leaves out: history, users, and keys with leases, which end with the
-//! programs that hold them.
+//! The file is a bbolt database: pages of equal size that hold trees of buckets (see `internal/common` in bbolt). The
+//! bucket `key` maps each revision to an `mvccpb.KeyValue` message. A corrupt file is an error, never a panic. A
+//! trailing hash is checked. History, users and keys with leases are not read.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -190,12 +190,12 @@ fn version(mut bytes: &[u8]) -> Option<Version<'_>> {
 
 /// Reads the newest value of each key.
 pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
-    let damaged = || "it begins as a snapshot of etcd, and is damaged or cut off".to_owned();
+    let damaged = || "the etcd snapshot is corrupt or truncated".to_owned();
     let mut pages = &bytes[..];
     if bytes.len() % BLOCK_BYTES == HASH_BYTES {
         let (content, hash) = bytes.split_at(bytes.len() - HASH_BYTES);
         if Sha256::digest(content)[..] != *hash {
-            return Err("it is a snapshot of etcd whose hash is another one: it is damaged".to_owned());
+            return Err("the etcd snapshot is corrupt: its content does not match its hash".to_owned());
         }
         pages = content;
     }
@@ -209,7 +209,7 @@ pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
         Some(())
     };
     pages.page(root).and_then(|root| pages.walk(root, 0, &mut find)).ok_or_else(damaged)?;
-    let keys = keys.ok_or("it is a file of bbolt without the bucket of etcd's keys")?;
+    let keys = keys.ok_or("this bbolt file is not an etcd snapshot: it has no bucket 'key'")?;
     let mut newest: BTreeMap<&[u8], Option<Version<'_>>> = BTreeMap::new();
     let mut take = |_, revision: &[u8], value| {
         let version = version(value)?;

@@ -64,7 +64,7 @@ impl Source {
             let newest = etcd.revision().await?;
             if revision > newest {
                 return Err(Error::invalid(format!(
-                    "--after is {revision}, and the newest revision of etcd is {newest}"
+                    "--after is {revision}, but the latest revision of etcd is {newest}"
                 )));
             }
             return Ok(Self { etcd, revision, pairs: Vec::new(), leased: 0 });
@@ -126,7 +126,7 @@ impl Following<'_> {
                 Err(client::Error::Unavailable { .. }) => continue,
                 came => came?,
             };
-            let hint = |error: Error| error.with(&format!("--follow --after {} goes on", self.applied.get()));
+            let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
             self.apply(came).await.map_err(hint)?;
             self.applied.set(changes.given);
         }
@@ -141,7 +141,8 @@ impl Following<'_> {
                     let applied = self.applied.get();
                     if newest < applied {
                         return Err(Error::invalid(format!(
-                            "etcd is at revision {newest} and was at {applied}: it has another history now; begin anew"
+                            "etcd went back from revision {applied} to {newest}, so its history was replaced; start the \
+                             import again"
                         )));
                     }
                     let is_in_step = applied == newest;

@@ -74,10 +74,9 @@ impl Importer<'_> {
             let key = Key::new([self.prefix, &name[..]].concat());
             let fault = match &key {
                 Err(error) => Some(error.to_string()),
-                Ok(_) if value.len() > BYTES_MAX => Some(format!(
-                    "the value has {} bytes; {BYTES_MAX} are the most that a cluster can allow",
-                    value.len()
-                )),
+                Ok(_) if value.len() > BYTES_MAX => {
+                    Some(format!("the value has {} bytes; a cluster can allow at most {BYTES_MAX}", value.len()))
+                }
                 Ok(_) => None,
             };
             match (key, fault) {
@@ -89,7 +88,7 @@ impl Importer<'_> {
         }
         if !faults.is_empty() {
             let (count, faults) = (faults.len(), shown(&faults));
-            return Err(Error::invalid(format!("{name}: nothing was written; faults ({count}): {faults}")));
+            return Err(Error::invalid(format!("{name}: nothing was written; errors ({count}): {faults}")));
         }
         Ok((all.into_iter().collect(), again))
     }
@@ -121,7 +120,7 @@ impl Importer<'_> {
             }
         }
         if self.existing == Existing::Fail && !conflicts.is_empty() {
-            let why = "--existing skip keeps what is there, replace takes what is in the file";
+            let why = "use --existing skip to keep the existing values, or --existing replace to overwrite them";
             return Err(Error::conflict(format!(
                 "nothing was written; keys with other values ({}): {}; {why}",
                 conflicts.len(),
@@ -141,7 +140,7 @@ impl Importer<'_> {
                 let done = self.write(client, batch, &mut tally).await;
                 done.map_err(|error| {
                     error.with(&format!(
-                        "{} keys were written; the same command goes on",
+                        "{} keys were written; run the same command again to resume",
                         tally.written + tally.replaced
                     ))
                 })?;
@@ -177,7 +176,9 @@ impl Importer<'_> {
                         continue;
                     }
                     (Found::Other(_), Existing::Fail) => {
-                        return Err(Error::conflict(format!("the key '{key}' has got another value meanwhile")));
+                        return Err(Error::conflict(format!(
+                            "another client changed the key '{key}' during the import"
+                        )));
                     }
                 };
                 let (key, target) = (key.as_bytes().clone(), CompareTarget::ModRevision(revision));
@@ -192,7 +193,7 @@ impl Importer<'_> {
                 return Ok(());
             }
         }
-        Err(Error::contended("somebody else changes the same keys all the time"))
+        Err(Error::contended("other clients keep changing the keys that are being imported; stop them and try again"))
     }
 }
 
@@ -205,9 +206,9 @@ async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
     let compare = vec![Compare { key, target: never, op: CompareOperator::Equal }];
     let request = TxnRequest { compare, success: vec![put], failure: Vec::new() };
     let taken = client.txn(&request, WriteOptions::default()).await;
-    taken
-        .map(drop)
-        .map_err(|error| Error::from(error).with("nothing was written; --value-bytes-max of the nodes allows more"))
+    taken.map(drop).map_err(|error| {
+        Error::from(error).with("nothing was written; to allow larger values, raise --value-bytes-max on the nodes")
+    })
 }
 
 /// What is written at once.

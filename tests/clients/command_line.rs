@@ -308,7 +308,7 @@ fn load_has_a_connection_for_each_client_or_does_not_begin() {
     let output = bench("ulimit -n 100");
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(2), &b""[..]), "{said}");
-    assert!(said.contains("--clients is 200") && said.contains("may have 100 files open"), "{said}");
+    assert!(said.contains("--clients is 200") && said.contains("the open file limit is 100;"), "{said}");
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn a_person_is_told_of_variables_that_nothing_reads() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.env_clear().env("QUORATE_ENDPOINT", &server.url).env("QUORATE_TIMEOUTS", "1s").args(["get", "greeting"]);
     let seen = at_terminal(command, "");
-    assert!(seen.contains("QUORATE_TIMEOUTS is no variable of this program") && seen.contains("hello"), "{seen}");
+    assert!(seen.contains("unknown environment variable QUORATE_TIMEOUTS") && seen.contains("hello"), "{seen}");
     // A node tells it in its log. This one ends at once, since it has no list of members.
     let (directory, addresses) = (tempfile::tempdir().unwrap(), [nobody(), nobody()]);
     let [clients, members] = addresses.each_ref().map(|url| url.trim_start_matches("http://"));
@@ -435,5 +435,5 @@ fn variables_are_read_as_they_are_meant() {
     assert_eq!(serve(&messy), "quorate: --rtt is 7s; it must be 1ms to 2s\n");
     let blank = serve(&[("QUORATE_NAME", "\"\""), ("QUORATE_DATADIR", "d"), ("QUORATE_PORT", "tcp://10.0.0.1:7480")]);
     assert!(blank.starts_with("quorate: --name is missing;"), "{blank}");
-    assert!(blank.ends_with("; these variables are no settings: QUORATE_DATADIR\n"), "{blank}");
+    assert!(blank.ends_with("; unknown environment variables: QUORATE_DATADIR\n"), "{blank}");
 }

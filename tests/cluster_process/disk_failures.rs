@@ -15,7 +15,7 @@ async fn ended_by_its_disk(node: &mut Member) {
     let said = node.said();
     let last = said.lines().last().unwrap_or_default();
     assert_eq!(status.code(), Some(4), "{said}");
-    assert!(last.starts_with("quorate: ending after a local failure: "), "{last}");
+    assert!(last.starts_with("quorate: exiting after a local failure: "), "{last}");
     assert!(last.contains("log"), "{last}");
     assert!(!said.contains("panicked"), "{said}");
 }
@@ -114,7 +114,7 @@ async fn a_start_with_too_few_file_handles_is_refused_and_leaves_the_state_as_it
     };
     let before = generations(node);
     let (code, said) = node.refusal().await;
-    assert!(code == Some(2) && said.contains("60 files open"), "{code:?}: {said}");
+    assert!(code == Some(2) && said.contains("the open file limit is 60,"), "{code:?}: {said}");
     assert!(said.contains("nothing was changed") && said.contains("LimitNOFILE="), "{said}");
     node.settings.prelude = None;
     assert_eq!(generations(node), before, "another state was begun");

@@ -388,7 +388,7 @@ async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
     let copied = left.backup(&["copy", &left.url, &copy, "--identity", key, "--recipient", recipient]).unwrap();
     assert_eq!(copied["objects"], 4);
     let (code, refused) = left.backup(&["keys", "check", &copy, "--identity", key]).unwrap_err();
-    assert!(code == Some(1) && refused.contains("3 of 3 objects are not opened"), "{refused}");
+    assert!(code == Some(1) && refused.contains("can't decrypt 3 of 3 objects"), "{refused}");
     let checked = left.backup(&["verify", &copy, "--identity", other.to_str().unwrap()]).unwrap();
     assert_eq!((&checked["level"], &checked["passed"]), (&4.into(), &true.into()), "{checked}");
 
@@ -404,7 +404,7 @@ async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
     bytes[middle] ^= 1;
     fs::write(object.path(), bytes).unwrap();
     let (code, refused) = left.backup(&["verify", &left.url, "--identity", key]).unwrap_err();
-    assert!(code == Some(4) && refused.contains("does not hold what it promises"), "{refused}");
+    assert!(code == Some(4) && refused.contains("the archive failed verification"), "{refused}");
     let node = left.first("damaged");
     let (code, refused) = left.restore(&node, &[]).unwrap_err();
     let name = object.file_name().into_string().unwrap();

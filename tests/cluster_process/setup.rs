@@ -41,7 +41,7 @@ async fn only_who_has_the_setup_secret_makes_the_first_administrator_and_then_it
     assert_eq!(code, Some(0), "{said}");
     assert_eq!([&secret, &root].map(|token| quorate(node, token, "auth user list").0), [Some(1), Some(0)]);
     let (code, _, said) = quorate(node, "", &format!("auth status --token {}", root.trim()));
-    assert!(code == Some(2) && said.contains("list of processes"), "{said}");
+    assert!(code == Some(2) && said.contains("in the process list"), "{said}");
     assert!(!node.said().contains(&secret));
 }
 

@@ -66,5 +66,5 @@ async fn a_command_is_ended_when_its_lock_was_released_by_others() {
     assert_eq!(gone.json::<serde_json::Value>().await.unwrap()["deleted"], json!(1));
     let (code, rest, notes) = end(child, out);
     assert_eq!((code, rest.as_str()), (Some(3), "ended\n"), "{notes}");
-    assert!(notes.contains("the lock is lost: somebody has released it"), "{notes}");
+    assert!(notes.contains("the lock is lost: another client released it"), "{notes}");
 }

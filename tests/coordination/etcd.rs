@@ -73,9 +73,9 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
     let http = Http::new(&node.url);
     let said = tokio::task::spawn_blocking(move || {
         let (mut said, mut line) = (String::new(), String::new());
-        while !line.contains("in step with revision 9") && errors.read_line(&mut line).unwrap() > 0 {
+        while !line.contains("caught up with revision 9") && errors.read_line(&mut line).unwrap() > 0 {
             said.push_str(&line);
-            line = if line.contains("in step with revision 9") { line } else { String::new() };
+            line = if line.contains("caught up with revision 9") { line } else { String::new() };
         }
         said
     });
@@ -93,5 +93,5 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
         (&lines[0]["written"], &lines[1]["followed_to"], &lines[1]["changes"]),
         (&json!(3), &json!(9), &json!(5))
     );
-    assert!(said.contains("keys with leases are left out (1)"), "{said}");
+    assert!(said.contains("keys with leases were skipped (1)"), "{said}");
 }

@@ -105,7 +105,7 @@ async fn of_a_snapshot_that_etcd_has_made_the_newest_values_come_in() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("etcd.db"), zstd::decode_all(ETCD_SNAPSHOT).unwrap()).unwrap();
     let (code, _, said) = ran(&node.url, folder.path(), &["import", "etcd.db", "--prefix", "old/"]).await;
-    assert!(code == Some(0) && said.contains("leases are left out (1)"), "{said}");
+    assert!(code == Some(0) && said.contains("leases were skipped (1)"), "{said}");
     let mut expected: Vec<_> = (0..100).map(|at| (format!("k/{at:03}"), format!("{at}"))).collect();
     expected[1].1 = "anew".to_owned();
     expected.remove(2);

@@ -110,7 +110,7 @@ quorate() {
     serve\ *) service "${@:2}" && ready ;;
     import\ *--follow*)
         (exec quorate "$@") >following 2>&1 &
-        eventually says 'in step' cat following && kill -INT $! && wait $!
+        eventually says 'caught up' cat following && kill -INT $! && wait $!
         ;;
     *) command quorate "$@" ;;
     esac

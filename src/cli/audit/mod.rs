@@ -1,7 +1,6 @@
-//! `audit`: who did what, on all members or in files; and whether that is still what was recorded.
+//! `audit`: searches and verifies the audit logs of all members, or copies of them.
 //!
-//! Guarantees: what is missing because a member did not answer is told, with exit code 3; what was changed, with exit code 4. Leaves out:
-//! recording (`service`).
+//! The exit code is 3 if a member did not answer, and 4 if a log was tampered with.
 
 mod source;
 
@@ -21,10 +20,10 @@ use crate::config::Span;
 /// The most faults that are told of one log.
 const FAULTS_MAX: usize = 20;
 
-/// The audit log: who did what, and whether anybody changed it
+/// Search and verify the audit log
 ///
-/// Each node records orders to the cluster, sign-ins and refusals that it was asked for itself, and with 'serve --audit' what is done
-/// with keys.
+/// Each node records the admin requests, sign-ins and denied requests that it receives. With 'serve --audit' it also
+/// records reads and writes of keys.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate audit search --user ada --since 1day\n  quorate audit verify")]
 pub(super) enum AuditCommand {
@@ -32,43 +31,44 @@ pub(super) enum AuditCommand {
     Verify(Verify),
 }
 
-/// Show who did what, the oldest first
+/// Search the audit log, oldest record first
 ///
-/// As JSON the records as they stand in the log, one a line.
+/// With --output json, the records are printed as they are stored, one per line.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate audit search --key config/db --since 2h\n  \
                         quorate audit search --refused --output json /var/lib/quorate")]
 pub(super) struct Search {
     #[command(flatten)]
     from: From,
-    /// Only what this user asked for
+    /// Only requests by this user
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Only what was done with this key, or with a range that could hold it
+    /// Only requests for this key, or for a range that includes it
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Only requests with this text in their method and path
+    /// Only requests whose method and path contain this text
     #[arg(long, value_name = "TEXT")]
     request: Option<String>,
-    /// Only what was refused for want of rights
+    /// Only requests that failed authentication or authorization (401, 403)
     #[arg(long)]
     refused: bool,
-    /// Only what is not older
+    /// Only records that are at most this old
     #[arg(long, value_name = "DURATION")]
     since: Option<Span>,
 }
 
-/// Check that records were neither changed nor left out
+/// Check that no audit record was changed or removed
 ///
-/// Whoever may write the files could cut off either end, or make all of it anew. Against that keep the last hash that this command shows,
-/// and name it with --holds later; or compare with the copies beside the backups, by their URL.
+/// Anyone who can write the files can truncate the log at either end, or rewrite all of it. To detect that, save the
+/// last hash that this command prints, and pass it to --holds later. Or compare with the copies in a backup repository,
+/// by giving its URL.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate audit verify\n  quorate audit verify /var/lib/quorate\n  \
                         quorate audit verify s3://bucket/prefix --identity key.txt")]
 pub(super) struct Verify {
     #[command(flatten)]
     from: From,
-    /// Hash of a record that must be there, as it was shown before; may be given several times
+    /// Hash of a record that must be in the log, from an earlier run; can be repeated
     #[arg(long, value_name = "HASH")]
     holds: Vec<String>,
 }
@@ -137,7 +137,7 @@ impl Search {
         }
         out.finish()?;
         if unread > 0 {
-            note(&format!("{unread} lines are no records: see 'quorate audit verify'"));
+            note(&format!("{unread} lines are not valid records; run 'quorate audit verify'"));
         }
         missing.map_or(Ok(()), |missing| Err(Failure::unavailable(missing)))
     }
@@ -157,7 +157,7 @@ fn row(record: &Record) -> Vec<String> {
         what = format!("{what} {}", json_text(access).unwrap_or_default());
     }
     if record.left_out > 0 {
-        what = format!("{what} (behind {} that were not recorded)", record.left_out);
+        what = format!("{what} ({} earlier events were not recorded)", record.left_out);
     }
     let client = record.client.map(|client| client.to_string());
     vec![record.time.clone(), record.node.clone(), dash(record.user.clone()), dash(client), dash(answer), what]
@@ -204,12 +204,12 @@ impl Verify {
         out.finish()?;
         let gone = self.holds.iter().zip(&held).find(|(_, held)| !**held).map(|(hash, _)| hash);
         if let Some(fault) = logs.iter().find_map(|found| found.faults.first()) {
-            return Err(Failure::integrity(format!("this is not what was recorded: {fault}")));
+            return Err(Failure::integrity(format!("the audit log was changed: {fault}")));
         }
         match (gone, missing) {
             (_, Some(missing)) => Err(Failure::unavailable(missing)),
             (Some(hash), None) => Err(Failure::integrity(format!(
-                "no record has the hash {hash}: it was cut off or replaced, or so old that it was removed"
+                "no record has the hash {hash}: the log was truncated or replaced, or the record was rotated out"
             ))),
             (None, None) => Ok(()),
         }

@@ -1,7 +1,6 @@
-//! Where audit logs are read: from all members, from files, or from the copies beside backups.
+//! Reads audit logs from the members, from files, or from the copies in a backup repository.
 //!
-//! Guarantees: each log comes whole and in order, line by line; the end of one that is being written may be missing. Leaves out: what its
-//! lines say.
+//! Each log is read in order, line by line. The last line of a log that is being written may be missing.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -26,7 +25,7 @@ const OBJECT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// What is read instead of all members.
 #[derive(Debug, clap::Args)]
 pub(super) struct From {
-    /// Directories of nodes, files, or URLs of repositories with backups [default: all members are asked]
+    /// Data directories, log files, or URLs of backup repositories [default: ask all members]
     #[arg(value_name = "FROM")]
     from: Vec<String>,
     #[command(flatten)]
@@ -145,7 +144,7 @@ fn files(from: &Path, keys: &Identities, each: Each<'_>) -> Result<(), Failure> 
             }
         }
         if logs.is_empty() {
-            return Err(unreadable(folder, &"there is no audit log in it"));
+            return Err(unreadable(folder, &"this directory has no audit log"));
         }
     } else {
         logs.insert(String::new(), vec![from.to_owned()]);
@@ -186,14 +185,14 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
         let client = match nodes.remove(&member.id) {
             Some(client) => client,
             None if member.client_url.is_empty() => {
-                silent.push(format!("{} has told no URL", member.name));
+                silent.push(format!("{} has not advertised a client URL", member.name));
                 continue;
             }
             None => global.client_once(&member.client_url)?,
         };
         if let Err(error) = member_log(&client, &member.name, each).await {
             if error.code() == Some(Code::NotFound) {
-                silent.push(format!("{} runs a version that records nothing", member.name));
+                silent.push(format!("{} runs a version without an audit log", member.name));
                 continue;
             }
             match Failure::from(error) {
@@ -204,7 +203,7 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
             }
         }
     }
-    let told = || format!("what these members have recorded is missing: {}", silent.join("; "));
+    let told = || format!("the audit records of these members are missing: {}", silent.join("; "));
     Ok((!silent.is_empty()).then(told))
 }
 

@@ -1,7 +1,6 @@
-//! What the checks of an archive have in common: where it is, how often, with what, and what is kept of them.
+//! The options that `backup verify` and `backup drill` share, repetition with `--every`, and storing their reports.
 //!
-//! Guarantees: a check that is done again and again goes on behind one that failed; a proof that can't be kept is told, and
-//! fails nothing. Leaves out: the checks (`verify`, `drill`).
+//! A repeated check continues after a failure. A report that can't be stored causes a warning, not a failure.
 
 use std::path::PathBuf;
 
@@ -18,7 +17,7 @@ use crate::types::ClusterId;
 /// What every check is told.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
-    /// The repository: s3://, az://, gs://, file:///
+    /// Repository URL: s3://, az://, gs:// or file:///
     #[arg(value_name = "URL")]
     repository: String,
     #[command(flatten)]
@@ -27,13 +26,13 @@ pub(super) struct CheckArgs {
     pub(super) keys: KeyArgs,
     #[command(flatten)]
     store: StoreArgs,
-    /// Folder to work in; the system's temporary directory if not given
+    /// Directory for temporary files [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
-    /// Do it again and again, this long after the last; a failure is told and does not end it
+    /// Repeat with this pause between runs; a failed run is reported and does not stop the command
     #[arg(long, value_name = "DURATION")]
     every: Option<Span>,
-    /// Leave no proof in the repository
+    /// Do not store a verification report in the repository
     #[arg(long)]
     no_proof: bool,
     /// What may be read, in bytes a second.
@@ -46,7 +45,7 @@ impl CheckArgs {
     pub(super) async fn run(&self, once: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
         let Some(Span(pause)) = self.every else { return interruptible(once()).await };
         if pause.is_zero() {
-            return Err(Failure::usage("--every is 0s; it must be longer"));
+            return Err(Failure::usage("--every is 0s; it must be greater than zero"));
         }
         let again_and_again = async {
             loop {
@@ -83,7 +82,7 @@ impl CheckArgs {
             return;
         }
         if let Err(error) = proof::write(repository, cluster, proof).await {
-            failure::note(&format!("the proof could not be kept: {error}"));
+            failure::note(&format!("can't store the verification report: {error}"));
         }
     }
 }

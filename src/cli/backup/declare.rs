@@ -1,7 +1,7 @@
-//! `backup add`, `set` and `remove`: places for backups that the cluster keeps, beside those in the nodes' configuration.
+//! `backup add`, `set` and `remove`: backup targets that are stored in the cluster, in addition to those in
+//! configuration files.
 //!
-//! Guarantees: a secret that is given by mistake is refused before it is kept anywhere; `--dry-run` changes nothing in the
-//! cluster. Leaves out: what each setting means (docs/backups.md), and archives themselves.
+//! A secret that is given by mistake is rejected before it is stored. `--dry-run` changes nothing in the cluster.
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts write [[backup]] as it stands in a file")]
 
@@ -19,44 +19,48 @@ const TEXTS: [&str; 2] = ["options", "credentials_env"];
 /// Settings that are lists.
 const LISTS: [&str; 2] = ["data", "recipients"];
 
-/// Have the cluster archive to a place, without a restart
+/// Add a backup target, without a restart
 ///
-/// The same as a [[backup]] block in the configuration of every node, kept by the cluster itself. The node that is asked tries
-/// the store first. Credentials are not given but referred to: each node has them in its environment (AWS_…), in the file that
-/// credentials_file names, in variables that credentials_env.NAME=VARIABLE names, or by an instance role. A
-/// reference, a role and another host are taken only where every node's own configuration allows the very same setting, such as
+/// This has the same effect as a [[backup]] block in every node's configuration, but is stored in the cluster. The node
+/// that receives the request tests the object store first.
+///
+/// Credentials are never stored in the cluster. Each node gets them from its environment (AWS_…), from an instance
+/// role, from the file in credentials_file, or from the variables in credentials_env.NAME=VARIABLE. A reference to a
+/// file, a variable, a role or another host must be allowed in every node's configuration, for example
 /// backup_declare_allow = ["credentials_file=/etc/quorate/key.json"].
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate backup add main s3://bucket/prefix --recipient age1… options.aws_region=eu-central-1 full='0 3 * * *'\n  \
     quorate backup add usb file:///mnt/usb/quorate keep.window=30d --dry-run")]
 pub(in crate::cli) struct Add {
-    /// Name of the place
+    /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
-    /// The repository: s3://, az://, gs://, file:///; an empty place becomes one
+    /// Repository URL: s3://, az://, gs:// or file:///; an empty location is initialized
     #[arg(value_name = "URL")]
     url: String,
-    /// Further settings, as in a [[backup]] block; keep.window=7d and options.aws_region=… for what stands in a table
+    /// More settings, as in a [[backup]] block; use dots for tables: keep.window=7d, options.aws_region=…
     #[arg(value_name = "SETTING=VALUE")]
     settings: Vec<String>,
-    /// Encrypt to this public key (age1…); may be given several times
+    /// Encrypt to this public key (age1…); can be repeated
     #[arg(long, value_name = "KEY")]
     recipient: Vec<String>,
     #[command(flatten)]
     how: How,
 }
 
-/// Change a place that was added, or go on archiving there after a restore
+/// Update a backup target, or resume archiving to it after a restore
 ///
-/// What is given replaces what is there; SETTING= brings the default back. In a cluster that was restored from a backup no node
-/// archives to the places of the old one; this, also without any setting, has them do so, in a folder of the new cluster.
+/// Each setting that is given replaces the current value. SETTING= restores the default.
+///
+/// A restored cluster does not archive to the targets of the original cluster. This command, even without settings,
+/// resumes archiving, in a separate folder for the new cluster.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  quorate backup set main full='0 4 * * *' bandwidth=20MiB/s\n  quorate backup set main"
 )]
 pub(in crate::cli) struct Set {
-    /// Name of the place
+    /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
     /// Settings, as in a [[backup]] block
@@ -66,14 +70,14 @@ pub(in crate::cli) struct Set {
     how: How,
 }
 
-/// Have the cluster forget a place that was added; what is archived there stays
+/// Remove a backup target that was added with 'backup add'; its archive is kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup remove main")]
 pub(in crate::cli) struct Remove {
-    /// Name of the place
+    /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
-    /// Also where a member does not answer
+    /// Proceed even if a member does not answer
     #[arg(long)]
     force: bool,
 }
@@ -81,10 +85,10 @@ pub(in crate::cli) struct Remove {
 /// How a change is made.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct How {
-    /// Only try the store, and tell
+    /// Test the object store, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Also where the store can't be used at present, or a member does not answer
+    /// Proceed even if the object store is unusable, or a member does not answer
     #[arg(long)]
     force: bool,
 }
@@ -167,11 +171,11 @@ fn value(path: &str, text: &str) -> Value {
 /// What was found of a store.
 fn found(store: &StoreInfo) -> String {
     if store.made {
-        "the store can be used; it was empty, and is a repository now".to_owned()
+        "the object store is usable; it was empty, and is now a repository".to_owned()
     } else if store.clusters.is_empty() {
-        "the store can be used".to_owned()
+        "the object store is usable".to_owned()
     } else {
-        format!("the store can be used; it has archives of: {}", store.clusters.join(", "))
+        format!("the object store is usable; it has archives of: {}", store.clusters.join(", "))
     }
 }
 
@@ -189,8 +193,8 @@ fn tell(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
             }
             out.line(&match (changed.dry_run, changed.declared.is_some()) {
                 (true, _) => format!("{name} was not changed: this was a dry run"),
-                (false, true) => format!("{name} is declared; 'quorate backup status' tells how it stands"),
-                (false, false) => format!("{name} is forgotten; what is archived there stays"),
+                (false, true) => format!("the backup target {name} is saved; see 'quorate backup status'"),
+                (false, false) => format!("removed the backup target {name}; its archive is kept"),
             })?;
         }
     }

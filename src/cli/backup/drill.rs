@@ -1,9 +1,8 @@
-//! `backup drill`: a restore in earnest, of a point drawn by chance, into a folder that is thrown away.
+//! `backup drill`: a test restore of a random point in an archive.
 //!
-//! What was restored is started as a cluster of its own, on loopback, and asked over HTTP like any other: its state hash, how
-//! many keys there are, some of them one by one, and a write. Guarantees: nothing of the archive is changed but that the
-//! proof is added; the cluster that is started has an id of its own and no address of any member, so it disturbs nobody;
-//! the folder is gone at the end, whatever the end. Leaves out: reading every object of the archive (`backup verify`).
+//! The restored data is started as a one-node cluster on loopback. The drill checks its state hash, its key count, a
+//! sample of keys and one write. That cluster has its own id and no member's address, so it can't disturb the original.
+//! The archive only gains a report, and the temporary directory is always removed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -59,19 +58,21 @@ const AUTHOR: &str = "quorate backup drill";
 /// The node's name, in a cluster of its own.
 const NAME: &str = "drill";
 
-/// Restore a point drawn by chance into a folder that is thrown away, start it, read from it
+/// Test a restore: restore a random point in a temporary directory, start it and read from it
 ///
-/// What a disaster would need, done now: fetch, decrypt, load, replay, compare the state hash, serve. How long each took is
-/// shown, and kept in the repository as a proof, from which the nodes tell how long ago that was.
+/// The drill runs every step of a real recovery: download, decrypt, load, replay, compare the state hash, serve. It
+/// prints the time of each step. It also stores a report in the repository, from which the nodes learn when the last
+/// drill ran.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example, on a machine that is no member, every week:\n  \
-    quorate backup drill s3://bucket/prefix --identity key.txt --every 7d")]
+#[command(after_help = "Example, weekly, on a machine that is not a member:\n  \
+ quorate backup drill s3://bucket/prefix --identity key.txt --every 7d")]
 pub(in crate::cli) struct Drill {
     #[command(flatten)]
     check: CheckArgs,
     #[command(flatten)]
     point: PointArgs,
-    /// The node that has started this, and says more on standard input; it gets all the room and all the time that it wants
+    /// The node that started this drill and sends further options on standard input; the drill yields disk, memory and
+    /// CPU to it
     #[arg(long, value_name = "NAME", hide = true)]
     by_node: Option<String>,
 }
@@ -142,7 +143,7 @@ impl Drill {
         let memory = if by_node { BuildMemory::SPARING } else { BuildMemory::AMPLE };
         let data_dir = folder.path().join("data");
         let Restorable::Empty(emptied) = Emptied::open(&data_dir).map_err(Failure::of_recovery)? else {
-            return Err(Failure::usage("the folder to work in is in use"));
+            return Err(Failure::usage("the temporary directory is in use"));
         };
         let begun = clock::now();
         let staged = fetch(repository, plan, identities, &emptied.stage()).await?;
@@ -154,7 +155,7 @@ impl Drill {
         let built_at = clock::now();
         let server = Server::open(config(data_dir, member, by_node)).await;
         let server =
-            server.map_err(|error| Failure::unavailable(format!("what was restored can't be started: {error}")))?;
+            server.map_err(|error| Failure::unavailable(format!("the restored cluster can't be started: {error}")))?;
         let asked = ask(&server, &restored).await;
         server.stop().await;
         let (served_at, read_keys) = asked?;
@@ -231,27 +232,28 @@ async fn sign_in(server: &Server) -> Result<String, String> {
     let user = UserChange::SetUser { name: NAME.to_owned(), roles, password: None };
     for change in [user, UserChange::AddToken { id: new.id, token: new.token }] {
         let changed = server.node().change_users(change, clock::now() + REQUEST_TIMEOUT).await;
-        changed.map_err(|error| format!("can't be asked: {error}"))?;
+        changed.map_err(|error| format!("rejects a temporary user: {error}"))?;
     }
     Ok(new.text)
 }
 
 /// The failure for a restored cluster that serves something else than was restored.
 fn wrong(what: &str) -> Failure {
-    Failure::integrity(format!("what was restored {what}"))
+    Failure::integrity(format!("the restored cluster {what}"))
 }
 
 /// Starts the node and asks it; tells when it served, and how many keys were read one by one.
 async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), Failure> {
     // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
-    let here =
-        |what: String| Failure::unavailable(format!("what was restored {what}; that may be due to this machine"));
+    let here = |what: String| {
+        Failure::unavailable(format!("the restored cluster {what}; the cause may be this machine, not the archive"))
+    };
     server.start().await.map_err(|error| here(format!("can't be started: {error}")))?;
     check_hash(&server.node().status(), &restored.made)?;
     let deadline = clock::now() + SERVE_TIMEOUT;
     while let Err(why) = server.node().ready(clock::now() + REQUEST_TIMEOUT).await {
         if clock::now() > deadline {
-            return Err(here(format!("does not serve: {why}")));
+            return Err(here(format!("is not ready: {why}")));
         }
         tokio::time::sleep(SERVE_PAUSE).await;
     }
@@ -275,7 +277,7 @@ fn check_hash(status: &NodeStatus, made: &Recovered) -> Result<(), Failure> {
     let is_unchanged = status.applied_index <= Some(made.position.index.next());
     let expected = format!("{:032x}", made.hash);
     if is_unchanged && status.state_hash != expected {
-        return Err(wrong(&format!("serves a state of hash {}, not {expected}", status.state_hash)));
+        return Err(wrong(&format!("has the state hash {}, not {expected}", status.state_hash)));
     }
     Ok(())
 }
@@ -293,7 +295,7 @@ async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Failure
         let key = Key::new(record.key.clone()).map_err(|error| wrong(&format!("lists an invalid key: {error}")))?;
         let found = client.get(&key, read()).await?.value;
         if found.is_none_or(|found| (found.value, found.mod_revision) != (record.value.clone(), record.mod_revision)) {
-            return Err(wrong(&format!("gives another value of {key} than it lists")));
+            return Err(wrong(&format!("returns different values for {key} in a get and in a listing")));
         }
     }
     Ok(page.items.len())
@@ -304,7 +306,7 @@ async fn check_write(client: &Client, made: &Recovered) -> Result<(), Failure> {
     let probe = Key::new("quorate-drill").expect("it is a valid key");
     match client.put(&probe, Bytes::from_static(b"drill"), WriteOptions::default()).await {
         Ok(written) if written.value.mod_revision <= made.revision.get() => {
-            Err(wrong(&format!("gives revision {} a second time", written.value.mod_revision)))
+            Err(wrong(&format!("reuses revision {}", written.value.mod_revision)))
         }
         Ok(_) => Ok(()),
         // A mirror owns the key, or its quota is full: the original cluster refused such a write as well.

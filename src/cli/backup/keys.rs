@@ -1,7 +1,6 @@
-//! `backup keys`: a key pair for archives, and whether a private key opens what is there.
+//! `backup keys`: generates key pairs for archives, and checks that a private key decrypts one.
 //!
-//! Guarantees: a private key goes into a file that only its owner may read, never to the terminal and never over another
-//! file. Leaves out: where the file is kept then, which is not on a server.
+//! A private key is written only to a new file that only its owner can read, never to the terminal.
 
 use std::path::PathBuf;
 
@@ -17,29 +16,29 @@ use crate::cli::connect::Global;
 use crate::cli::output::Format;
 use crate::cli::{Failure, facts};
 
-/// Keys of encrypted archives
+/// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum KeysCommand {
     Generate(Generate),
     Check(Check),
 }
 
-/// Make a key pair: the private key goes into a file, the public one is shown
+/// Generate a key pair: write the private key to a file, and print the public key
 ///
-/// The public key (age1…) belongs into 'recipients' of the configuration, beside that of a second pair which is kept
-/// elsewhere: without one of the private keys an archive is worth nothing. age-keygen makes the same files.
+/// Add the public key (age1…) to 'recipients' of the backup target. Add the public key of a second pair too, and store
+/// that pair elsewhere: an archive can't be restored without a private key. The files are compatible with age-keygen.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup keys generate key.txt")]
 pub(in crate::cli) struct Generate {
-    /// The file; it must not exist yet
+    /// File for the private key; must not exist yet
     file: PathBuf,
 }
 
-/// Tell whether private keys open an archive: its full backups, and both ends of the log
+/// Check that private keys decrypt an archive's full backups, and its first and last log segments
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup keys check s3://bucket/prefix --identity key.txt")]
 pub(in crate::cli) struct Check {
-    /// The repository: s3://, az://, gs://, file:///
+    /// Repository URL: s3://, az://, gs:// or file:///
     #[arg(value_name = "URL")]
     repository: String,
     #[command(flatten)]
@@ -55,7 +54,7 @@ impl KeysCommand {
         match self {
             Self::Generate(Generate { file }) => {
                 if file.as_os_str() == "-" {
-                    return Err(Failure::usage("a private key is not shown; name the file that it goes into"));
+                    return Err(Failure::usage("a private key is never printed; give a file name"));
                 }
                 let public = Identities::generate_into(&file).map_err(|error| Failure::usage(error.to_string()))?;
                 facts::tell(
@@ -72,7 +71,7 @@ impl Check {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let identities = self.keys.identities()?;
         if identities.is_empty() {
-            return Err(Failure::usage("name the file of a private key with --identity"));
+            return Err(Failure::usage("give a private key file with --identity"));
         }
         let repository = self.store.open(&self.repository)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
@@ -100,7 +99,7 @@ impl Check {
         }
         out.finish()?;
         if shut > 0 {
-            return Err(Failure::refused(format!("{shut} of {} objects are not opened by these keys", found.len())));
+            return Err(Failure::refused(format!("these keys can't decrypt {shut} of {} objects", found.len())));
         }
         Ok(())
     }

@@ -1,8 +1,7 @@
-//! `backup`: how the off-site copies of a cluster stand; looking at an archive, proving that it can be restored, and
-//! keeping it in order.
+//! `backup`: backup targets and their status, and commands that inspect, verify and maintain an archive.
 //!
-//! Guarantees: what works on an archive needs no cluster; what only looks changes nothing. Leaves out: making archives,
-//! which the nodes do, and bringing them back (`restore`).
+//! Commands that take a repository URL need no running cluster. The nodes write the archives, and `restore` reads them
+//! back.
 
 mod check;
 mod declare;
@@ -17,7 +16,7 @@ mod verify;
 use super::Failure;
 use super::connect::Global;
 
-/// Off-site archives: how they stand; look, prove, keep in order
+/// Manage off-site backups: targets, status, verification and retention
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  \
     quorate backup status\n  \
@@ -25,7 +24,7 @@ use super::connect::Global;
     quorate backup run main --wait\n  \
     quorate backup list s3://bucket/prefix\n  \
     quorate backup drill s3://bucket/prefix --identity key.txt\n\n\
-    To bring one back see 'quorate restore --help'.")]
+    For a restore or point-in-time recovery, see 'quorate restore --help'.")]
 pub(super) enum BackupCommand {
     Status(standing::Status),
     Run(standing::Run),

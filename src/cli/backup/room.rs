@@ -1,8 +1,8 @@
-//! Room for a drill: on the disk, and beside a node that serves.
+//! Disk and memory checks for a drill.
 //!
-//! Guarantees: a drill that would not fit is refused before anything is fetched; one that a node has started never takes the
-//! last of a disk that the node's log may share, is not begun where memory is short, is the first to go where it gets short,
-//! and ends with the node. Leaves out: what others write meanwhile, and limits of memory below those of the machine.
+//! A drill that would not fit on the disk is rejected before any download. A drill that a node started leaves a tenth
+//! of the disk free, does not start when memory is low, is the OOM killer's first choice, and exits with the node.
+//! Concurrent writers and cgroup memory limits are not considered.
 
 use std::path::Path;
 
@@ -33,14 +33,16 @@ const OOM_SCORE_ADJ: &str = "1000";
 
 /// Refuses a drill for which the disk has no room.
 pub(super) fn check(folder: &Path, plan: &Plan, by_node: bool) -> Result<(), Failure> {
-    let disk = rustix::fs::statvfs(folder)
-        .map_err(|error| Failure::usage(format!("can't tell how much room {} has: {error}", folder.display())))?;
+    let disk = rustix::fs::statvfs(folder).map_err(|error| {
+        Failure::usage(format!("can't determine the free disk space of {}: {error}", folder.display()))
+    })?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     let spared = if by_node { bytes(disk.f_blocks) / SPARED_PART } else { 0 };
     match enough(plan.plain_bytes(), bytes(disk.f_bavail), spared) {
         Ok(()) => Ok(()),
         Err(lacking) => Err(Failure::unavailable(format!(
-            "the disk of {} has no room for a drill: it lacks {}; make room, or choose another folder with --scratch",
+            "not enough disk space for a drill in {}: {} more is needed; free some space, or choose another directory with \
+             --scratch",
             folder.display(),
             size(lacking)
         ))),
@@ -61,19 +63,20 @@ pub(super) fn give_way(parent: u32) -> Result<(), Failure> {
     #[cfg(target_os = "linux")]
     {
         let end = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
-        end.map_err(|error| Failure::unavailable(format!("can't end with the node that started this: {error}")))?;
+        end.map_err(|error| Failure::unavailable(format!("can't arrange to exit with the parent node: {error}")))?;
         // It may have ended before that was said.
         let now = rustix::process::getppid().map(|now| now.as_raw_nonzero().get().unsigned_abs());
         if now != Some(parent) {
-            return Err(Failure::unavailable("the node that started this has ended"));
+            return Err(Failure::unavailable("the node that started this drill has exited"));
         }
         if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
-            failure::note(&format!("this process can't be made the first to go where memory is short: {error}"));
+            failure::note(&format!("can't raise the OOM score of this process: {error}"));
         }
         let memory = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available(&text));
         if let Some(bytes) = memory.filter(|bytes| *bytes < MEMORY_NEEDED) {
             return Err(Failure::unavailable(format!(
-                "memory is short: {} are left, and a drill beside a node needs {}; it is tried again at its next time",
+                "not enough memory: {} is available, and a drill on a node needs {}; it will run again at its next \
+                 scheduled time",
                 size(bytes),
                 size(MEMORY_NEEDED)
             )));
@@ -108,7 +111,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn a_drill_whose_node_has_ended_before_it_could_say_so_is_not_made() {
         let error = give_way(u32::MAX).unwrap_err();
-        assert!(error.to_string().contains("has ended"), "{error}");
+        assert!(error.to_string().contains("has exited"), "{error}");
     }
 
     #[test]

@@ -1,7 +1,6 @@
-//! `backup list` and `backup show`: what a repository holds, as its manifests tell.
+//! `backup list` and `backup show`: the contents of a repository, according to its manifests.
 //!
-//! Guarantees: reads manifests only, so it needs no key and costs little. Leaves out: whether the objects are there and
-//! whole (`backup verify`).
+//! They read no backup data, so they are cheap and need no key. `backup verify` checks the objects themselves.
 
 use serde_json::{Value, json};
 
@@ -19,22 +18,22 @@ use crate::cli::output::Format;
 use crate::cli::{Failure, Output};
 use crate::types::{ClusterId, Revision, WallTime};
 
-/// Show the clusters that have an archive in a repository
+/// List the clusters that have an archive in a repository
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup list s3://bucket/prefix")]
 pub(in crate::cli) struct List {
-    /// The repository: s3://, az://, gs://, file:///
+    /// Repository URL: s3://, az://, gs:// or file:///
     #[arg(value_name = "URL")]
     repository: String,
     #[command(flatten)]
     store: StoreArgs,
 }
 
-/// Show what can be restored of a cluster: windows, full backups, the log, gaps
+/// Show a cluster's archive: point-in-time recovery windows, full backups, the log and its gaps
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup show s3://bucket/prefix --output json")]
 pub(in crate::cli) struct Show {
-    /// The repository: s3://, az://, gs://, file:///
+    /// Repository URL: s3://, az://, gs:// or file:///
     #[arg(value_name = "URL")]
     repository: String,
     #[command(flatten)]
@@ -181,7 +180,7 @@ fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], proofs: &[
     };
     out.text(&facts::lines(&of(catalogue), plain))?;
     for (first, last) in gaps {
-        out.line(&format!("gap:          entries {first} to {last} were never archived one by one"))?;
+        out.line(&format!("gap:          log entries {first} to {last} were not archived"))?;
     }
     for proof in proofs {
         let passed = if proof.passed { "passed" } else { "FAILED" };

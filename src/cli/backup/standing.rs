@@ -1,7 +1,7 @@
-//! `backup status` and `backup run`: what the cluster says of its off-site copies.
+//! `backup status` and `backup run`: the state of archiving in a running cluster.
 //!
-//! Guarantees: `status` ends with exit code 3 if nobody archives to a place, after all were shown; `run --wait` ends with
-//! success only once the new state is archived. Leaves out: what is in an archive.
+//! `status` shows all targets, then exits with code 3 if one has no archiving node. `run --wait` succeeds only once the
+//! snapshot is archived.
 
 use std::time::Duration;
 
@@ -18,25 +18,25 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// How often it is looked whether the new state is archived.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Show how the off-site copies of the cluster stand
+/// Show the status of each backup target
 ///
-/// How far each archive reaches, what would be lost if all nodes were lost now (RPO), which node archives, when the archive was
-/// verified and drilled last, and why something fails.
+/// It shows the last archived revision, how much would be lost if all nodes failed now (RPO), which node archives, the
+/// last verification and drill, and any errors.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup status")]
 pub(in crate::cli) struct Status {}
 
-/// Archive a full snapshot now, beside the schedule
+/// Archive a full snapshot now, outside the schedule
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup run main --wait")]
 pub(in crate::cli) struct Run {
-    /// Name of the place for backups, as in the configuration of the nodes
+    /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
-    /// End only once it is archived, or after --patience
+    /// Wait until the snapshot is archived, for at most --patience
     #[arg(long)]
     wait: bool,
-    /// How long --wait waits at most
+    /// Timeout for --wait
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = wait)]
     patience: Span,
 }
@@ -48,7 +48,10 @@ impl Status {
         match out.format {
             Format::Json => out.json(&backups)?,
             Format::Text if backups.backups.is_empty() => {
-                out.line("there is no place for backups: 'quorate backup add' declares one, or add a [[backup]] to the configuration of the nodes")?;
+                out.line(
+                    "there are no backup targets; run 'quorate backup add', or add a [[backup]] block to the nodes' \
+                 configuration",
+                )?;
             }
             Format::Text => {
                 let columns = [
@@ -74,7 +77,7 @@ impl Status {
         out.finish()?;
         match backups.backups.iter().find(|backup| backup.active.is_none()) {
             None => Ok(()),
-            Some(backup) => Err(Failure::unavailable(format!("nobody archives to {} at present", backup.name))),
+            Some(backup) => Err(Failure::unavailable(format!("no node is archiving to {}", backup.name))),
         }
     }
 }
@@ -83,13 +86,13 @@ impl Status {
 fn remarks(backup: &BackupInfo) -> Vec<String> {
     let name = &backup.name;
     let mut remarks: Vec<String> = backup.idle.iter().map(|why| format!("{name}: {why}")).collect();
-    let fails = |trouble: &TroubleInfo| format!("{name}: node {} fails: {}", trouble.node, trouble.error);
+    let fails = |trouble: &TroubleInfo| format!("{name}: archiving fails on node {}: {}", trouble.node, trouble.error);
     remarks.extend(backup.troubles.iter().map(fails));
     if let Some(proofs) = &backup.proofs {
         let failed = proofs.failed.iter();
-        remarks.extend(failed.map(|failed| format!("{name}: the archive did not pass a check: {}", failed.finding)));
+        remarks.extend(failed.map(|failed| format!("{name}: the archive failed a check: {}", failed.finding)));
         let drill = proofs.drill_error.iter();
-        remarks.extend(drill.map(|error| format!("{name}: a drill could not be made: {error}")));
+        remarks.extend(drill.map(|error| format!("{name}: a drill could not run: {error}")));
     }
     remarks
 }
@@ -138,7 +141,9 @@ impl Run {
         if !self.wait {
             match out.format {
                 Format::Json => out.json(&taken)?,
-                Format::Text => out.line(&format!("node {} sends a full snapshot to {}", taken.node, taken.name))?,
+                Format::Text => {
+                    out.line(&format!("node {} is uploading a full snapshot to {}", taken.node, taken.name))?
+                }
             }
             return out.finish();
         }
@@ -157,9 +162,7 @@ impl Run {
                 return out.finish();
             }
             if clock::now() >= deadline {
-                return Err(Failure::unavailable(
-                    "the full snapshot is not archived yet; 'quorate backup status' tells how it stands",
-                ));
+                return Err(Failure::unavailable("the full snapshot is not archived yet; see 'quorate backup status'"));
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
         }

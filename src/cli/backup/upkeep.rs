@@ -1,7 +1,7 @@
-//! `backup prune` and `backup copy`: keeping archives in order.
+//! `backup prune` and `backup copy`: maintenance of archives.
 //!
-//! Guarantees: pruning never takes the newest state that can be restored, and a dry run takes nothing; a copy never writes
-//! over anything, and goes on where it was interrupted. Leaves out: what is kept, and how (`backup::retention`).
+//! Pruning never removes the latest restorable state. A copy never overwrites an object, and resumes after an
+//! interruption.
 
 use std::path::PathBuf;
 
@@ -31,45 +31,47 @@ use crate::config::Span;
 const PRUNER: &str = "quorate backup prune";
 const COPIER: &str = "quorate backup copy";
 
-/// Take out of an archive what its retention does not keep
+/// Apply a retention policy to an archive
 ///
-/// First the manifests forget it; it is deleted by a later run, once the grace is over, as are objects that belong to
-/// nothing. Never the newest state that can be restored, nor what is younger than an object lock. Needs the right to delete.
-/// Nodes that have it do the same by themselves, where [backup.keep] in their configuration says what is kept, and remove
-/// superseded manifests in any case.
+/// Expired objects are first taken out of the manifests. A later run deletes them after the grace period, together with
+/// orphaned objects. The latest restorable state is always kept, and so is anything younger than --object-lock. The
+/// command needs permission to delete objects.
+///
+/// Nodes with that permission prune by themselves if the target has a [backup.keep] table. They remove superseded
+/// manifests even without one.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup prune s3://bucket/prefix --window 14d --dry-run")]
 pub(in crate::cli) struct Prune {
-    /// The repository: s3://, az://, gs://, file:///
+    /// Repository URL: s3://, az://, gs:// or file:///
     #[arg(value_name = "URL")]
     repository: String,
-    /// Any point of this time back from now can be restored
+    /// Point-in-time recovery window: keep every point that is at most this old
     #[arg(long, value_name = "DURATION", default_value = "7d")]
     window: Span,
-    /// Full backups that are kept of so many hours
+    /// Number of hourly full backups to keep
     #[arg(long, value_name = "COUNT", default_value_t = 24)]
     hourly: u32,
-    /// Of so many days, in UTC
+    /// Number of daily full backups to keep (days in UTC)
     #[arg(long, value_name = "COUNT", default_value_t = 7)]
     daily: u32,
-    /// Of so many weeks
+    /// Number of weekly full backups to keep
     #[arg(long, value_name = "COUNT", default_value_t = 4)]
     weekly: u32,
-    /// Of so many months
+    /// Number of monthly full backups to keep
     #[arg(long, value_name = "COUNT", default_value_t = 12)]
     monthly: u32,
-    /// Nothing younger is taken away: what the store would refuse
+    /// Object lock period of the store; younger objects are not removed
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     object_lock: Span,
-    /// How long what was taken out, or never belonged to it, stays before it is deleted: 1h at least, and longer than the
-    /// slowest upload of a full backup
+    /// Delay before expired and orphaned objects are deleted: at least 1h, and longer than the slowest upload of a full
+    /// backup
     #[arg(long, value_name = "DURATION", default_value_t = Span(prune::GRACE))]
     grace: Span,
-    /// Also delete what was stored before this archive began: what is left of another one, whose manifests are gone, and can be
-    /// restored if they are put back
+    /// Also delete objects that predate this archive. They belong to an earlier archive whose manifests are lost, and
+    /// which is restorable if the manifests are put back
     #[arg(long)]
     lost: bool,
-    /// Only tell what would happen
+    /// Report what would happen, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -154,7 +156,7 @@ fn tell(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> 
                 out.line(&format!("deleted    {} ({})", object.name, size(object.bytes)))?;
             }
             out.line(&format!(
-                "\n{} objects {would}kept, {} {would}taken out, {} ({}) {would}deleted, {} ({}) wait for the end of their grace",
+                "\n{} objects {would}kept, {} {would}taken out, {} ({}) {would}deleted, {} ({}) in their grace period",
                 pruned.plan.kept.len(),
                 pruned.plan.drops.len(),
                 pruned.deleted.len(),
@@ -164,8 +166,8 @@ fn tell(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> 
             ))?;
             if !pruned.lost.is_empty() {
                 out.line(&format!(
-                    "{} ({}) were stored before this archive began, and stay: what is left of another one, whose manifests are \
-                     gone; --lost removes them",
+                    "{} objects ({}) predate this archive and are kept: they belong to an earlier archive whose manifests \
+                     are lost; --lost removes them",
                     pruned.lost.len(),
                     size(bytes(&pruned.lost)),
                 ))?;
@@ -175,35 +177,35 @@ fn tell(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> 
     out.finish()
 }
 
-/// Copy the archive of a cluster into another repository, byte for byte or for other keys
+/// Copy a cluster's archive to another repository, optionally re-encrypting it
 ///
-/// Into another cloud, another region, a disk. What is there already is not copied again, so running it regularly keeps
-/// the copy up to date. With --recipient everything is decrypted, by --identity, and encrypted anew.
+/// The destination can be another cloud, another region or a disk. Objects that it already has are skipped, so regular
+/// runs keep the copy up to date. With --recipient, every object is decrypted with --identity and encrypted again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup copy s3://bucket/prefix file:///mnt/usb/quorate")]
 pub(in crate::cli) struct Copy {
-    /// The repository to copy from
+    /// Source repository
     #[arg(value_name = "URL")]
     from: String,
-    /// The repository to copy to; an empty place becomes one
+    /// Destination repository; an empty location is initialized
     #[arg(value_name = "URL")]
     to: String,
     #[command(flatten)]
     cluster: ClusterArg,
     #[command(flatten)]
     keys: KeyArgs,
-    /// Encrypt the copy to this public key (age1…); may be given several times
+    /// Encrypt the copy to this public key (age1…); can be repeated
     #[arg(long, value_name = "KEY")]
     recipient: Vec<String>,
     #[command(flatten)]
     store: StoreArgs,
-    /// Setting of the store to copy to, as --store-option for the other
+    /// Like --store-option, for the destination
     #[arg(long, value_name = "NAME=VALUE")]
     to_store_option: Vec<String>,
-    /// File of such settings
+    /// Like --credentials-file, for the destination
     #[arg(long, value_name = "FILE")]
     to_credentials_file: Option<PathBuf>,
-    /// Where an object lies while it is encrypted anew; the system's temporary directory if not given
+    /// Directory for temporary files while re-encrypting [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
 }
@@ -216,7 +218,7 @@ impl Copy {
     async fn copy(self, global: &Global) -> Result<(), Failure> {
         let to = StoreArgs::new(self.to_store_option, self.to_credentials_file);
         if normal(&self.from) == normal(&self.to) && self.store.options()? == to.options()? {
-            return Err(Failure::usage("both URLs mean the same repository; a copy must lie elsewhere"));
+            return Err(Failure::usage("both URLs refer to the same repository; choose another destination"));
         }
         let from = self.store.open(&self.from)?;
         let to = to.open_or_make(&self.to)?;
@@ -258,9 +260,9 @@ fn copy_failure(from: &Repository, to: &Repository, error: &CopyError) -> Failur
         | CopyError::Put(StoreDataError::Store(error))
         | CopyError::Target(ProbeError::Store { source: error, .. }) => archive::store(to, error),
         CopyError::Target(ProbeError::Marker(error)) => archive::marker_failure(to, error),
-        CopyError::Put(StoreDataError::Local(_)) => {
-            Failure::usage(format!("{error}; the folder to work in is --scratch, or else the temporary directory"))
-        }
+        CopyError::Put(StoreDataError::Local(_)) => Failure::usage(format!(
+            "{error}; temporary files go to --scratch, or else to the system's temporary directory"
+        )),
         CopyError::Target(ProbeError::Right { .. } | ProbeError::Replaces { .. }) | CopyError::NoArchive { .. } => {
             Failure::usage(error.to_string())
         }

@@ -1,7 +1,6 @@
-//! `backup verify`: whether an archive holds what it promises, as deep as is asked for.
+//! `backup verify`: checks an archive for missing and corrupt data, at one of four levels.
 //!
-//! Guarantees: nothing of the archive is changed but that the proof is added; damage is exit code 4, after all of it was
-//! told. Leaves out: a start of what was restored (`backup drill`).
+//! The archive only gains a verification report. All findings are printed, and corruption is exit code 4.
 
 use serde_json::{Value, json};
 
@@ -22,11 +21,18 @@ use crate::types::ClusterId;
 /// Who it was, in the proof.
 const AUTHOR: &str = "quorate backup verify";
 
-/// Check an archive: what is there, the chain, the content, and the state that it gives
+/// Check an archive for missing or corrupt data
 ///
-/// Level 1: all objects are there, with their lengths. 2: the chain of manifests is whole, as far back as is
-/// needed, and the log has no gap that it does not know of. 3: everything is fetched, decrypted and decoded. 4: everything is
-/// applied, and the state compared with the hashes that the cluster left. What was found is kept in the repository as a proof.
+/// Level 1 checks that every object exists and has the right size.
+///
+/// Level 2 also checks that the chain of manifests is complete as far back as needed, and that the log has no
+/// unrecorded gap.
+///
+/// Level 3 also downloads, decrypts and decodes every object.
+///
+/// Level 4 also replays the log, and compares the state with the hashes that the cluster recorded.
+///
+/// The result is stored in the repository as a verification report.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate backup verify s3://bucket/prefix --level 2\n  \
@@ -34,7 +40,7 @@ const AUTHOR: &str = "quorate backup verify";
 pub(in crate::cli) struct Verify {
     #[command(flatten)]
     check: CheckArgs,
-    /// How deep, 1 to 4; 4 if nothing is encrypted or a private key is given, otherwise 2
+    /// Verification level, 1 to 4 [default: 4, or 2 for an encrypted archive without --identity]
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u8).range(1..=4))]
     level: Option<u8>,
 }
@@ -63,7 +69,7 @@ impl Verify {
         if report.passed() {
             Ok(())
         } else {
-            Err(Failure::integrity("the archive does not hold what it promises; see above"))
+            Err(Failure::integrity("the archive failed verification; see the findings above"))
         }
     }
 
@@ -140,10 +146,7 @@ fn tell(global: &Global, report: &Report) -> Result<(), Failure> {
             out.text(&facts::lines(&told, Value::to_string))?;
             let waste = report.orphans.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
             if waste > 0 {
-                out.line(&format!(
-                    "\n{} of objects belong to nothing; 'quorate backup prune' removes them",
-                    size(waste)
-                ))?;
+                out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;
             }
             for finding in &report.findings {
                 let severity = if finding.severity == Severity::Damage { "DAMAGE" } else { "note" };

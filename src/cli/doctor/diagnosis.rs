@@ -1,8 +1,7 @@
-//! What follows from distances, disks, clocks and zones.
+//! Computes the estimates and warnings of `doctor` from what the members reported.
 //!
-//! Guarantees: arithmetic on what the members said, nothing is asked here; what rests on something unknown is unknown.
-//! Leaves out: how it was found out, and what a write takes besides the way and the disks (a fraction of a millisecond where
-//! there is no load).
+//! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
+//! and the disks; the rest is a fraction of a millisecond without load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,12 +94,16 @@ pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>
     let versions: BTreeSet<&String> = patients.iter().filter_map(|patient| patient.version.as_ref()).collect();
     if versions.len() > 1 {
         let versions: Vec<&str> = versions.into_iter().map(String::as_str).collect();
-        let text = format!("the members run different versions ({}); bring all to the same", versions.join(", "));
+        let text = format!(
+            "the members run different versions ({}); finish the rolling upgrade or downgrade",
+            versions.join(", ")
+        );
         warnings.push(Warning { code: "versions_differ", text });
     }
     let is_open = |account: &Account| account.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
     if accounts.values().any(is_open) {
-        let text = "whoever reaches the client ports may do everything; see 'quorate auth enable --help'".to_owned();
+        let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
+         --help'".to_owned();
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
     Diagnosis {
@@ -182,14 +185,14 @@ fn majority(voters: usize) -> usize {
 
 fn warn_of_absence(warnings: &mut Vec<Warning>, cluster: &ClusterReply, patients: &[Patient]) {
     if cluster.view == ViewSource::Local {
-        let text = "no leader answers; this is what the node that was asked could find out itself".to_owned();
+        let text = "no leader answers; this is the local view of the node that was asked".to_owned();
         warnings.push(Warning { code: "no_leader", text });
     }
     for (member, patient) in cluster.members.iter().zip(patients).filter(|(_, patient)| !patient.answers) {
         let whom = &patient.name;
         let text = match member.client_url.as_str() {
-            "" => format!("{whom} gives no account of itself: its client URL is not known; add it to --endpoint"),
-            url => format!("{whom} does not answer under {url} from here; what rests on it is not known"),
+            "" => format!("{whom} can't be asked, because its client URL is unknown; add it to --endpoint"),
+            url => format!("{whom} does not answer at {url} from here; values that depend on it are unknown"),
         };
         warnings.push(Warning { code: "no_answer", text });
     }
@@ -204,9 +207,9 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     let (count, needed) = (voters.len(), majority(voters.len()));
     if count > 0 && count.is_multiple_of(2) {
         let text = match count {
-            2 => "2 voters stand the loss of none; have one or three".to_owned(),
+            2 => "2 voters tolerate no failure; use one or three".to_owned(),
             _ => format!(
-                "{count} voters stand the loss of {}, no more than {} would; make one a learner or add one",
+                "{count} voters tolerate the loss of {}, no more than {} voters would; add a voter, or make one a learner",
                 count - needed,
                 count - 1
             ),
@@ -220,10 +223,11 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     for (zone, inside) in zones {
         let warning = if inside >= needed {
             let text =
-                format!("{inside} of {count} voters, a majority, stand in {zone}: without it nothing can be written");
+                format!("{inside} of {count} voters, a majority, are in {zone}: if it fails, the quorum is lost");
             Some(Warning { code: "majority_in_one_zone", text })
         } else if count - inside < needed {
-            let text = format!("without {zone} {} of {count} voters are left, and {needed} are needed", count - inside);
+            let text =
+                format!("if {zone} fails, {} of {count} voters are left, and the quorum is {needed}", count - inside);
             Some(Warning { code: "zone_loses_quorum", text })
         } else {
             None
@@ -250,7 +254,7 @@ fn warn_of_timers(
     if rtt * ELECTION_PER_RTT as f64 > shortest as f64 * RTT_TOLERANCE {
         let advised = humantime::format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
         let text = format!(
-            "the least election timeout of {shortest} ms is below {ELECTION_PER_RTT} round trips of {rtt:.1} ms from {} to {}; \
+            "the minimum election timeout of {shortest} ms is below {ELECTION_PER_RTT} round trips of {rtt:.1} ms from {} to {}; \
              start all nodes with --rtt {advised}",
             from.name, to.name
         );
@@ -267,7 +271,7 @@ fn warn_of_clocks(warnings: &mut Vec<Warning>, patients: &[Patient]) {
     let (Some((fast, (most, one_error))), Some((slow, (least, other_error)))) = (fastest, slowest) else { return };
     let apart = most - least;
     if apart - one_error - other_error > CLOCK_OFFSET_MAX_MS {
-        let text = format!("the clocks of {} and {} are {apart:.0} ms apart; look after NTP", fast.name, slow.name);
+        let text = format!("the clocks of {} and {} are {apart:.0} ms apart; check NTP", fast.name, slow.name);
         warnings.push(Warning { code: "clocks_differ", text });
     }
 }

@@ -1,4 +1,5 @@
-//! The page about settings has what the command line and the file say of them, and what they say of defaults is so.
+//! Generates the table of settings in `docs/configuration.md`, and checks that the documented defaults are the real
+//! ones.
 
 use std::ffi::OsStr;
 use std::path::Path;

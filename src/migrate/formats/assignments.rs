@@ -1,7 +1,6 @@
-//! Files of assignments: `.env` and `.properties`.
+//! Parsing and quoting for `.env` and `.properties` files.
 //!
-//! Guarantees: quotes, escapes, comments and lines that go on are read as shells' and Java's readers do, and nothing is taken from the
-//! environment. Leaves out: which keys can stand there (`write`).
+//! Quotes, escapes, comments and continuation lines follow the rules of shells and of Java. Variables are not expanded.
 
 use super::{Fault, Pair, offset};
 
@@ -29,13 +28,13 @@ pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
         }
         let Some((name, value)) = line.split_once('=') else {
             let behind_name = line.trim_start_matches(|character: char| !character.is_whitespace());
-            faults.push(Fault::at(number, column(whole, behind_name), "there is no '='; it must be like NAME=value"));
+            faults.push(Fault::at(number, column(whole, behind_name), "missing '='; expected NAME=value"));
             continue;
         };
         let (begin, mut last) = (column(whole, value.trim_start()), (whole, number));
         let (name, mut value) = (name.trim(), value.to_owned());
         if name.is_empty() || name.contains(char::is_whitespace) {
-            faults.push(Fault::at(number, column(whole, line), format!("'{name}' is no name")));
+            faults.push(Fault::at(number, column(whole, line), format!("'{name}' is not a valid name")));
             continue;
         }
         let read = loop {
@@ -44,11 +43,12 @@ pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
                 Unquoted::Open => match lines.next() {
                     // A value in quotes goes on.
                     Some(more) => (value, last) = (format!("{value}\n{}", more.0), more),
-                    None => break Err(Fault::at(number, begin, "the quotes around the value never end")),
+                    None => break Err(Fault::at(number, begin, "the quoted value has no closing quote")),
                 },
                 Unquoted::GoesOn(rest) => {
                     let why = format!(
-                        "behind the quotes stands {rest}; the whole value must be in one pair of quotes, with \\\" for one in it"
+                        "unexpected {rest} after the closing quote; put the whole value in one pair of quotes, and write \
+                         \\\" for a quote inside it"
                     );
                     break Err(Fault::at(last.1, last.0.trim_end().chars().count() - rest.chars().count() + 1, why));
                 }
@@ -150,7 +150,7 @@ pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
             Fault::at(number, first + line[begin..at].chars().count(), why)
         };
         match (unescaped(name), unescaped(rest)) {
-            (Ok(name), Ok(_)) if name.is_empty() => faults.push(fault(&line, "there is no name")),
+            (Ok(name), Ok(_)) if name.is_empty() => faults.push(fault(&line, "the name is missing")),
             (Ok(name), Ok(value)) => pairs.push(Pair { key: name.into(), value: value.into(), line: number }),
             (Err((slice, why)), _) | (_, Err((slice, why))) => faults.push(fault(slice, &why)),
         }
@@ -165,7 +165,7 @@ fn unescaped(text: &str) -> Result<String, (&str, String)> {
     let (mut characters, mut rest) = (text.chars(), text);
     // Characters beyond the first plane are two escapes, one behind the other.
     let settle = |units: &mut Vec<u16>, read: &mut String| {
-        let text = String::from_utf16(units).map_err(|_| "a \\u escape is half of a character".to_owned())?;
+        let text = String::from_utf16(units).map_err(|_| "a \\u escape is an unpaired surrogate".to_owned())?;
         read.push_str(&text);
         units.clear();
         Ok::<_, String>(())
@@ -175,8 +175,9 @@ fn unescaped(text: &str) -> Result<String, (&str, String)> {
         if escaped == Some('u') {
             let digits: String = characters.by_ref().take(4).collect();
             let unit = u16::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 4 && !digits.starts_with('+'));
-            units
-                .push(unit.ok_or_else(|| (rest, format!("\\u{digits} is no character: four hexadecimal digits are")))?);
+            units.push(unit.ok_or_else(|| {
+                (rest, format!("\\u{digits} is not a valid escape; expected four hexadecimal digits"))
+            })?);
             continue;
         }
         settle(&mut units, &mut read).map_err(|why| (rest, why))?;

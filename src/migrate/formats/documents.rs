@@ -1,7 +1,6 @@
-//! Files that are one document of JSON: what Kubernetes and Consul write.
+//! Parsing for the formats that are one JSON document: Kubernetes manifests and Consul exports.
 //!
-//! Guarantees: where it is JSON, each entry that is wrong is told with line and column, in the order of the file. Leaves out: lists of
-//! lines (`read`).
+//! In valid JSON, every invalid entry is reported with its line and column, in file order.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +29,7 @@ pub(super) fn read_manifest(text: &str) -> Read {
 
 pub(super) fn read_consul(text: &str) -> Read {
     whole(text, |document, root| {
-        for entry in document.parse::<Vec<&RawValue>>(root, "it is no list, as 'consul kv export' writes it")? {
+        for entry in document.parse::<Vec<&RawValue>>(root, "expected a JSON array, as 'consul kv export' writes it")? {
             document.consul_entry(entry);
         }
         Some(())
@@ -73,19 +72,19 @@ impl<'a> Document<'a> {
     }
 
     fn pair(&mut self, key: String, raw: &'a RawValue, is_base64: bool) -> Option<()> {
-        let text: String = self.parse(raw, format_args!("the value of '{key}' is no text; it must stand in quotes"))?;
+        let text: String = self.parse(raw, format_args!("the value of '{key}' is not a string; put it in quotes"))?;
         let value = if is_base64 { STANDARD.decode(text) } else { Ok(text.into_bytes()) };
         match value {
             Ok(value) => self.pairs.push(Pair { key: key.into(), value: value.into(), line: 0 }),
-            Err(error) => return self.fault(raw, format!("the value of '{key}' is no base64: {error}")),
+            Err(error) => return self.fault(raw, format!("the value of '{key}' is not valid base64: {error}")),
         }
         Some(())
     }
 
     fn manifests(&mut self, root: &'a RawValue) -> Option<()> {
-        let object: Object<'a> = self.parse(root, "it is no object, as 'kubectl get -o json' writes it")?;
+        let object: Object<'a> = self.parse(root, "expected a JSON object, as 'kubectl get -o json' writes it")?;
         let Some(items) = given(&object, "items") else { return self.manifest(root, "") };
-        let items: Vec<&RawValue> = self.parse(items, "items is no list")?;
+        let items: Vec<&RawValue> = self.parse(items, "items is not an array")?;
         let namespaces: Vec<String> =
             items.iter().map(|item| metadata(item, "namespace").unwrap_or_default()).collect();
         let is_one = namespaces.windows(2).all(|pair| pair[0] == pair[1]);
@@ -100,18 +99,18 @@ impl<'a> Document<'a> {
     }
 
     fn manifest(&mut self, raw: &'a RawValue, folder: &str) -> Option<()> {
-        let object: Object<'a> = self.parse(raw, "an item is no object")?;
+        let object: Object<'a> = self.parse(raw, "an item is not an object")?;
         let kind = given(&object, "kind");
         let is_secret = match kind.map_or("missing", |kind| kind.get().trim_matches('"')) {
             "ConfigMap" => false,
             "Secret" => true,
             other => {
-                let why = format!("its kind is {other}; it must be ConfigMap, Secret or a list of them");
+                let why = format!("kind is {other}; expected ConfigMap, Secret or a list of them");
                 return self.fault(kind.unwrap_or(raw), why);
             }
         };
         for (field, is_base64) in [("data", is_secret), ("stringData", false), ("binaryData", true)] {
-            let why = format!("{field} is no object; it must be like {{\"name\": \"value\"}}");
+            let why = format!("{field} is not an object; expected {{\"name\": \"value\"}}");
             let entries: Option<Object<'a>> = given(&object, field).and_then(|raw| self.parse(raw, why));
             for (name, value) in entries.unwrap_or_default() {
                 self.pair(format!("{folder}{name}"), value, is_base64);
@@ -121,11 +120,11 @@ impl<'a> Document<'a> {
     }
 
     fn consul_entry(&mut self, raw: &'a RawValue) -> Option<()> {
-        let entry: Object<'a> = self.parse(raw, "an entry is no object")?;
+        let entry: Object<'a> = self.parse(raw, "an entry is not an object")?;
         // The HTTP API begins them with capitals.
         let field = |name: &str, of_api: &str| given(&entry, name).or_else(|| given(&entry, of_api));
         let key = field("key", "Key").or_else(|| self.fault(raw, "an entry has no key"))?;
-        let key: String = self.parse(key, "the key is no text; it must stand in quotes")?;
+        let key: String = self.parse(key, "the key is not a string; put it in quotes")?;
         if let Some(value) = field("value", "Value") {
             return self.pair(key, value, true);
         }

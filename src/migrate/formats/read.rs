@@ -1,6 +1,6 @@
-//! Reading files of keys and values.
+//! Format detection, and parsing for every file format.
 //!
-//! Guarantees: every fault is found, each with its place, before anything is made of the rest. Leaves out: what the cluster takes.
+//! Parsing continues after an error, so that all errors are reported, each with its position.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -57,11 +57,12 @@ struct Line {
 fn either(name: &str, plain: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     match (plain, base64) {
         (Some(text), None) => Ok(text.into()),
-        (None, Some(text)) => {
-            STANDARD.decode(&text).map(Bytes::from).map_err(|error| format!("{name}_base64 is no base64: {error}"))
-        }
-        (None, None) => Err(format!("there is no {name}")),
-        (Some(_), Some(_)) => Err(format!("both {name} and {name}_base64 are there; one of them must be")),
+        (None, Some(text)) => STANDARD
+            .decode(&text)
+            .map(Bytes::from)
+            .map_err(|error| format!("{name}_base64 is not valid base64: {error}")),
+        (None, None) => Err(format!("{name} is missing")),
+        (Some(_), Some(_)) => Err(format!("both {name} and {name}_base64 are present; give only one")),
     }
 }
 
@@ -126,8 +127,10 @@ fn read_table(text: &str) -> Read {
             continue;
         }
         if row.iter().skip(width).any(|cell| !cell.is_empty()) {
-            let why =
-                format!("there are {} cells; {width} must be: a value with a separator in it needs quotes", row.len());
+            let why = format!(
+                "the row has {} cells, expected {width}; put a value that contains the separator in quotes",
+                row.len()
+            );
             faults.push(Fault::at(line, width + 1, why));
             continue;
         }
@@ -140,18 +143,14 @@ fn read_table(text: &str) -> Read {
                     STANDARD
                         .decode(text)
                         .map(Bytes::from)
-                        .map_err(|error| fault(of, format!("it is no base64: {error}")))
+                        .map_err(|error| fault(of, format!("invalid base64: {error}")))
                 };
                 decode(0, key).and_then(|key| Ok((key, decode(1, value)?)))
             }
             (Some(_), Some(_), other) => {
-                Err(fault(2, format!("the encoding '{other}' is unknown; it must be base64 or nothing")))
+                Err(fault(2, format!("unknown encoding '{other}'; it must be base64 or empty")))
             }
-            _ => Err(Fault::at(
-                line,
-                row.len() + 1,
-                "there are no two columns; the first must be the key, the second the value",
-            )),
+            _ => Err(Fault::at(line, row.len() + 1, "expected two columns: the key, then the value")),
         };
         match pair {
             Ok((key, value)) => pairs.push(Pair { key, value, line }),

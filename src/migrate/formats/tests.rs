@@ -1,4 +1,4 @@
-//! Every form there and back, and files as people really save them.
+//! Round trips through every format, and files as real tools write them.
 
 use std::collections::BTreeMap;
 
@@ -89,8 +89,8 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
     assert_eq!(
         faults(Form::Env, "A=1\nnonsense\nB='x"),
         [
-            "line 2: column 9: there is no '='; it must be like NAME=value",
-            "line 3: column 3: the quotes around the value never end"
+            "line 2: column 9: missing '='; expected NAME=value",
+            "line 3: column 3: the quoted value has no closing quote"
         ]
     );
     assert_eq!(
@@ -101,7 +101,7 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
         ["", "x", "1  \n2"]
     );
     for pieces in ["A='it'\\''s'", "A='it\\'s'", "A=\"b\"c"] {
-        assert!(faults(Form::Env, pieces)[0].contains(": behind the quotes stands "), "{pieces}");
+        assert!(faults(Form::Env, pieces)[0].contains(" after the closing quote; "), "{pieces}");
     }
 }
 
@@ -137,8 +137,10 @@ fn a_table_is_read_whatever_spreadsheet_has_saved_it() {
         pairs(Form::Csv, "db,postgres://h;x\n,\n\"a;b;c\",1\n"),
         [("db", "postgres://h;x"), ("a;b;c", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()))
     );
-    assert!(faults(Form::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: there are 3 cells; 2 must be"));
-    assert!(faults(Form::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: there are no two columns"));
+    assert!(
+        faults(Form::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: the row has 3 cells, expected 2")
+    );
+    assert!(faults(Form::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: expected two columns"));
 }
 
 #[test]
@@ -167,7 +169,7 @@ fn lines_that_are_broken_are_all_told_with_line_and_column() {
     assert_eq!(read(Form::Jsonl, text).0.len(), 2);
     assert_eq!(
         faults(Form::Jsonl, text),
-        ["line 2: column 10: EOF while parsing an object", "line 4: column 1: there is no value"]
+        ["line 2: column 10: EOF while parsing an object", "line 4: column 1: value is missing"]
     );
 }
 

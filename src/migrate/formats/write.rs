@@ -1,7 +1,6 @@
-//! Writing files of keys and values.
+//! Writes keys and values in every file format.
 //!
-//! Guarantees: what can't stand in a form is told, and everything else is written so that it comes back the same. Leaves out: which
-//! keys are asked for (`export`).
+//! A pair that the format can't hold is reported. Every other pair is read back unchanged.
 
 use std::io::{self, Write};
 
@@ -37,7 +36,7 @@ impl From<io::Error> for Unwritten {
 }
 
 fn text<'a>(key: &[u8], what: &str, bytes: &'a [u8]) -> Result<&'a str, Unwritten> {
-    let why = || format!("its {what} is no text; --format jsonl holds any bytes");
+    let why = || format!("its {what} is not valid UTF-8; --format jsonl holds any bytes");
     std::str::from_utf8(bytes).map_err(|_| Unwritten::LeftOut(Fault::of_key(key, why())))
 }
 
@@ -80,7 +79,7 @@ impl<W: Write> Writer<W> {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
                 if !is_variable(name) {
                     return left_out(
-                        "it is no name of a variable: letters, digits and '_' are; --prefix takes off what stands before it",
+                        "a variable name can have only letters, digits and '_'; use --prefix to remove the key's prefix",
                     );
                 }
                 writeln!(self.out, "{name}={}", quoted_for_env(value))?;
@@ -88,7 +87,7 @@ impl<W: Write> Writer<W> {
             Form::Properties => {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
                 if name.is_empty() {
-                    return left_out("nothing is left of its name; --prefix has taken it off");
+                    return left_out("the name is empty after --prefix is removed");
                 }
                 writeln!(self.out, "{}={}", escaped_for_properties(name, true), escaped_for_properties(value, false))?;
             }
@@ -96,7 +95,8 @@ impl<W: Write> Writer<W> {
                 let name = text(key, "name", key)?.to_owned();
                 if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) || name.is_empty() {
                     return left_out(
-                        "a ConfigMap has names of letters, digits, '-', '_' and '.' alone; --prefix takes off what stands before it",
+                        "a ConfigMap key can have only letters, digits, '-', '_' and '.'; use --prefix to remove the key's \
+                         prefix",
                     );
                 }
                 match std::str::from_utf8(value) {

@@ -1,4 +1,4 @@
-//! The arithmetic and each warning, on groups that are written down as a table of round-trip times.
+//! Tests of the estimates and of each warning, on clusters that are described by a table of round-trip times.
 
 use serde_json::json;
 
@@ -87,7 +87,7 @@ fn what_rests_on_a_member_that_is_silent_is_not_known() {
     assert_eq!(diagnosis.rtt_ms[2], [None; 5]);
     assert_eq!(
         text(&diagnosis, "no_answer"),
-        "b1 does not answer under http://b1:7480 from here; what rests on it is not known"
+        "b1 does not answer at http://b1:7480 from here; values that depend on it are unknown"
     );
     for id in [2, 4] {
         accounts.remove(&id);
@@ -142,7 +142,7 @@ fn clocks_and_versions_that_differ_are_told() {
     accounts.get_mut(&3).unwrap().status.version = "0.2.0".into();
     let diagnosis = diagnose(&cluster, &accounts);
     assert_eq!(codes(&diagnosis), ["clocks_differ", "versions_differ"]);
-    assert_eq!(text(&diagnosis, "clocks_differ"), "the clocks of n2 and n1 are 513 ms apart; look after NTP");
+    assert_eq!(text(&diagnosis, "clocks_differ"), "the clocks of n2 and n1 are 513 ms apart; check NTP");
 }
 
 #[test]
@@ -152,5 +152,5 @@ fn a_cluster_is_told_as_open_if_one_member_is() {
     let alarm = r#"{"name": "open_access", "subject": "clients", "node": "n2", "node_id": 2, "since_unix_ms": 0,
         "detail": "", "action": ""}"#;
     accounts.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
-    assert!(text(&diagnose(&cluster, &accounts), "open_access").contains("may do everything"));
+    assert!(text(&diagnose(&cluster, &accounts), "open_access").contains("can do everything"));
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::Failure;
 use super::connect::Global;
+use super::encryption_key::EncryptionArg;
 use super::output::Format;
 use super::run_server::signal;
-use super::unlocking::EncryptionArg;
 use crate::clock;
 use crate::config::{Name, Span, wait};
 use crate::node::admin_recovery::{LIFETIME_MAX, RecoveryError, Request, RequestFiles};

@@ -209,7 +209,7 @@ impl FromStr for RightArgument {
 }
 
 /// Prints a new token.
-fn tell(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
+fn print(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(new)?,
@@ -219,7 +219,7 @@ fn tell(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
 }
 
 /// Says how something stands, or what was done.
-fn say(global: &Global, value: &impl serde::Serialize, text: &str) -> Result<(), Failure> {
+fn print_result(global: &Global, value: &impl serde::Serialize, text: &str) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(value)?,
@@ -261,15 +261,17 @@ impl AuthCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Status(Status {}) => {
-                let told = global.client()?.auth().await?.value;
-                let text = match &told.user {
-                    _ if !told.enabled => "authentication is disabled; enable it with 'quorate auth enable'".to_owned(),
+                let reply = global.client()?.auth().await?.value;
+                let text = match &reply.user {
+                    _ if !reply.enabled => {
+                        "authentication is disabled; enable it with 'quorate auth enable'".to_owned()
+                    }
                     Some(user) => {
-                        format!("authentication is enabled; you are {user}, with the roles {}", list(&told.roles))
+                        format!("authentication is enabled; you are {user}, with the roles {}", list(&reply.roles))
                     }
                     None => "authentication is enabled".to_owned(),
                 };
-                say(global, &told, &text)
+                print_result(global, &reply, &text)
             }
             Self::Enable(Enable { user }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());
@@ -289,18 +291,18 @@ impl AuthCommand {
                 if global.endpoint.iter().any(|endpoint| endpoint.starts_with("http:")) {
                     note("without TLS, tokens are sent in plaintext: see docs/security.md");
                 }
-                tell(global, &new)
+                print(global, &new)
             }
             Self::Disable(Disable {}) => {
-                let told = global.client()?.disable_auth().await?.value;
-                say(global, &told, "authentication is disabled")
+                let reply = global.client()?.disable_auth().await?.value;
+                print_result(global, &reply, "authentication is disabled")
             }
             Self::SignIn(SignIn { user, ttl }) => {
                 let client = global.client()?;
                 let password = password(&format!("Password for {user}: "))?;
                 let ttl_seconds = Some(ttl.0.as_secs().max(1));
                 let request = SignInRequest { user: user.to_string(), password, ttl_seconds };
-                tell(global, &client.sign_in(&request).await?.value)
+                print(global, &client.sign_in(&request).await?.value)
             }
             Self::Recover(command) => command.run(global).await,
             Self::User(command) => command.run(global).await,
@@ -318,18 +320,18 @@ impl UserCommand {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
                 let password = if asks { Some(password(&format!("New password for {name}: "))?) } else { None };
-                let told = client.set_user(&name, &SetUserRequest { roles, password }).await?.value;
-                say(global, &told, &format!("{name} has the roles: {}", list(&told.roles)))
+                let reply = client.set_user(&name, &SetUserRequest { roles, password }).await?.value;
+                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
             }
             Self::Remove(RemoveUser { name }) => {
-                say(global, &client.remove_user(&name).await?.value, &format!("removed the user {name}"))
+                print_result(global, &client.remove_user(&name).await?.value, &format!("removed the user {name}"))
             }
             Self::List(ListUsers {}) => {
-                let told = client.users().await?.value;
+                let reply = client.users().await?.value;
                 let password = |has| if has { "yes" } else { "-" }.to_owned();
-                let rows = told.users.iter();
+                let rows = reply.users.iter();
                 let rows = rows.map(|user| vec![user.name.clone(), list(&user.roles), password(user.has_password)]);
-                table(global, &told, &["NAME", "ROLES", "PASSWORD"], rows.collect())
+                table(global, &reply, &["NAME", "ROLES", "PASSWORD"], rows.collect())
             }
         }
     }
@@ -341,16 +343,16 @@ impl RoleCommand {
         match self {
             Self::Set(SetRole { name, rights: all }) => {
                 let request = SetRoleRequest { rights: all.into_iter().map(|right| right.0).collect() };
-                let told = client.set_role(&name, &request).await?.value;
-                say(global, &told, &format!("{name} allows: {}", rights(&told.rights)))
+                let reply = client.set_role(&name, &request).await?.value;
+                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply.rights)))
             }
             Self::Remove(RemoveRole { name }) => {
-                say(global, &client.remove_role(&name).await?.value, &format!("removed the role {name}"))
+                print_result(global, &client.remove_role(&name).await?.value, &format!("removed the role {name}"))
             }
             Self::List(ListRoles {}) => {
-                let told = client.roles().await?.value;
-                let rows = told.roles.iter().map(|role| vec![role.name.clone(), rights(&role.rights)]);
-                table(global, &told, &["NAME", "RIGHTS"], rows.collect())
+                let reply = client.roles().await?.value;
+                let rows = reply.roles.iter().map(|role| vec![role.name.clone(), rights(&role.rights)]);
+                table(global, &reply, &["NAME", "RIGHTS"], rows.collect())
             }
         }
     }
@@ -363,18 +365,18 @@ impl TokenCommand {
             Self::Create(CreateToken { user, ttl, note }) => {
                 let ttl_seconds = ttl.map(|ttl| ttl.0.as_secs().max(1));
                 let request = NewTokenRequest { user: user.map(|user| user.to_string()), ttl_seconds, note };
-                tell(global, &client.new_token(&request).await?.value)
+                print(global, &client.new_token(&request).await?.value)
             }
             Self::Revoke(RevokeToken { id }) => {
-                let told = client.revoke_token(&id).await?.value;
-                say(global, &told, &format!("revoked the token {id} of {}", told.user))
+                let reply = client.revoke_token(&id).await?.value;
+                print_result(global, &reply, &format!("revoked the token {id} of {}", reply.user))
             }
             Self::List(ListTokens {}) => {
-                let told = client.tokens().await?.value;
-                let rows = told.tokens.iter().map(|token| {
+                let reply = client.tokens().await?.value;
+                let rows = reply.tokens.iter().map(|token| {
                     vec![token.id.clone(), token.user.clone(), until(token.expires_unix_ms), token.note.clone()]
                 });
-                table(global, &told, &["ID", "USER", "EXPIRES", "NOTE"], rows.collect())
+                table(global, &reply, &["ID", "USER", "EXPIRES", "NOTE"], rows.collect())
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Failure;
-use super::connect::{Global, make_room_for};
+use super::connect::{Global, ensure_file_limit};
 use super::output::Format;
 use crate::config::{Size, Span, wait};
 use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
@@ -143,7 +143,7 @@ impl BenchCommand {
             Self::Mixed(mixed) => mixed.load.run(Kind::Mixed { reads_per_write: mixed.reads_per_write }, global),
             Self::Txn(txn) => txn.load.run(Kind::Txn, global),
             Self::Watch(watch) => {
-                make_room_for(watch.watchers + watch.load.clients)?;
+                ensure_file_limit(watch.watchers + watch.load.clients)?;
                 watch.load.run(Kind::Watch { watchers: watch.watchers }, global)
             }
             Self::EchoServer(server) => server.run(global),
@@ -153,7 +153,7 @@ impl BenchCommand {
 
 impl Load {
     fn run(self, kind: Kind, global: &Global) -> Result<(), Failure> {
-        make_room_for(self.clients)?;
+        ensure_file_limit(self.clients)?;
         let config = LoadConfig {
             endpoints: global.endpoint.clone(),
             kind,

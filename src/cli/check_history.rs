@@ -41,7 +41,7 @@ impl CheckHistory {
                 Ok(history) => {
                     let judgement = history::judge(&history.operations);
                     wrong += usize::from(judgement.verdict != Verdict::Right);
-                    tell(&mut out, &name, &history, &judgement)?;
+                    print(&mut out, &name, &history, &judgement)?;
                 }
             }
         }
@@ -70,7 +70,7 @@ fn read(path: &Path) -> Result<History, FileError> {
     read
 }
 
-fn tell(out: &mut Output, name: &str, history: &History, judgement: &Judgement) -> Result<(), Failure> {
+fn print(out: &mut Output, name: &str, history: &History, judgement: &Judgement) -> Result<(), Failure> {
     match out.format {
         Format::Json => {
             let mut told = json!(judgement);

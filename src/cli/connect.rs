@@ -24,7 +24,7 @@ const OTHER_FILES: usize = 32;
 
 /// Has this process open as many connections as clients need: for want of them load would tell of trouble that is not the
 /// cluster's.
-pub(super) fn make_room_for(clients: usize) -> Result<(), Failure> {
+pub(super) fn ensure_file_limit(clients: usize) -> Result<(), Failure> {
     let allowed = files::raise_limit();
     if clients.saturating_add(OTHER_FILES) <= allowed {
         return Ok(());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use self::diagnosis::{Account, Diagnosis, diagnose};
+use self::diagnosis::{Diagnosis, MemberReport, diagnose};
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, Output};
@@ -41,7 +41,7 @@ impl Doctor {
 }
 
 /// What every member that could be asked says of itself, by its id.
-async fn accounts(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, Account>, Failure> {
+async fn accounts(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
     let mut found = ask(global, cluster, global.endpoint.iter()).await?;
     let missing = cluster.members.iter().filter(|member| !found.contains_key(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
@@ -53,7 +53,7 @@ async fn ask(
     global: &Global,
     cluster: &ClusterReply,
     urls: impl Iterator<Item = &String>,
-) -> Result<BTreeMap<u64, Account>, Failure> {
+) -> Result<BTreeMap<u64, MemberReport>, Failure> {
     let clients: Vec<_> = urls.map(|url| global.client_once(url)).collect::<Result<_, _>>()?;
     let asked = clients.iter().map(|client| async move {
         // The first opens the connection, so that the second takes a round trip alone.
@@ -62,7 +62,7 @@ async fn ask(
         let status = client.status().await.ok()?.value;
         let took = sent.elapsed();
         let here = Duration::from_millis(sent_wall.get()) + took / 2;
-        Some(Account { status, here, uncertain: took / 2 })
+        Some(MemberReport { status, here, uncertain: took / 2 })
     });
     let answered = join_all(asked).await.into_iter().flatten();
     let of_cluster = answered.filter(|account| account.status.cluster_id == cluster.cluster_id);

@@ -21,8 +21,8 @@ const OTHERS: [&str; 4] = ["QUORATE_BACKUP_", "QUORATE_IMAGE", "QUORATE_SIM_", "
 pub(super) type Variables = BTreeMap<OsString, OsString>;
 
 /// The definition of the command line, with values out of the environment as they are meant, and `~` in paths as well.
-pub(super) fn as_meant(definition: Command, variables: &Variables) -> Command {
-    definition.mut_args(|argument| meant(argument, variables)).mut_subcommands(|command| as_meant(command, variables))
+pub(super) fn normalized(definition: Command, variables: &Variables) -> Command {
+    definition.mut_args(|argument| meant(argument, variables)).mut_subcommands(|command| normalized(command, variables))
 }
 
 fn meant(mut argument: Arg, variables: &Variables) -> Arg {
@@ -44,11 +44,11 @@ fn meant(mut argument: Arg, variables: &Variables) -> Arg {
 }
 
 /// Variables that look like ours, and that nothing reads: slips, as a rule.
-pub(super) fn unread(definition: &Command, variables: &Variables) -> Vec<String> {
+pub(super) fn unknown(definition: &Command, variables: &Variables) -> Vec<String> {
     let named = variables.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
     let ours = named.filter(|(name, _)| name.starts_with(OURS) && !OTHERS.iter().any(|other| name.starts_with(other)));
-    let unread = ours.filter(|(name, value)| !is_service_link(name, value) && !reads(definition, name));
-    unread.map(|(name, _)| name.to_owned()).collect()
+    let unknown = ours.filter(|(name, value)| !is_service_link(name, value) && !reads(definition, name));
+    unknown.map(|(name, _)| name.to_owned()).collect()
 }
 
 fn reads(definition: &Command, name: &str) -> bool {
@@ -78,12 +78,12 @@ mod tests {
 
     #[test]
     fn variables_that_nothing_reads_are_told_and_those_of_others_are_not() {
-        let unread = |name: &str, value: &str| !unread(&Cli::command(), &variables(&[(name, value)])).is_empty();
+        let unknown = |name: &str, value: &str| !unknown(&Cli::command(), &variables(&[(name, value)])).is_empty();
         for slip in ["QUORATE_DATADIR", "QUORATE_ENDPOINTS", "QUORATE_CLIENT_PORT", "QUORATE_PORT"] {
-            assert!(unread(slip, "7480"), "{slip}");
+            assert!(unknown(slip, "7480"), "{slip}");
         }
         for known in ["QUORATE_DATA_DIR", "QUORATE_ENDPOINT", "QUORATE_CONFIG", "QUORATE_BACKUP_TOKEN", "PATH"] {
-            assert!(!unread(known, "7480"), "{known}");
+            assert!(!unknown(known, "7480"), "{known}");
         }
         for (link, value) in [
             ("QUORATE_SERVICE_HOST", "10.0.0.1"),
@@ -94,7 +94,7 @@ mod tests {
             ("QUORATE_PORT_7480_TCP_ADDR", "10.0.0.1"),
             ("QUORATE_PEERS_SERVICE_HOST", "10.0.0.1"),
         ] {
-            assert!(!unread(link, value), "{link}");
+            assert!(!unknown(link, value), "{link}");
         }
     }
 }

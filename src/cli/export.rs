@@ -14,7 +14,7 @@ use super::connect::Global;
 use super::failure::note;
 use crate::migrate;
 use crate::migrate::export::{Exported, export};
-use crate::migrate::formats::{Form, shown};
+use crate::migrate::formats::{Format, summarize};
 
 /// A file format of `export` and `import`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -33,7 +33,7 @@ pub(super) enum FormatName {
     Consul,
 }
 
-impl From<FormatName> for Form {
+impl From<FormatName> for Format {
     fn from(name: FormatName) -> Self {
         match name {
             FormatName::Jsonl => Self::Jsonl,
@@ -124,7 +124,7 @@ impl Export {
         let why = format!(
             "this format can't hold every key; written: {written}, skipped ({}): {}",
             left_out.len(),
-            shown(&left_out)
+            summarize(&left_out)
         );
         Ok((out, Err(Failure::refused(why))))
     }

@@ -13,12 +13,12 @@ use super::export::FormatName;
 use super::failure::note;
 use super::prompt::password;
 use super::run_server::signal;
-use super::{Failure, facts};
+use super::{Failure, fields};
 use crate::client::Client;
 use crate::config::Name;
 use crate::migrate::etcd_gateway::Etcd;
-use crate::migrate::etcd_source::{Followed, Lag, Source, extra_keys};
-use crate::migrate::formats::shown;
+use crate::migrate::etcd_source::{EtcdSource, Followed, Lag, extra_keys};
+use crate::migrate::formats::summarize;
 use crate::migrate::import::{self, Existing, Importer, Phase};
 use crate::tls::ClientTls;
 
@@ -48,7 +48,7 @@ pub(super) struct Import {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    running: Running,
+    running: EtcdArgs,
 }
 
 /// What becomes of keys that are there with another value.
@@ -75,7 +75,7 @@ impl From<ExistingName> for Existing {
 /// How an etcd is reached, and what is done behind the copy.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Options for a running etcd")]
-struct Running {
+struct EtcdArgs {
     /// After the copy, apply every change in etcd until Ctrl-C or SIGTERM, overwriting values here. Switch clients over
     /// once it has caught up
     #[arg(long, conflicts_with = "dry_run")]
@@ -129,7 +129,7 @@ impl Import {
         let tally = importer.run(&client, &entries, show).await;
         line.finish_and_clear();
         let tally = tally?;
-        facts::tell(
+        fields::print(
             global,
             vec![
                 ("file", json!(name)),
@@ -146,7 +146,7 @@ impl Import {
         if self.running.after.is_none() {
             let extra = extra_keys(&client, &prefix, &entries).await?;
             if !extra.is_empty() {
-                note(&format!("keys that are left unchanged ({}): {}", extra.len(), shown(&extra)));
+                note(&format!("keys that are left unchanged ({}): {}", extra.len(), summarize(&extra)));
             }
         }
         // Following may take days.
@@ -170,8 +170,8 @@ impl Import {
     }
 }
 
-impl Running {
-    async fn open(&self, url: &str) -> Result<Source, Failure> {
+impl EtcdArgs {
+    async fn open(&self, url: &str) -> Result<EtcdSource, Failure> {
         let identity = self.source_cert.as_deref().zip(self.source_cert_key.as_deref());
         let tls = (self.source_cacert.is_some() || identity.is_some())
             .then(|| ClientTls::new(self.source_cacert.as_deref(), identity));
@@ -182,14 +182,14 @@ impl Running {
         });
         let etcd = Etcd::open(url, tls, user.transpose()?).await?;
         let line = ProgressBar::new_spinner().with_message("reading etcd");
-        let source = Source::open(etcd, self.after, |keys| line.inc(keys as u64)).await;
+        let source = EtcdSource::open(etcd, self.after, |keys| line.inc(keys as u64)).await;
         line.finish_and_clear();
         Ok(source?)
     }
 }
 
 /// Follows etcd until a signal arrives. Fails if the cluster has not caught up by then.
-async fn follow(global: &Global, source: &Source, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
+async fn follow(global: &Global, source: &EtcdSource, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
     let line = ProgressBar::new_spinner();
     let show = |lag: Lag| match lag {
         Lag::CaughtUp { revision, is_new } => {
@@ -204,7 +204,7 @@ async fn follow(global: &Global, source: &Source, client: &Client, prefix: &[u8]
     let followed = source.follow(client, prefix, signal()?, show).await;
     line.finish_and_clear();
     let Followed { revision: applied, changes } = followed?;
-    facts::tell(global, vec![("followed_to", json!(applied)), ("changes", json!(changes))])?;
+    fields::print(global, vec![("followed_to", json!(applied)), ("changes", json!(changes))])?;
     let newest = source.etcd.revision().await?;
     if newest > applied {
         let behind = newest - applied;

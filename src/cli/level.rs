@@ -63,7 +63,7 @@ async fn format(global: &Global) -> Result<FormatInfo, Failure> {
 }
 
 /// How the level stands, in a line.
-pub(super) fn told(FormatInfo { level, newest, held_back_by }: &FormatInfo) -> String {
+pub(super) fn describe(FormatInfo { level, newest, held_back_by }: &FormatInfo) -> String {
     let more = match &held_back_by[..] {
         _ if level >= newest => "the newest".to_owned(),
         [] => format!(
@@ -79,7 +79,7 @@ async fn show(global: &Global) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&format)?,
-        Format::Text => out.text(&format!("{}\n", told(&format)))?,
+        Format::Text => out.text(&format!("{}\n", describe(&format)))?,
     }
     out.finish()
 }

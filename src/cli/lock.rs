@@ -49,7 +49,7 @@ pub(super) struct Lock {
     /// The name of the lock
     name: OsString,
     #[command(flatten)]
-    claim: Claim,
+    claim: LockArgs,
     /// Command to run while the lock is held
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -68,14 +68,14 @@ pub(super) struct Elect {
     /// Value to publish while leading
     value: String,
     #[command(flatten)]
-    claim: Claim,
+    claim: LockArgs,
     /// Command to run while leading
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 #[derive(Debug, clap::Args)]
-struct Claim {
+struct LockArgs {
     /// TTL of the lock's lease: how long the lock is kept if this process dies
     #[arg(long, value_name = "TTL", default_value = "30s", value_parser = wait)]
     ttl: Span,
@@ -85,7 +85,7 @@ struct Claim {
 }
 
 /// A lease that is kept alive until a moment at least.
-struct Kept {
+struct HeldLease {
     client: Client,
     lease: LeaseId,
     ttl: Duration,
@@ -94,7 +94,7 @@ struct Kept {
     held: Option<(Key, u64)>,
 }
 
-impl Kept {
+impl HeldLease {
     async fn grant(client: Client, seconds: u64) -> Result<Self, Failure> {
         let (asked, ttl) = (clock::now(), Duration::from_secs(seconds));
         let lease = LeaseId::new(client.grant_lease(seconds).await?.value.id);
@@ -160,14 +160,14 @@ async fn hold(
     global: &Global,
     name: &Key,
     value: Option<String>,
-    claim: Claim,
+    claim: LockArgs,
     command: Vec<OsString>,
 ) -> Result<Option<i32>, Failure> {
     let seconds = whole_seconds(claim.ttl)?;
     let deadline = claim.wait.map(|wait| clock::now() + wait.0);
     let client = global.client()?;
     let mut signals = Signals::listen()?;
-    let mut kept = Kept::grant(client.clone(), seconds).await?;
+    let mut kept = HeldLease::grant(client.clone(), seconds).await?;
     let lease = kept.lease;
     let done = async {
         let held = tokio::select! {
@@ -176,7 +176,7 @@ async fn hold(
             signal = signals.next() => return Ok(Some(by_signal(signal.as_raw_value()))),
         };
         kept.held = Some((held_key(&held)?, held.fencing_token));
-        tell(global, &held)?;
+        print(global, &held)?;
         if !command.is_empty() {
             return run(&command, &held, &mut kept, &mut signals).await.map(Some);
         }
@@ -218,7 +218,7 @@ async fn take(
     }
 }
 
-fn tell(global: &Global, held: &LockReply) -> Result<(), Failure> {
+fn print(global: &Global, held: &LockReply) -> Result<(), Failure> {
     match global.output {
         Format::Json => {
             let mut out = global.out();
@@ -239,7 +239,12 @@ fn held_key(held: &LockReply) -> Result<Key, Failure> {
 }
 
 /// Runs the command, and ends it where the lock is lost.
-async fn run(command: &[OsString], held: &LockReply, kept: &mut Kept, signals: &mut Signals) -> Result<i32, Failure> {
+async fn run(
+    command: &[OsString],
+    held: &LockReply,
+    kept: &mut HeldLease,
+    signals: &mut Signals,
+) -> Result<i32, Failure> {
     let [program, arguments @ ..] = command else { return Ok(0) };
     let mut command = Command::new(program);
     command.args(arguments);

@@ -61,7 +61,7 @@ pub(super) struct MemberAdd {
     #[arg(long, value_name = "MEMBER")]
     replaces: Option<String>,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Remove a member
@@ -75,7 +75,7 @@ pub(super) struct MemberRemove {
     #[arg(value_name = "MEMBER")]
     member: String,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Promote a learner to a voter once it has caught up
@@ -86,7 +86,7 @@ pub(super) struct MemberPromote {
     #[arg(value_name = "MEMBER")]
     member: String,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Update a member's role, zone, priority, name or addresses
@@ -116,7 +116,7 @@ pub(super) struct MemberSet {
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Whether a member votes.
@@ -129,7 +129,7 @@ enum Role {
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-struct How {
+struct ChangeArgs {
     /// Report what would happen, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -138,8 +138,8 @@ struct How {
     force: bool,
 }
 
-impl From<How> for MemberOptions {
-    fn from(How { dry_run, force }: How) -> Self {
+impl From<ChangeArgs> for MemberOptions {
+    fn from(ChangeArgs { dry_run, force }: ChangeArgs) -> Self {
         Self { dry_run, force }
     }
 }
@@ -211,7 +211,7 @@ impl MemberAdd {
     }
 }
 
-async fn update(global: &Global, member: &str, change: &UpdateMemberRequest, how: How) -> Result<(), Failure> {
+async fn update(global: &Global, member: &str, change: &UpdateMemberRequest, how: ChangeArgs) -> Result<(), Failure> {
     let client = global.client()?;
     let id = find(&client.cluster().await?.value, member)?;
     let reply = client.update_member(id, change, how.into()).await?.value;

@@ -11,15 +11,15 @@ mod auth;
 mod backup;
 mod bench;
 mod check_history;
-mod cluster;
 mod completions;
 mod connect;
 mod dev;
 mod doctor;
+mod encryption_key;
 mod environment;
 mod export;
-mod facts;
 mod failure;
+mod fields;
 mod hangup;
 mod import;
 mod interrupt;
@@ -40,10 +40,10 @@ mod run_server;
 mod scratch;
 mod serve;
 mod snapshot;
+mod status;
 mod sync;
 mod tls;
 mod txn;
-mod unlocking;
 mod watch;
 mod workload;
 
@@ -89,7 +89,7 @@ enum Command {
     Lease(lease::LeaseCommand),
     Lock(lock::Lock),
     Elect(lock::Elect),
-    Status(cluster::Status),
+    Status(status::Status),
     Doctor(doctor::Doctor),
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -128,7 +128,7 @@ enum Command {
 #[must_use]
 pub fn run() -> ExitCode {
     let variables = std::env::vars_os().collect();
-    let mut definition = environment::as_meant(Cli::command(), &variables);
+    let mut definition = environment::normalized(Cli::command(), &variables);
     let matches = definition.try_get_matches_from_mut(std::env::args_os());
     if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
         return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")
@@ -138,18 +138,18 @@ pub fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),
     };
-    match dispatch(cli, &environment::unread(&Cli::command(), &variables)) {
+    match dispatch(cli, &environment::unknown(&Cli::command(), &variables)) {
         Ok(code) => code,
         Err(failure) => failure.report(),
     }
 }
 
 /// `unread` are variables that look like settings and are none.
-fn dispatch(cli: Cli, unread: &[String]) -> Result<ExitCode, Failure> {
+fn dispatch(cli: Cli, unknown: &[String]) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     // A node tells it in its log. A script may take all that a command says for the answer.
     if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
-        unread.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
+        unknown.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
     }
     prepare_process(&cli.command)?;
     let done = match cli.command {
@@ -157,7 +157,7 @@ fn dispatch(cli: Cli, unread: &[String]) -> Result<ExitCode, Failure> {
         Command::Elect(elect) => return of_command(client_command(async { elect.run(global).await })),
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
-        Command::Serve(serve) => serve.run(unread),
+        Command::Serve(serve) => serve.run(unknown),
         Command::Dev(dev) => dev.run(),
         Command::Tls(command) => command.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 
 use super::Failure;
 use super::connect::{Global, key};
-use super::facts::size;
+use super::fields::size;
 use super::output::{Format, heading, known, readable};
 use crate::api::model::QuotaInfo;
 use crate::config::Size;
@@ -63,12 +63,12 @@ impl QuotaCommand {
             Self::Set(Set { prefix, limit, force }) => {
                 let prefix = prefix_of(prefix)?;
                 let quota = global.client()?.set_quota(prefix.as_ref(), limit.0, force).await?.value;
-                tell(global, &quota, &told(&quota))
+                print(global, &quota, &describe(&quota))
             }
             Self::List(List {}) => list(global).await,
             Self::Delete(Delete { prefix }) => {
                 let quota = global.client()?.delete_quota(prefix_of(prefix)?.as_ref()).await?.value;
-                tell(global, &quota, &format!("removed the quota for {}", subject(&quota)))
+                print(global, &quota, &format!("removed the quota for {}", subject(&quota)))
             }
         }
     }
@@ -84,7 +84,7 @@ fn subject(quota: &QuotaInfo) -> String {
 }
 
 /// How a quota stands, in a line.
-pub(super) fn told(quota: &QuotaInfo) -> String {
+pub(super) fn describe(quota: &QuotaInfo) -> String {
     let limit = known(quota.limit_bytes.map(size));
     match quota.used_bytes {
         Some(used) => format!("{} of the {limit} for {} are used", size(used), subject(quota)),
@@ -97,7 +97,7 @@ pub(super) fn told(quota: &QuotaInfo) -> String {
     }
 }
 
-fn tell(global: &Global, quota: &QuotaInfo, text: &str) -> Result<(), Failure> {
+fn print(global: &Global, quota: &QuotaInfo, text: &str) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(quota)?,

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::Failure;
 use super::connect::Global;
-use super::facts::{self, Fact, object, time};
+use super::encryption_key::EncryptionArg;
+use super::fields::{self, Field, object, time};
 use super::output::Format;
-use super::unlocking::EncryptionArg;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption;
 use crate::node::{Founding, NewCluster, Opened, Survivor};
@@ -102,7 +102,7 @@ impl Recover {
             Opened::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 let founded = unfinished.finish().map_err(Failure::of_recovery)?;
-                return self.tell(global, Vec::new(), &founded);
+                return self.print(global, Vec::new(), &founded);
             }
         };
         if !self.as_new_cluster {
@@ -116,7 +116,7 @@ impl Recover {
             accept_lost_end: self.accept_lost_end,
         };
         survivor.permits(&founding).map_err(Failure::of_recovery)?;
-        let told = facts(&survivor);
+        let told = fields(&survivor);
         let notice = if self.from.is_some() { encryption.notice() } else { "" };
         if asks {
             ask(&survivor, notice)?;
@@ -129,10 +129,10 @@ impl Recover {
         }
         encryption.begin()?;
         let founded = survivor.recover(&founding).await.map_err(Failure::of_recovery)?;
-        self.tell(global, told, &founded)
+        self.print(global, told, &founded)
     }
 
-    fn tell(&self, global: &Global, told: Vec<Fact>, founded: &NewCluster) -> Result<(), Failure> {
+    fn print(&self, global: &Global, told: Vec<Field>, founded: &NewCluster) -> Result<(), Failure> {
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&object(told.into_iter().chain(result(founded))))?,
@@ -150,9 +150,9 @@ impl Recover {
 fn look(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&object(facts(survivor)))?,
+        Format::Json => out.json(&object(fields(survivor)))?,
         Format::Text => {
-            out.text(&text(&facts(survivor)))?;
+            out.text(&text(&fields(survivor)))?;
             out.text(&meaning(survivor))?;
             if !survivor.has_quorum() {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
@@ -170,7 +170,7 @@ fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     let cluster = survivor.survey().cluster;
     // On standard error: the output may be for a program.
     let mut terminal = std::io::stderr().lock();
-    let told = format!("{}{}{notice}", text(&facts(survivor)), meaning(survivor));
+    let told = format!("{}{}{notice}", text(&fields(survivor)), meaning(survivor));
     write!(terminal, "{told}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
     terminal.flush()?;
     confirmed(cluster, &mut std::io::stdin().lock())
@@ -188,24 +188,24 @@ fn confirmed(cluster: ClusterId, input: &mut impl BufRead) -> Result<(), Failure
 }
 
 /// What the operator decides by.
-fn facts(survivor: &Survivor) -> Vec<Fact> {
+fn fields(survivor: &Survivor) -> Vec<Field> {
     let survey = survivor.survey();
     let position = |position: LogPosition| json!(position.to_string());
-    let mut facts = vec![("cluster_id", json!(survey.cluster.get()))];
+    let mut fields = vec![("cluster_id", json!(survey.cluster.get()))];
     if let Some(identity) = survivor.identity() {
         let role = survivor.member().map(|(.., voter)| if *voter { "voter" } else { "learner" });
-        facts.push(("name", json!(identity.name)));
-        facts.push(("id", json!(identity.id.get())));
-        facts.push(("role", json!(role.unwrap_or("removed"))));
+        fields.push(("name", json!(identity.name)));
+        fields.push(("id", json!(identity.id.get())));
+        fields.push(("role", json!(role.unwrap_or("removed"))));
     }
     let snapshot = survey.snapshot.as_ref();
-    facts.extend([
+    fields.extend([
         ("snapshot", json!(snapshot.map(|file| file.path.display().to_string()))),
         ("snapshot_at", json!(snapshot.map(|file| time(file.created_at)))),
         ("snapshot_index", json!(snapshot.map(|file| file.position.index.get()))),
         ("snapshot_revision", json!(snapshot.map(|file| file.revision.get()))),
     ]);
-    facts.extend([
+    fields.extend([
         ("log_entries", json!(survey.logged.entries)),
         ("log_writes", json!(survey.logged.commands)),
         ("committed", survey.committed.map_or(Value::Null, position)),
@@ -217,15 +217,15 @@ fn facts(survivor: &Survivor) -> Vec<Fact> {
     ]);
     if survivor.identity().is_some() {
         let lost = survey.lost_end.as_ref();
-        facts.extend([
+        fields.extend([
             ("lost_end_bytes", json!(lost.map_or(0, |end| end.missing_bytes))),
             ("lost_end_file", json!(lost.map(|end| end.file.display().to_string()))),
             ("lost_end_offset", json!(lost.map(|end| end.offset))),
         ]);
     }
     let others: Vec<Value> = survivor.cut_off().map(other).collect();
-    facts.push(("cut_off", Value::Array(others)));
-    facts
+    fields.push(("cut_off", Value::Array(others)));
+    fields
 }
 
 fn other((id, member, voter): &(NodeId, Member, bool)) -> Value {
@@ -234,14 +234,14 @@ fn other((id, member, voter): &(NodeId, Member, bool)) -> Value {
 }
 
 /// What was made of it.
-pub(super) fn result(founded: &NewCluster) -> Vec<Fact> {
-    let mut facts = vec![
+pub(super) fn result(founded: &NewCluster) -> Vec<Field> {
+    let mut fields = vec![
         ("new_cluster_id", json!(founded.founder.cluster.get())),
         ("new_name", json!(founded.founder.member.name)),
         ("new_id", json!(founded.founder.id.get())),
     ];
     if let Some(made) = &founded.made {
-        facts.extend([
+        fields.extend([
             ("peer_addr", json!(founded.founder.member.peer_addr)),
             ("client_url", json!(founded.founder.member.client_url)),
             ("keys", json!(made.keys)),
@@ -249,12 +249,12 @@ pub(super) fn result(founded: &NewCluster) -> Vec<Fact> {
             ("revision", json!(made.revision.get())),
         ]);
     }
-    facts.push(("old_data", json!(founded.aside.as_ref().map(|path| path.display().to_string()))));
-    facts
+    fields.push(("old_data", json!(founded.aside.as_ref().map(|path| path.display().to_string()))));
+    fields
 }
 
-fn text(facts: &[Fact]) -> String {
-    facts::lines(facts, |value| match value {
+fn text(fields: &[Field]) -> String {
+    fields::lines(fields, |value| match value {
         Value::Array(others) if others.is_empty() => "nobody".to_owned(),
         Value::Array(others) => others.iter().map(person).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
@@ -364,9 +364,9 @@ mod tests {
     #[test]
     fn facts_are_lined_up_and_members_named() {
         let member = json!({ "id": 2, "name": "n2", "role": "voter", "peer_addr": "h2:7481" });
-        let facts = [("id", json!(1)), ("last_write_at", Value::Null), ("cut_off", json!([member]))];
+        let fields = [("id", json!(1)), ("last_write_at", Value::Null), ("cut_off", json!([member]))];
         let lines = "id:             1\nlast_write_at:  -\ncut_off:        n2 (id 2, voter, h2:7481)\n";
-        assert_eq!(text(&facts), lines);
+        assert_eq!(text(&fields), lines);
         assert_eq!(time(WallTime::new(1_700_000_000_123)), "2023-11-14T22:13:20.123Z");
     }
 }

@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 
 use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch, restore_failure};
 use super::connect::Global;
-use super::facts::{self, Fact, size, time};
+use super::encryption_key::EncryptionArg;
+use super::fields::{self, Field, size, time};
 use super::interrupt::interruptible;
 use super::output::Format;
 use super::prompt::ask;
 use super::recover::{self, Recover, SKIPPED_REVISIONS_DEFAULT};
 use super::restore_prefix::PrefixArgs;
 use super::scratch::{Scratch, scratch};
-use super::unlocking::EncryptionArg;
 use super::{Failure, failure};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
@@ -130,7 +130,7 @@ impl PointArgs {
 }
 
 /// Where the new member lives.
-struct Place {
+struct NewNode {
     data_dir: PathBuf,
     member: Member,
 }
@@ -148,7 +148,7 @@ impl Restore {
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
             return self.of_file(folder.as_ref().map(Scratch::path))?.run(global).await;
         }
-        let place = if self.step == Step::Run && !self.subtree.is_given() { Some(self.place()?) } else { None };
+        let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
         let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
@@ -167,20 +167,20 @@ impl Restore {
             ))
             .await;
         }
-        let place = place.expect("it was asked for above");
-        let encryption = self.encryption.unlock(&[], Some(&place.data_dir))?;
-        let emptied = match Emptied::open(&place.data_dir).map_err(Failure::of_recovery)? {
+        let node = node.expect("it was asked for above");
+        let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;
+        let emptied = match Emptied::open(&node.data_dir).map_err(Failure::of_recovery)? {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(unfinished) => {
-                let same = unfinished.is_restore_of(plan.cluster, plan.target, &place.member.name);
+                let same = unfinished.is_restore_of(plan.cluster, plan.target, &node.member.name);
                 same.map_err(Failure::of_recovery)?;
                 failure::note("an earlier restore was interrupted before its last step; finishing it");
                 let mut founded = unfinished.finish().map_err(Failure::of_recovery)?;
-                founded.founder.member.peer_addr.clone_from(&place.member.peer_addr);
-                return tell(global, Vec::new(), recover::result(&founded), &founded, &place);
+                founded.founder.member.peer_addr.clone_from(&node.member.peer_addr);
+                return print(global, Vec::new(), recover::result(&founded), &founded, &node);
             }
         };
-        let told = self.facts(&repository, &catalogue, &plan);
+        let told = self.fields(&repository, &catalogue, &plan);
         self.confirm(global, &told, &(meaning(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
@@ -189,7 +189,7 @@ impl Restore {
         let bar = archive::bytes_bar("applying", staged.log_bytes());
         let (counted, raise) = (bar.clone(), self.raise(&plan));
         let restored =
-            emptied.restore(staged, plan.target, place.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
+            emptied.restore(staged, plan.target, node.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
         let restored = restored.await.map_err(restore_failure)?;
         bar.finish_and_clear();
         let founded = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
@@ -200,7 +200,7 @@ impl Restore {
             ("fetch_ms", json!(u64::try_from(fetched.as_millis()).unwrap_or(u64::MAX))),
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
-        tell(global, told, result, &founded, &place)
+        print(global, told, result, &founded, &node)
     }
 
     /// A snapshot file is what `recover --from` takes, too.
@@ -213,7 +213,7 @@ impl Restore {
         }
         let data_dir = match folder {
             Some(folder) => folder.to_owned(),
-            None => self.place()?.data_dir,
+            None => self.node()?.data_dir,
         };
         Ok(Recover {
             data_dir,
@@ -229,7 +229,7 @@ impl Restore {
         })
     }
 
-    fn place(&self) -> Result<Place, Failure> {
+    fn node(&self) -> Result<NewNode, Failure> {
         let (Some(data_dir), Some(name), Some(peer_addr)) = (&self.data_dir, &self.name, &self.peer_addr) else {
             return Err(Failure::usage(
                 "a restore needs --data-dir, --name and --peer-addr of the new node; 'quorate restore plan' does not",
@@ -241,7 +241,7 @@ impl Restore {
             client_url: self.client_url.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..Member::default()
         };
-        Ok(Place { data_dir: data_dir.clone(), member })
+        Ok(NewNode { data_dir: data_dir.clone(), member })
     }
 
     fn raise(&self, plan: &Plan) -> Raise {
@@ -252,9 +252,9 @@ impl Restore {
     /// Tells what a restore would do, and that is all.
     fn look(&self, global: &Global, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Result<(), Failure> {
         let mut out = global.out();
-        let told = self.facts(from, catalogue, plan);
+        let told = self.fields(from, catalogue, plan);
         match out.format {
-            Format::Json => out.json(&facts::object(told))?,
+            Format::Json => out.json(&fields::object(told))?,
             Format::Text => {
                 out.text(&text(&told))?;
                 out.text(&meaning(plan))?;
@@ -264,7 +264,7 @@ impl Restore {
     }
 
     /// Tells what is to be done, and asks on the terminal whether to go on.
-    async fn confirm(&self, global: &Global, told: &[Fact], meaning: &str, asks: bool) -> Result<(), Failure> {
+    async fn confirm(&self, global: &Global, told: &[Field], meaning: &str, asks: bool) -> Result<(), Failure> {
         let text = text(told) + meaning;
         if asks {
             return ask(&text).await;
@@ -278,7 +278,7 @@ impl Restore {
     }
 
     /// What the operator decides by.
-    fn facts(&self, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Vec<Fact> {
+    fn fields(&self, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Vec<Field> {
         let state = plan.full.state.map(|state| state.revision);
         let revision = match self.raise(plan) {
             Raise::To(revision) => json!(revision.get()),
@@ -286,7 +286,7 @@ impl Restore {
             Raise::By(_) => Value::Null,
         };
         let windows = plan::windows(catalogue);
-        let mut facts = vec![
+        let mut fields = vec![
             ("repository", json!(from.url())),
             ("cluster", json!(cluster_name(plan.cluster))),
             ("cluster_id", json!(plan.cluster.get())),
@@ -310,13 +310,13 @@ impl Restore {
             ("new_revision", revision),
             ("window", json!(windows.iter().map(ToString::to_string).collect::<Vec<_>>())),
         ];
-        facts.extend(plan.astray.iter().flat_map(untrusted));
-        facts
+        fields.extend(plan.astray.iter().flat_map(untrusted));
+        fields
     }
 }
 
 /// The entries whose times can't be trusted.
-fn untrusted(astray: &Astray) -> [Fact; 6] {
+fn untrusted(astray: &Astray) -> [Field; 6] {
     let revision = |mark: Mark| json!(mark.revision.map(Revision::get));
     [
         ("untrusted_index_min", json!(astray.from.index.get() + 1)),
@@ -328,8 +328,8 @@ fn untrusted(astray: &Astray) -> [Fact; 6] {
     ]
 }
 
-fn text(told: &[Fact]) -> String {
-    facts::lines(told, |value| match value {
+fn text(told: &[Field]) -> String {
+    fields::lines(told, |value| match value {
         Value::Array(lines) => lines.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
         other => other.to_string(),
     })
@@ -382,7 +382,7 @@ fn warning(Astray { from, to, ahead_ms, until }: Astray) -> String {
 }
 
 /// The point that was reached.
-fn reached(restored: &Restored) -> [Fact; 7] {
+fn reached(restored: &Restored) -> [Field; 7] {
     let reached = &restored.reached;
     [
         ("index", json!(reached.position.index.get())),
@@ -395,20 +395,20 @@ fn reached(restored: &Restored) -> [Fact; 7] {
     ]
 }
 
-fn tell(
+fn print(
     global: &Global,
-    told: Vec<Fact>,
-    result: Vec<Fact>,
+    told: Vec<Field>,
+    result: Vec<Field>,
     founded: &NewCluster,
-    place: &Place,
+    node: &NewNode,
 ) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&facts::object(told.into_iter().chain(result)))?,
+        Format::Json => out.json(&fields::object(told.into_iter().chain(result)))?,
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&recover::next_steps(founded, &place.data_dir.display().to_string()))?;
+            out.text(&recover::next_steps(founded, &node.data_dir.display().to_string()))?;
         }
     }
     out.finish()

@@ -15,7 +15,7 @@ use self::leases::Subtree;
 use super::Failure;
 use super::archive::{fetch, restore_failure};
 use super::connect::Global;
-use super::facts::{self, size};
+use super::fields::{self, size};
 use super::prompt::ask;
 use super::scratch::scratch;
 use crate::api::model::{
@@ -142,14 +142,14 @@ fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: 
             "a key with this prefix was created during the restore; nothing was changed. Run it again",
         ));
     }
-    let facts = vec![
+    let fields = vec![
         ("keys", json!(keys)),
         ("replaced", json!(there)),
         ("from_revision", json!(reached.revision.get())),
         ("from_index", json!(reached.position.index.get())),
         ("revision", json!(answer.revision)),
     ];
-    facts::tell(global, facts)
+    fields::print(global, fields)
 }
 
 /// All puts, behind a delete of what is there or on the condition that none of the keys is.

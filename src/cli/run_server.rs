@@ -49,9 +49,9 @@ const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MIN: usize = 8;
 
 /// Runs one node until SIGTERM or Ctrl-C; warns of variables that nothing reads.
-pub(super) fn run(config: ServeConfig, unread: &[String]) -> Result<(), Failure> {
+pub(super) fn run(config: ServeConfig, unknown: &[String]) -> Result<(), Failure> {
     init_logs(config.log_format, LOG_DEFAULT)?;
-    for variable in unread {
+    for variable in unknown {
         tracing::warn!(variable, "ignoring an unknown environment variable; see 'quorate serve --help'");
     }
     raise_file_limit(std::slice::from_ref(&config))?;

@@ -30,12 +30,12 @@ pub(super) struct Serve {
 
 impl Serve {
     /// `unread` are variables that look like settings and are none: they may be why one is missing.
-    pub(super) fn run(self, unread: &[String]) -> Result<(), Failure> {
-        let config = ServeConfig::load(self.settings, self.config.as_deref()).map_err(|error| match unread {
+    pub(super) fn run(self, unknown: &[String]) -> Result<(), Failure> {
+        let config = ServeConfig::load(self.settings, self.config.as_deref()).map_err(|error| match unknown {
             [] => Failure::from(error),
             names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
         })?;
-        run_server::run(config, unread)
+        run_server::run(config, unknown)
     }
 }
 

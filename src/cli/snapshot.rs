@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::Failure;
 use super::connect::Global;
+use super::encryption_key::EncryptionArg;
 use super::output::Format;
-use super::unlocking::EncryptionArg;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 
 /// Save, inspect and verify snapshot files
@@ -57,7 +57,7 @@ pub(super) struct Verify {
 
 impl SnapshotCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let facts = match self {
+        let fields = match self {
             Self::Save(Save { file }) if file.as_os_str() == "-" => return pipe(global).await,
             Self::Save(Save { file }) => {
                 let saved = global.client()?.save_snapshot(&file).await?;
@@ -71,30 +71,30 @@ impl SnapshotCommand {
             Self::Inspect(Inspect { file, encryption }) => {
                 encryption.unlock_existing(&file)?;
                 let meta = snapshot::inspect(source(&file)?).map_err(|error| failure(&file, &error))?;
-                meta_facts(&meta)
+                meta_fields(&meta)
             }
             Self::Verify(Verify { file, encryption }) => {
                 encryption.unlock_existing(&file)?;
                 let summary = snapshot::verify(source(&file)?).map_err(|error| failure(&file, &error))?;
-                let mut facts = meta_facts(&summary.meta);
-                facts.extend([
+                let mut fields = meta_fields(&summary.meta);
+                fields.extend([
                     ("records", json!(summary.records)),
                     ("keys", json!(summary.keys)),
                     ("file_bytes", json!(summary.file_bytes)),
                     ("sha256", json!(hex(&summary.sha256))),
                 ]);
-                facts
+                fields
             }
         };
         let mut out = global.out();
         match out.format {
             Format::Json => {
                 let object: serde_json::Map<_, _> =
-                    facts.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+                    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
                 out.json(&object)?;
             }
             Format::Text => {
-                let rows: Vec<_> = facts.iter().map(|(name, value)| vec![format!("{name}:"), plain(value)]).collect();
+                let rows: Vec<_> = fields.iter().map(|(name, value)| vec![format!("{name}:"), plain(value)]).collect();
                 out.table(&rows)?;
             }
         }
@@ -126,7 +126,7 @@ fn source(file: &Path) -> Result<&Path, Failure> {
     }
 }
 
-fn meta_facts(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
+fn meta_fields(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
     let created = UNIX_EPOCH + Duration::from_millis(meta.created_at.get());
     vec![
         ("cluster_id", json!(meta.cluster_id.get())),

@@ -11,8 +11,8 @@ use self::switch::Switch;
 use super::Failure;
 use super::connect::Global;
 use super::export::Export;
-use super::facts::{size, time};
 use super::failure::note;
+use super::fields::{size, time};
 use super::output::{Format, heading};
 use crate::api::model::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 use crate::client::SyncOrder;
@@ -65,18 +65,18 @@ pub(super) struct Add {
     #[arg(long, value_name = "URL[,URL]", value_delimiter = ',', required_unless_present = "to")]
     from: Vec<BaseUrl>,
     #[command(flatten)]
-    what: What,
+    what: SyncArgs,
     /// Proceed even if the keys exist here, deleting those that the source does not have. Also needed to change a sync
     /// that writes the same keys
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    sink: ToSink,
+    sink: SinkArgs,
 }
 
 /// Which keys, and who this cluster is where they come from or go.
 #[derive(Debug, clap::Args)]
-pub(super) struct What {
+pub(super) struct SyncArgs {
     /// Key prefix to sync; FROM=TO replaces the prefix at the destination. Can be repeated
     #[arg(long, value_name = "PREFIX[=PREFIX]", required = true)]
     data: Vec<String>,
@@ -106,7 +106,7 @@ pub(super) struct What {
 /// What only a sink has.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Feed options")]
-pub(super) struct ToSink {
+pub(super) struct SinkArgs {
     /// Sink: a webhook URL, nats://HOST:PORT/SUBJECT or kafka://HOST:PORT,HOST:PORT/TOPIC; nats+tls:// and kafka+tls://
     /// use TLS
     #[arg(long, value_name = "URL", conflicts_with = "from")]
@@ -153,7 +153,7 @@ pub(super) struct Rejoin {
     #[arg(long, value_name = "URL[,URL]", value_delimiter = ',', required = true)]
     from: Vec<BaseUrl>,
     #[command(flatten)]
-    what: What,
+    what: SyncArgs,
     /// File for the keys that differ, as JSON lines; must not exist yet
     #[arg(long, value_name = "FILE", required = true)]
     save: PathBuf,
@@ -215,7 +215,7 @@ impl SyncCommand {
             Self::Rejoin(rejoin) => return rejoin.run(global).await,
             Self::Remove(Remove { name }) => {
                 let sync = global.client()?.remove_sync(&name).await?.value;
-                return tell(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
+                return print(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
             }
             Self::Pause(Pause { name }) => (name, SyncOrder::Pause, "is paused"),
             Self::Resume(Resume { name }) => (name, SyncOrder::Resume, "is resumed"),
@@ -224,7 +224,7 @@ impl SyncCommand {
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
         let sync = global.client()?.order_sync(&name, order).await?.value;
-        tell(global, &sync, &format!("{name} {done}"))
+        print(global, &sync, &format!("{name} {done}"))
     }
 }
 
@@ -238,7 +238,7 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
         sync = SyncInfo { revision: sync.revision.max(known.revision), ..known };
     }
     if sync.sink.is_some() {
-        return tell(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
+        return print(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
     }
     let here = match sync.state {
         _ if sync.compared.is_none() => "its first copy was not finished, so any key may be missing".to_owned(),
@@ -255,14 +255,14 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
         }
     };
     switch::warn_of_low_level(global).await;
-    tell(global, &sync, &format!("{name} has ended, and clients can write here; {here}; {lost}"))
+    print(global, &sync, &format!("{name} has ended, and clients can write here; {here}; {lost}"))
 }
 
 fn file(path: Option<PathBuf>) -> Option<String> {
     path.map(|path| path.display().to_string())
 }
 
-impl What {
+impl SyncArgs {
     fn declaration(self, from: &[BaseUrl]) -> SyncDeclaration {
         let part = |data: String| match data.split_once('=') {
             Some((from, into)) => SyncPart { from: from.to_owned(), into: into.to_owned() },
@@ -284,7 +284,7 @@ impl What {
 
 impl Add {
     async fn run(self, global: &Global) -> Result<(), Failure> {
-        let ToSink { to, changes_only, hold, batch, secret_file, user, sasl } = self.sink;
+        let SinkArgs { to, changes_only, hold, batch, secret_file, user, sasl } = self.sink;
         let declaration = SyncDeclaration {
             sink: to.map(|sink| sink.as_str().to_owned()),
             changes_only,
@@ -296,7 +296,7 @@ impl Add {
             ..self.what.declaration(&self.from)
         };
         let sync = global.client()?.put_sync(&self.name, &declaration, self.overwrite, false).await?.value;
-        tell(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
+        print(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
     }
 }
 
@@ -328,7 +328,7 @@ impl Rejoin {
         note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
         let sync = following(global, &self.name).await.map_err(whole)?;
         let kept = keep_differing(&client, &self.save).await.map_err(|error| whole(error.into()))?;
-        tell(
+        print(
             global,
             &sync,
             &format!(
@@ -346,14 +346,14 @@ async fn following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
             None => return Err(Failure::refused(format!("{name} was removed while waiting for it"))),
             Some(sync) if sync.state == SyncState::Following => return Ok(sync),
             Some(sync) if sync.trouble.is_some() || sync.state == SyncState::Paused => {
-                return Err(Failure::unavailable(told(&sync)));
+                return Err(Failure::unavailable(describe(&sync)));
             }
             Some(_) => tokio::time::sleep(LOOK_INTERVAL).await,
         }
     }
 }
 
-fn tell(global: &Global, sync: &SyncInfo, text: &str) -> Result<(), Failure> {
+fn print(global: &Global, sync: &SyncInfo, text: &str) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(sync)?,
@@ -429,7 +429,7 @@ fn trouble(sync: &SyncInfo) -> Option<String> {
 }
 
 /// How a sync stands, in a line.
-pub(super) fn told(sync: &SyncInfo) -> String {
+pub(super) fn describe(sync: &SyncInfo) -> String {
     let behind = behind(sync).map(|behind| format!(", behind by {behind}")).unwrap_or_default();
     let trouble = trouble(sync).map(|why| format!(", and is stalled: {why}")).unwrap_or_default();
     format!("the sync {} is {} at revision {}{behind}{trouble}", sync.name, state(sync), sync.revision)

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{interval, sleep};
 
 use super::Failure;
-use super::connect::{Global, make_room_for};
+use super::connect::{Global, ensure_file_limit};
 use super::output::Format;
 use super::run_server::signal;
 use crate::config::{Size, Span, wait};
@@ -85,7 +85,7 @@ impl WorkloadCommand {
         if self.duration.0.is_zero() {
             return Err(Failure::usage("--duration is 0s; it must be greater than zero"));
         }
-        make_room_for(self.clients)?;
+        ensure_file_limit(self.clients)?;
         let config = self.config(global);
         let signals = signal()?;
         let (sink, notes) = mpsc::channel(NOTES_MAX);
@@ -105,7 +105,7 @@ impl WorkloadCommand {
         let written =
             writing.join().map_err(|_| Failure::unavailable("the thread that writes the history panicked"))?;
         written.map_err(|error| unwritable(&self.history, &error))?;
-        self.tell(global, &summary)
+        self.print(global, &summary)
     }
 
     fn config(&self, global: &Global) -> RecordingConfig {
@@ -127,7 +127,7 @@ impl WorkloadCommand {
         }
     }
 
-    fn tell(&self, global: &Global, summary: &Summary) -> Result<(), Failure> {
+    fn print(&self, global: &Global, summary: &Summary) -> Result<(), Failure> {
         let name = self.history.display().to_string();
         // Where the history itself goes to standard output, nothing else may.
         if !is_standard_output(&self.history) {

@@ -243,7 +243,7 @@ pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError>
     }
     let mut places: Vec<TargetSettings> = Vec::new();
     for block in blocks {
-        let place = place(block, Lookup::Now)?;
+        let place = target_settings(block, Lookup::Now)?;
         let same = |other: &&TargetSettings| other.name == place.name || normal(&other.url) == normal(&place.url);
         if let Some(other) = places.iter().find(same) {
             return invalid(format!(
@@ -326,7 +326,7 @@ fn looked_up(block: &BackupSettings, lookup: Lookup) -> Result<(Options, Credent
     Ok((options, credentials))
 }
 
-pub(super) fn place(block: &BackupSettings, lookup: Lookup) -> Result<TargetSettings, ConfigError> {
+pub(super) fn target_settings(block: &BackupSettings, lookup: Lookup) -> Result<TargetSettings, ConfigError> {
     let name = &block.name;
     let wrong = |what: String| ConfigError::Invalid(format!("[[backup]] {name}: {what}"));
     let data = block.data.as_deref().unwrap_or(&[Data::Log, Data::Full]);

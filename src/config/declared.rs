@@ -4,7 +4,7 @@
 //! options that could hold a secret are rejected. It comes from a client, so it can make a node read a file or
 //! variable, or send credentials to another host, only if the node's `backup_declare_allow` has exactly that setting.
 
-use super::backup::{BackupSettings, Lookup, place};
+use super::backup::{BackupSettings, Lookup, target_settings};
 use super::paths;
 use super::settings::without_values;
 use crate::backup::credentials::Credentials;
@@ -75,7 +75,7 @@ fn declared(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
     for (option, value) in options {
         check_option(option, value, allow)?;
     }
-    let settings = place(&block, Lookup::Later).map_err(|error| error.to_string())?;
+    let settings = target_settings(&block, Lookup::Later).map_err(|error| error.to_string())?;
     for (option, variable) in &settings.credentials.variables {
         let option = plain(option);
         check_allowed(&format!("credentials_env.{option}"), variable, allow)?;

@@ -3,10 +3,10 @@
 //! A [`ServeConfig`] is always complete and consistent. Each error names the setting and what to do. Problems such as a
 //! port or directory in use are found later, at start-up.
 
+mod advertised;
 mod backup;
 mod declared;
 pub mod paths;
-mod place;
 mod settings;
 mod sync;
 mod values;
@@ -22,12 +22,14 @@ pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use settings::Settings;
 pub use sync::SyncSettings;
+#[doc(hidden)]
+pub use values::HistoryRetention as Kept;
 pub use values::{
-    Addresses, AuditRules, BaseUrl, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember, InvalidValue, Kept,
-    KeyFrom, NAME_CHARS_MAX, Name, Rate, Size, Span, bare, wait,
+    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
+    InvalidValue, KeyFrom, NAME_CHARS_MAX, Name, Rate, Size, Span, bare, wait,
 };
 
-use self::place::Place;
+use self::advertised::Advertised;
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::node::{ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, Whereabouts};
@@ -278,7 +280,7 @@ impl ServeConfig {
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
         let (tls, tls_is_optional) = (tls_files(&settings)?, settings.tls_optional.unwrap_or(false));
         let scheme = if tls.is_some() && !tls_is_optional { "https" } else { "http" };
-        let place = Place::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
+        let place = Advertised::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
         Ok(Self {
             advertise_client_url: place.client_url,
             advertise_peer_addr: place.peer_addr,

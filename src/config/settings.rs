@@ -10,7 +10,9 @@ use serde::Deserialize;
 
 use super::backup::BackupSettings;
 use super::sync::SyncSettings;
-use super::values::{Addresses, AuditRules, BaseUrl, HostPort, InitialCluster, Kept, KeyFrom, Name, Rate, Size, Span};
+use super::values::{
+    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, InitialCluster, KeyFrom, Name, Rate, Size, Span,
+};
 use super::{ConfigError, LogFormat, paths};
 use crate::codec::text;
 use crate::types::redact_urls;
@@ -121,7 +123,7 @@ pub struct Settings {
     /// The leader's value applies, so use the same on every node. The last ten minutes are always kept; 'quorate
     /// compact' can remove more. Needs format level 2: see 'quorate level'
     #[arg(long, env = "QUORATE_HISTORY", hide_env_values = true, value_name = "AGE|SIZE|COUNT|all")]
-    pub history: Option<Kept>,
+    pub history: Option<HistoryRetention>,
     /// Certificate of this node, in PEM; enables TLS for clients and mTLS between members
     ///
     /// It must name the cluster and node as quorate://CLUSTER/NODE, as those from 'quorate tls init' do. Needs

@@ -92,9 +92,9 @@ from_file_as_string!(Span, "a duration like \"80ms\"");
 
 /// How much history is kept, written as an age, a size, a number of revisions, or `all`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept(pub History);
+pub struct HistoryRetention(pub History);
 
-impl FromStr for Kept {
+impl FromStr for HistoryRetention {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
@@ -120,7 +120,7 @@ impl FromStr for Kept {
     }
 }
 
-from_file_as_string!(Kept, "an age, a size, a number of revisions or \"all\"");
+from_file_as_string!(HistoryRetention, "an age, a size, a number of revisions or \"all\"");
 
 /// Reads a [`Span`] that somebody waits for. Nobody does for months, which is what a capital `M` means.
 ///

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-use super::formats::Form;
+use super::formats::Format;
 use super::formats::read::read;
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::api::model::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
@@ -15,7 +15,7 @@ use crate::types::Key;
 
 /// What the cluster has under a key, compared with the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Comparison {
     Nothing,
     Same,
     /// Another value, of this revision.
@@ -23,7 +23,7 @@ pub(super) enum Found {
 }
 
 /// What the cluster has under a few keys.
-pub(super) async fn look(client: &Client, batch: &[Entry]) -> Result<Vec<Found>, Error> {
+pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Vec<Comparison>, Error> {
     let (mut found, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
     while let Some(part) = waiting.pop() {
         let get = |(key, _): &Entry| {
@@ -48,9 +48,9 @@ pub(super) async fn look(client: &Client, batch: &[Entry]) -> Result<Vec<Found>,
                 .into());
             };
             found.push(match reply.items.first() {
-                None => Found::Nothing,
-                Some(record) if record.value.as_ref() == Some(value) => Found::Same,
-                Some(record) => Found::Other(record.mod_revision),
+                None => Comparison::Nothing,
+                Some(record) if record.value.as_ref() == Some(value) => Comparison::Same,
+                Some(record) => Comparison::Other(record.mod_revision),
             });
         }
     }
@@ -70,13 +70,14 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
         let (mut lines, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
-            let entry = read(Form::Jsonl, &line).0.pop().and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
+            let entry =
+                read(Format::Jsonl, &line).0.pop().and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
             batch.push(entry.ok_or_else(|| failed(io::Error::other("the file was changed by another process")))?);
             bytes += line.len();
             lines.push(line);
         }
-        for (line, found) in lines.iter().zip(look(client, &batch).await?) {
-            if found != Found::Same {
+        for (line, found) in lines.iter().zip(compare_batch(client, &batch).await?) {
+            if found != Comparison::Same {
                 writeln!(out, "{line}").map_err(failed)?;
                 kept += 1;
             }

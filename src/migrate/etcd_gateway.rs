@@ -161,7 +161,7 @@ impl Event {
 }
 
 /// Why a request brought nothing.
-enum Miss {
+enum RequestError {
     Refused(StatusCode, String),
     Lost(String),
 }
@@ -207,14 +207,15 @@ impl Etcd {
         Ok(())
     }
 
-    async fn try_once(&self, path: &str, body: &Value) -> Result<reqwest::Response, Miss> {
+    async fn try_once(&self, path: &str, body: &Value) -> Result<reqwest::Response, RequestError> {
         let mut request = self.http.post(format!("{}{path}", self.url)).body(body.to_string());
         if let Some(token) = self.token.lock().clone() {
             request = request.header(AUTHORIZATION, token);
         }
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await;
-        let answer = answer.map_err(|_| Miss::Lost(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())))?;
-        let answer = answer.map_err(|error| Miss::Lost(root_cause(&error)))?;
+        let answer =
+            answer.map_err(|_| RequestError::Lost(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())))?;
+        let answer = answer.map_err(|error| RequestError::Lost(root_cause(&error)))?;
         let status = answer.status();
         if status.is_success() {
             return Ok(answer);
@@ -224,26 +225,26 @@ impl Etcd {
         let told = told.as_ref().and_then(|told| told["message"].as_str().or(told["error"].as_str()));
         let excerpt: String =
             text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(EXCERPT_CHARS_MAX).collect();
-        Err(Miss::Refused(status, told.map_or(excerpt, str::to_owned)))
+        Err(RequestError::Refused(status, told.map_or(excerpt, str::to_owned)))
     }
 
     /// Does what takes an answer, again where it is lost, and after signing in anew where that has run out.
-    async fn again<T>(&self, work: impl AsyncFn() -> Result<T, Miss>) -> Result<T, Error> {
+    async fn again<T>(&self, work: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Error> {
         let (mut last, mut signed_in) = (String::new(), false);
         for _ in 0..TRIES {
             match work().await {
                 Ok(done) => return Ok(done),
-                Err(Miss::Refused(StatusCode::UNAUTHORIZED, _)) if self.user.is_some() && !signed_in => {
+                Err(RequestError::Refused(StatusCode::UNAUTHORIZED, _)) if self.user.is_some() && !signed_in => {
                     signed_in = true;
                     self.token.lock().take();
                     Box::pin(self.sign_in()).await?;
                     continue;
                 }
-                Err(Miss::Refused(status, why)) if !status.is_server_error() => {
+                Err(RequestError::Refused(status, why)) if !status.is_server_error() => {
                     return Err(Error::Usage(format!("{}: {status}: {why}", redact_url(&self.url))));
                 }
-                Err(Miss::Refused(status, why)) => last = format!("{}: {status}: {why}", redact_url(&self.url)),
-                Err(Miss::Lost(why)) => last = format!("{}: {why}", redact_url(&self.url)),
+                Err(RequestError::Refused(status, why)) => last = format!("{}: {status}: {why}", redact_url(&self.url)),
+                Err(RequestError::Lost(why)) => last = format!("{}: {why}", redact_url(&self.url)),
             }
             tokio::time::sleep(TRY_PAUSE).await;
         }
@@ -255,14 +256,14 @@ impl Etcd {
         serde_json::from_slice(&text).map_err(strange)
     }
 
-    async fn whole(&self, path: &str, body: &Value) -> Result<BytesMut, Miss> {
+    async fn whole(&self, path: &str, body: &Value) -> Result<BytesMut, RequestError> {
         let (mut answer, mut text) = (self.try_once(path, body).await?, BytesMut::new());
         loop {
             match tokio::time::timeout(ANSWER_TIMEOUT, answer.chunk()).await {
                 Ok(Ok(Some(chunk))) => text.extend_from_slice(&chunk),
                 Ok(Ok(None)) => return Ok(text),
-                Ok(Err(error)) => return Err(Miss::Lost(error.to_string())),
-                Err(_) => return Err(Miss::Lost("the response stalled".to_owned())),
+                Ok(Err(error)) => return Err(RequestError::Lost(error.to_string())),
+                Err(_) => return Err(RequestError::Lost("the response stalled".to_owned())),
             }
         }
     }
@@ -280,7 +281,7 @@ impl Etcd {
                 let body = json!({ "key": from, "range_end": open, "limit": limit, "revision": revision });
                 match self.whole("/v3/kv/range", &body).await {
                     // Older gateways pass on 4 MiB at most.
-                    Err(Miss::Refused(StatusCode::TOO_MANY_REQUESTS, _)) if limit > 1 => limit /= 4,
+                    Err(RequestError::Refused(StatusCode::TOO_MANY_REQUESTS, _)) if limit > 1 => limit /= 4,
                     done => return done,
                 }
             }

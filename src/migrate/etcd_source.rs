@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 
 use super::etcd_gateway::{Etcd, EtcdChange, EtcdKey};
-use super::formats::{Fault, Pair};
+use super::formats::{ItemError, Pair};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::api::model::{Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
 use crate::client::{self, Client, ListOptions, WriteOptions};
@@ -21,7 +21,7 @@ use crate::types::{Key, KeyRange};
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An etcd, and its keys at one revision.
-pub(crate) struct Source {
+pub(crate) struct EtcdSource {
     pub(crate) etcd: Etcd,
     revision: u64,
     pub(crate) pairs: Vec<Pair>,
@@ -49,7 +49,7 @@ pub(crate) struct Followed {
 }
 
 /// Applies the changes of an etcd to the cluster.
-struct Following<'a> {
+struct Replication<'a> {
     client: &'a Client,
     prefix: &'a [u8],
     /// How many changes came, and up to which revision all are here.
@@ -57,7 +57,7 @@ struct Following<'a> {
     applied: Cell<u64>,
 }
 
-impl Source {
+impl EtcdSource {
     /// Reads all keys at one revision, or none if only the changes `after` a revision are wanted. `progress` gets each page's size.
     pub(crate) async fn open(etcd: Etcd, after: Option<u64>, progress: impl Fn(usize)) -> Result<Self, Error> {
         if let Some(revision) = after {
@@ -93,7 +93,7 @@ impl Source {
         stop: impl Future<Output = ()>,
         report: impl Fn(Lag),
     ) -> Result<Followed, Error> {
-        let following = Following { client, prefix, changes: Cell::new(0), applied: Cell::new(self.revision) };
+        let following = Replication { client, prefix, changes: Cell::new(0), applied: Cell::new(self.revision) };
         tokio::select! {
             ended = following.run(&self.etcd) => ended?,
             ended = following.measure_lag(&self.etcd, report) => ended?,
@@ -104,20 +104,20 @@ impl Source {
 }
 
 /// The keys under `prefix` that the import does not have. They may have been deleted in etcd after an earlier import.
-pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) -> Result<Vec<Fault>, Error> {
+pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) -> Result<Vec<ItemError>, Error> {
     let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
     let mut listed = pin!(client.list(range, ListOptions { keys_only: true, ..ListOptions::default() }));
     let mut others = Vec::new();
     while let Some(record) = listed.next().await {
         let key = record?.key;
         if ours.binary_search_by(|(own, _)| own.as_bytes().cmp(&key)).is_err() {
-            others.push(Fault::of_key(&key, "it is not in etcd"));
+            others.push(ItemError::of_key(&key, "it is not in etcd"));
         }
     }
     Ok(others)
 }
 
-impl Following<'_> {
+impl Replication<'_> {
     async fn run(&self, etcd: &Etcd) -> Result<(), Error> {
         let mut changes = etcd.changes(self.applied.get());
         loop {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 
 use super::Error;
-use super::formats::write::{Unwritten, Writer};
-use super::formats::{Fault, Form};
+use super::formats::write::{WriteError, Writer};
+use super::formats::{Format, ItemError};
 use crate::client::{Client, ListOptions};
 use crate::types::KeyRange;
 
@@ -19,17 +19,17 @@ pub(crate) struct Exported<W> {
     pub(crate) out: W,
     pub(crate) written: usize,
     /// The keys that the format can't hold.
-    pub(crate) left_out: Vec<Fault>,
+    pub(crate) left_out: Vec<ItemError>,
 }
 
 /// Writes every key that `format` can hold. The keys of a later prefix may be from a later revision.
 pub(crate) async fn export<W: Write>(
     client: &Client,
     prefixes: &[Bytes],
-    format: Form,
+    format: Format,
     out: W,
 ) -> Result<Exported<W>, Error> {
-    let strips_prefix = matches!(format, Form::Env | Form::Properties | Form::Configmap);
+    let strips_prefix = matches!(format, Format::Env | Format::Properties | Format::Configmap);
     let mut writer = Writer::new(format, out)?;
     let mut left_out = Vec::new();
     for prefix in prefixes {
@@ -40,8 +40,8 @@ pub(crate) async fn export<W: Write>(
             let key = if strips_prefix { record.key.slice(prefix.len()..) } else { record.key };
             match writer.put(&key, &record.value.unwrap_or_default()) {
                 Ok(()) => {}
-                Err(Unwritten::LeftOut(fault)) => left_out.push(fault),
-                Err(Unwritten::Failed(error)) => return Err(error.into()),
+                Err(WriteError::LeftOut(fault)) => left_out.push(fault),
+                Err(WriteError::Failed(error)) => return Err(error.into()),
             }
         }
     }

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::compare::{Found, look};
-use super::formats::read::{form_of, read};
-use super::formats::{Fault, Form, Pair, Read, shown};
+use super::compare::{Comparison, compare_batch};
+use super::formats::read::{detect_format, read};
+use super::formats::{Format, ItemError, Pair, Parsed, summarize};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE, etcd_snapshot};
 use crate::api::model::{Compare, CompareOperator, CompareTarget, TxnOp, TxnPut, TxnRequest};
 use crate::client::{Client, WriteOptions};
@@ -38,7 +38,7 @@ pub(crate) enum Phase {
 
 /// How many keys were treated in each way.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct ImportCounts {
     pub(crate) written: usize,
     pub(crate) replaced: usize,
     pub(crate) same: usize,
@@ -54,21 +54,21 @@ pub(crate) struct Importer<'a> {
 }
 
 /// Parses the file `name`, detecting its format if none is given. Also returns how many keys with leases were skipped.
-pub(crate) fn parse(name: &str, bytes: Vec<u8>, format: Option<Form>) -> Result<(Read, usize), Error> {
+pub(crate) fn parse(name: &str, bytes: Vec<u8>, format: Option<Format>) -> Result<(Parsed, usize), Error> {
     let wrong = |why: String| Error::invalid(format!("{name}: {why}"));
     if format.is_none() && etcd_snapshot::is_snapshot(&bytes) {
         let etcd_snapshot::Snapshot { pairs, leased } = etcd_snapshot::read(&bytes.into()).map_err(wrong)?;
         return Ok(((pairs, Vec::new()), leased));
     }
     let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
-    let format = format.or_else(|| form_of(name, &text));
+    let format = format.or_else(|| detect_format(name, &text));
     let format = format.ok_or_else(|| wrong("can't detect the format; give it with --format".to_owned()))?;
     Ok((read(format, &text), 0))
 }
 
 impl Importer<'_> {
     /// Validates what was parsed. Returns the entries in key order, and the number of duplicates; the last value of a key wins.
-    pub(crate) fn checked(&self, name: &str, (pairs, mut faults): Read) -> Result<(Vec<Entry>, usize), Error> {
+    pub(crate) fn checked(&self, name: &str, (pairs, mut faults): Parsed) -> Result<(Vec<Entry>, usize), Error> {
         let (mut all, mut again) = (BTreeMap::new(), 0);
         for Pair { key: name, value, line } in pairs {
             let key = Key::new([self.prefix, &name[..]].concat());
@@ -82,12 +82,12 @@ impl Importer<'_> {
             match (key, fault) {
                 (Ok(key), None) => again += usize::from(all.insert(key, value).is_some()),
                 // What is no list of lines has keys alone.
-                (_, fault) if line == 0 => faults.push(Fault::of_key(&name, fault.unwrap_or_default())),
-                (_, fault) => faults.push(Fault::at_line(line, fault.unwrap_or_default())),
+                (_, fault) if line == 0 => faults.push(ItemError::of_key(&name, fault.unwrap_or_default())),
+                (_, fault) => faults.push(ItemError::at_line(line, fault.unwrap_or_default())),
             }
         }
         if !faults.is_empty() {
-            let (count, faults) = (faults.len(), shown(&faults));
+            let (count, faults) = (faults.len(), summarize(&faults));
             return Err(Error::invalid(format!("{name}: nothing was written; errors ({count}): {faults}")));
         }
         Ok((all.into_iter().collect(), again))
@@ -99,20 +99,20 @@ impl Importer<'_> {
         client: &Client,
         entries: &[Entry],
         progress: impl Fn(Phase, usize),
-    ) -> Result<Tally, Error> {
+    ) -> Result<ImportCounts, Error> {
         probe(client, entries).await?;
         let batches = batches(entries);
         let mut conflicts = Vec::new();
-        let mut tally = Tally::default();
+        let mut tally = ImportCounts::default();
         if self.existing == Existing::Fail || self.dry_run {
             let mut count = 0;
             progress(Phase::Comparing, count);
             for batch in &batches {
-                for ((key, _), found) in batch.iter().zip(look(client, batch).await?) {
+                for ((key, _), found) in batch.iter().zip(compare_batch(client, batch).await?) {
                     match found {
-                        Found::Other(_) => conflicts.push(Fault::of_key(key.as_ref(), "it has another value")),
-                        Found::Same => tally.same += 1,
-                        Found::Nothing => tally.written += 1,
+                        Comparison::Other(_) => conflicts.push(ItemError::of_key(key.as_ref(), "it has another value")),
+                        Comparison::Same => tally.same += 1,
+                        Comparison::Nothing => tally.written += 1,
                     }
                 }
                 count += batch.len();
@@ -124,7 +124,7 @@ impl Importer<'_> {
             return Err(Error::conflict(format!(
                 "nothing was written; keys with other values ({}): {}; {why}",
                 conflicts.len(),
-                shown(&conflicts)
+                summarize(&conflicts)
             )));
         }
         if self.dry_run {
@@ -133,7 +133,7 @@ impl Importer<'_> {
                 Existing::Skip | Existing::Fail => tally.skipped = conflicts.len(),
             }
         } else {
-            tally = Tally::default();
+            tally = ImportCounts::default();
             let mut count = 0;
             progress(Phase::Writing, count);
             for batch in &batches {
@@ -152,30 +152,30 @@ impl Importer<'_> {
     }
 
     /// Writes what is to be written of a few keys, all at one revision.
-    async fn write(&self, client: &Client, batch: &[Entry], tally: &mut Tally) -> Result<(), Error> {
+    async fn write(&self, client: &Client, batch: &[Entry], tally: &mut ImportCounts) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
-            let found = look(client, batch).await?;
+            let found = compare_batch(client, batch).await?;
             let mut request = TxnRequest { compare: Vec::new(), success: Vec::new(), failure: Vec::new() };
-            let mut now = Tally::default();
+            let mut now = ImportCounts::default();
             for ((key, value), found) in batch.iter().zip(found) {
                 let revision = match (found, self.existing) {
-                    (Found::Same, _) => {
+                    (Comparison::Same, _) => {
                         now.same += 1;
                         continue;
                     }
-                    (Found::Nothing, _) => {
+                    (Comparison::Nothing, _) => {
                         now.written += 1;
                         0
                     }
-                    (Found::Other(revision), Existing::Replace) => {
+                    (Comparison::Other(revision), Existing::Replace) => {
                         now.replaced += 1;
                         revision
                     }
-                    (Found::Other(_), Existing::Skip) => {
+                    (Comparison::Other(_), Existing::Skip) => {
                         now.skipped += 1;
                         continue;
                     }
-                    (Found::Other(_), Existing::Fail) => {
+                    (Comparison::Other(_), Existing::Fail) => {
                         return Err(Error::conflict(format!(
                             "another client changed the key '{key}' during the import"
                         )));

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
 
-use self::source::{From, Line};
+use self::source::{Line, SourceArgs};
 use super::Failure;
 use super::connect::Global;
 use super::failure::note;
@@ -39,7 +39,7 @@ pub(super) enum AuditCommand {
                         quorate audit search --refused --output json /var/lib/quorate")]
 pub(super) struct Search {
     #[command(flatten)]
-    from: From,
+    from: SourceArgs,
     /// Only requests by this user
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -67,7 +67,7 @@ pub(super) struct Search {
                         quorate audit verify s3://bucket/prefix --identity key.txt")]
 pub(super) struct Verify {
     #[command(flatten)]
-    from: From,
+    from: SourceArgs,
     /// Hash of a record that must be in the log, from an earlier run; can be repeated
     #[arg(long, value_name = "HASH")]
     holds: Vec<String>,
@@ -75,7 +75,7 @@ pub(super) struct Verify {
 
 /// What was found in one log.
 #[derive(Debug, Default, Serialize)]
-struct Found {
+struct LogSummary {
     log: String,
     records: u64,
     first: Option<String>,
@@ -165,11 +165,12 @@ fn row(record: &Record) -> Vec<String> {
 
 impl Verify {
     async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (mut logs, mut chain, mut held) = (Vec::<Found>::new(), Chain::default(), vec![false; self.holds.len()]);
+        let (mut logs, mut chain, mut held) =
+            (Vec::<LogSummary>::new(), Chain::default(), vec![false; self.holds.len()]);
         let mut each = |Line { log, log_begins, place, text }: Line<'_>| {
             if log_begins {
                 chain = Chain::default();
-                logs.push(Found { log: log.to_owned(), ..Found::default() });
+                logs.push(LogSummary { log: log.to_owned(), ..LogSummary::default() });
             }
             let Some(found) = logs.last_mut() else { return };
             match chain.read(text) {
@@ -177,7 +178,7 @@ impl Verify {
                     found.first.get_or_insert_with(|| record.time.clone());
                     found.last = Some(record.time);
                 }
-                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(told(&place, &fault)),
+                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(describe(&place, &fault)),
                 Err(_) => {}
             }
             found.records = chain.records;
@@ -192,7 +193,7 @@ impl Verify {
             Format::Json => logs.iter().try_for_each(|found| out.json(found))?,
             Format::Text => {
                 let dash = |value: &Option<String>| value.clone().unwrap_or_else(|| "-".to_owned());
-                let row = |found: &Found| {
+                let row = |found: &LogSummary| {
                     let records = found.records.to_string();
                     vec![found.log.clone(), records, dash(&found.first), dash(&found.last), dash(&found.hash)]
                 };
@@ -216,6 +217,6 @@ impl Verify {
     }
 }
 
-fn told(place: &str, fault: &Fault) -> String {
+fn describe(place: &str, fault: &Fault) -> String {
     format!("{place}: {fault}")
 }

@@ -24,7 +24,7 @@ const OBJECT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// What is read instead of all members.
 #[derive(Debug, clap::Args)]
-pub(super) struct From {
+pub(super) struct SourceArgs {
     /// Data directories, log files, or URLs of backup repositories [default: ask all members]
     #[arg(value_name = "FROM")]
     from: Vec<String>,
@@ -69,7 +69,7 @@ impl Lines<'_, '_> {
     }
 }
 
-impl From {
+impl SourceArgs {
     /// Reads all that was named; tells what is missing because somebody did not answer.
     pub(super) async fn read(&self, global: &Global, each: Each<'_>) -> Result<Option<String>, Failure> {
         if self.from.is_empty() {

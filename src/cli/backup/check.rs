@@ -59,7 +59,7 @@ impl CheckArgs {
     }
 
     /// Does what a node says, which has started this.
-    pub(super) fn obey(&mut self, order: DrillOrder) {
+    pub(super) fn apply_node_options(&mut self, order: DrillOrder) {
         self.store.take(StoreOptions::from(order.options));
         self.bandwidth = order.bandwidth;
     }

@@ -12,7 +12,7 @@ use rand::Rng as _;
 use serde_json::json;
 
 use super::check::CheckArgs;
-use super::room;
+use super::resources;
 use crate::api::ApiConfig;
 use crate::api::model::Code;
 use crate::backup::catalogue::Catalogue;
@@ -26,8 +26,8 @@ use crate::backup::segment::StateMark;
 use crate::cli::Failure;
 use crate::cli::archive::{self, fetch, restore_failure};
 use crate::cli::connect::Global;
-use crate::cli::facts::{self, Fact};
 use crate::cli::failure::Exit;
+use crate::cli::fields::{self, Field};
 use crate::cli::restore::PointArgs;
 use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
@@ -78,8 +78,8 @@ pub(in crate::cli) struct Drill {
 }
 
 /// What came of it.
-struct Drilled {
-    told: Vec<Fact>,
+struct DrillResult {
+    told: Vec<Field>,
     reached: Reached,
 }
 
@@ -87,8 +87,8 @@ impl Drill {
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         if self.by_node.is_some() {
             let order = DrillOrder::read(std::io::stdin().lock()).map_err(Failure::usage)?;
-            room::give_way(order.parent)?;
-            self.check.obey(order);
+            resources::yield_to_node(order.parent)?;
+            self.check.apply_node_options(order);
         }
         self.check.run(async || self.once(global).await).await
     }
@@ -120,7 +120,7 @@ impl Drill {
         let plan = plan::plan(&catalogue, target).map_err(|error| archive::plan_failure(&error))?;
         let identities = self.check.keys.for_plan(&plan)?;
         let manifest = catalogue.head().map(|head| head.seq);
-        let Drilled { mut told, reached } = match self.drill(&repository, &plan, &identities).await {
+        let DrillResult { mut told, reached } = match self.drill(&repository, &plan, &identities).await {
             Ok(drilled) => drilled,
             Err(error) => return failed(error, &format!("restoring {}", plan.target), manifest).await,
         };
@@ -133,13 +133,18 @@ impl Drill {
         };
         self.check.keep(&repository, cluster, &passed).await;
         told.push(("total_ms", json!(begun.elapsed().as_millis())));
-        facts::tell(global, told)
+        fields::print(global, told)
     }
 
-    async fn drill(&self, repository: &Repository, plan: &Plan, identities: &Identities) -> Result<Drilled, Failure> {
+    async fn drill(
+        &self,
+        repository: &Repository,
+        plan: &Plan,
+        identities: &Identities,
+    ) -> Result<DrillResult, Failure> {
         let folder = self.check.scratch()?;
         let by_node = self.by_node.is_some();
-        room::check(folder.path(), plan, by_node)?;
+        resources::check(folder.path(), plan, by_node)?;
         let memory = if by_node { BuildMemory::SPARING } else { BuildMemory::AMPLE };
         let data_dir = folder.path().join("data");
         let Restorable::Empty(emptied) = Emptied::open(&data_dir).map_err(Failure::of_recovery)? else {
@@ -177,7 +182,7 @@ impl Drill {
             ("serve_ms", json!((served_at - built_at).as_millis())),
             ("read_ms", json!(served_at.elapsed().as_millis())),
         ];
-        Ok(Drilled { told, reached })
+        Ok(DrillResult { told, reached })
     }
 }
 

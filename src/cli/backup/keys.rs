@@ -14,7 +14,7 @@ use crate::backup::transfer;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::connect::Global;
 use crate::cli::output::Format;
-use crate::cli::{Failure, facts};
+use crate::cli::{Failure, fields};
 
 /// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]
@@ -57,7 +57,7 @@ impl KeysCommand {
                     return Err(Failure::usage("a private key is never printed; give a file name"));
                 }
                 let public = Identities::generate_into(&file).map_err(|error| Failure::usage(error.to_string()))?;
-                facts::tell(
+                fields::print(
                     global,
                     vec![("public_key", json!(public)), ("identity_file", json!(file.display().to_string()))],
                 )

@@ -4,13 +4,13 @@
 //! back.
 
 mod check;
-mod declare;
 mod drill;
 mod keys;
-mod room;
+mod maintenance;
+mod resources;
 mod show;
-mod standing;
-mod upkeep;
+mod status;
+mod targets;
 mod verify;
 
 use super::Failure;
@@ -26,17 +26,17 @@ use super::connect::Global;
     quorate backup drill s3://bucket/prefix --identity key.txt\n\n\
     For a restore or point-in-time recovery, see 'quorate restore --help'.")]
 pub(super) enum BackupCommand {
-    Status(standing::Status),
-    Run(standing::Run),
-    Add(Box<declare::Add>),
-    Set(declare::Set),
-    Remove(declare::Remove),
+    Status(status::Status),
+    Run(status::Run),
+    Add(Box<targets::Add>),
+    Set(targets::Set),
+    Remove(targets::Remove),
     List(show::List),
     Show(show::Show),
     Verify(Box<verify::Verify>),
     Drill(Box<drill::Drill>),
-    Prune(Box<upkeep::Prune>),
-    Copy(Box<upkeep::Copy>),
+    Prune(Box<maintenance::Prune>),
+    Copy(Box<maintenance::Copy>),
     #[command(subcommand)]
     Keys(keys::KeysCommand),
 }

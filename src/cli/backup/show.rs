@@ -12,8 +12,8 @@ use crate::backup::proof::{self, Proof, ProofKind};
 use crate::backup::repository::Repository;
 use crate::cli::archive::{self, Archived, ClusterArg, StoreArgs};
 use crate::cli::connect::Global;
-use crate::cli::facts::{self, Fact, size, time};
 use crate::cli::failure::Exit;
+use crate::cli::fields::{self, Field, size, time};
 use crate::cli::output::Format;
 use crate::cli::{Failure, Output};
 use crate::types::{ClusterId, Revision, WallTime};
@@ -50,7 +50,7 @@ impl List {
         match out.format {
             Format::Json => {
                 let clusters: Vec<Value> =
-                    clusters.iter().map(|found| Value::Object(facts::object(listed(found)))).collect();
+                    clusters.iter().map(|found| Value::Object(fields::object(listed(found)))).collect();
                 out.json(&json!({ "repository": repository.url(), "clusters": clusters }))?;
             }
             Format::Text => {
@@ -75,7 +75,7 @@ fn is_unavailable(failure: &Failure) -> bool {
 }
 
 /// What is known of a cluster's archive, or why nothing is.
-fn listed((cluster, read): &Archived) -> Vec<Fact> {
+fn listed((cluster, read): &Archived) -> Vec<Field> {
     match read {
         Ok(catalogue) => of(catalogue),
         Err(failure) => vec![
@@ -119,7 +119,7 @@ fn row((cluster, read): &Archived) -> Vec<String> {
 }
 
 /// What is known of one cluster's archive.
-fn of(catalogue: &Catalogue) -> Vec<Fact> {
+fn of(catalogue: &Catalogue) -> Vec<Field> {
     vec![
         ("cluster", json!(cluster_name(catalogue.cluster()))),
         ("cluster_id", json!(catalogue.cluster().get())),
@@ -143,7 +143,7 @@ impl Show {
         let mut out = global.out();
         match out.format {
             Format::Json => {
-                let mut told = facts::object(of(&catalogue));
+                let mut told = fields::object(of(&catalogue));
                 told.insert("gaps".into(), json!(gaps));
                 told.insert("proofs".into(), json!(proofs));
                 told.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
@@ -178,7 +178,7 @@ fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], proofs: &[
         Value::Array(lines) => lines.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
         other => other.to_string(),
     };
-    out.text(&facts::lines(&of(catalogue), plain))?;
+    out.text(&fields::lines(&of(catalogue), plain))?;
     for (first, last) in gaps {
         out.line(&format!("gap:          log entries {first} to {last} were not archived"))?;
     }

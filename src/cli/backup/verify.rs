@@ -12,8 +12,8 @@ use crate::backup::verify::{self, Level, Report, Scope, Severity, VerifyError};
 use crate::cli::Failure;
 use crate::cli::archive;
 use crate::cli::connect::Global;
-use crate::cli::facts::{self, Fact, size};
 use crate::cli::failure::Exit;
+use crate::cli::fields::{self, Field, size};
 use crate::cli::output::Format;
 use crate::clock;
 use crate::types::ClusterId;
@@ -65,7 +65,7 @@ impl Verify {
         let began = clock::wall();
         let report = self.report(&repository, cluster, level, &identities).await?;
         self.check.keep(&repository, cluster, &report.proof(AUTHOR, began, clock::wall())).await;
-        tell(global, &report)?;
+        print(global, &report)?;
         if report.passed() {
             Ok(())
         } else {
@@ -106,7 +106,7 @@ fn verify_failure(repository: &Repository, error: &VerifyError) -> Failure {
     }
 }
 
-fn facts_of(report: &Report) -> Vec<Fact> {
+fn fields_of(report: &Report) -> Vec<Field> {
     vec![
         ("cluster", json!(cluster_name(report.cluster))),
         ("level", json!(report.level.number())),
@@ -125,9 +125,9 @@ fn facts_of(report: &Report) -> Vec<Fact> {
     ]
 }
 
-fn tell(global: &Global, report: &Report) -> Result<(), Failure> {
+fn print(global: &Global, report: &Report) -> Result<(), Failure> {
     let mut out = global.out();
-    let told = facts_of(report);
+    let told = fields_of(report);
     match out.format {
         Format::Json => {
             let findings = report.findings.iter().map(|finding| {
@@ -138,12 +138,12 @@ fn tell(global: &Global, report: &Report) -> Result<(), Failure> {
                     "advice": finding.advice,
                 })
             });
-            let mut told = facts::object(told);
+            let mut told = fields::object(told);
             told.insert("findings".into(), Value::Array(findings.collect()));
             out.json(&told)?;
         }
         Format::Text => {
-            out.text(&facts::lines(&told, Value::to_string))?;
+            out.text(&fields::lines(&told, Value::to_string))?;
             let waste = report.orphans.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
             if waste > 0 {
                 out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;

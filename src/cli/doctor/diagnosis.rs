@@ -22,7 +22,7 @@ const RTT_TOLERANCE: f64 = 1.25;
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 
 /// What a member said of itself, and when.
-pub(super) struct Account {
+pub(super) struct MemberReport {
     pub(super) status: StatusReply,
     /// The wall clock here, in the middle between question and answer, since the Unix epoch.
     pub(super) here: Duration,
@@ -36,7 +36,7 @@ pub(super) struct Diagnosis {
     cluster_id: u64,
     term: u64,
     leader: Option<u64>,
-    pub(super) members: Vec<Patient>,
+    pub(super) members: Vec<MemberDiagnosis>,
     /// Round-trip times in milliseconds: a row for each member that measures, in the order of `members`.
     pub(super) rtt_ms: Vec<Vec<Option<f64>>>,
     /// The timers, if all that answered have the same.
@@ -46,7 +46,7 @@ pub(super) struct Diagnosis {
 
 /// One member.
 #[derive(Debug, Serialize)]
-pub(super) struct Patient {
+pub(super) struct MemberDiagnosis {
     id: u64,
     pub(super) name: String,
     pub(super) role: &'static str,
@@ -75,11 +75,11 @@ pub(super) struct Warning {
 }
 
 /// Puts it all together.
-pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>) -> Diagnosis {
+pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>) -> Diagnosis {
     let members = &cluster.members;
     let rtt_ms: Vec<Vec<_>> =
         members.iter().map(|from| members.iter().map(|to| measured(accounts, from.id, to.id)).collect()).collect();
-    let patients: Vec<Patient> = members.iter().map(|member| patient(cluster, accounts, member)).collect();
+    let patients: Vec<MemberDiagnosis> = members.iter().map(|member| patient(cluster, accounts, member)).collect();
     let mut timers: Vec<Timers> = Vec::new();
     for account in accounts.values() {
         if !timers.contains(&account.status.timers) {
@@ -100,7 +100,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>
         );
         warnings.push(Warning { code: "versions_differ", text });
     }
-    let is_open = |account: &Account| account.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
+    let is_open = |account: &MemberReport| account.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
     if accounts.values().any(is_open) {
         let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
          --help'".to_owned();
@@ -117,7 +117,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>
     }
 }
 
-fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>, member: &MemberInfo) -> Patient {
+fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>, member: &MemberInfo) -> MemberDiagnosis {
     let account = accounts.get(&member.id);
     let offset = account.and_then(|account| {
         let theirs = account.status.time_unix_ms? as f64;
@@ -130,7 +130,7 @@ fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>, member: &M
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
     };
-    Patient {
+    MemberDiagnosis {
         id: member.id,
         name: member.name.clone(),
         role,
@@ -145,18 +145,18 @@ fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>, member: &M
 }
 
 /// The round-trip time that one member has measured to another.
-fn measured(accounts: &BTreeMap<u64, Account>, from: u64, to: u64) -> Option<f64> {
+fn measured(accounts: &BTreeMap<u64, MemberReport>, from: u64, to: u64) -> Option<f64> {
     let peers = &accounts.get(&from)?.status.peers;
     peers.iter().find(|peer| peer.id == to)?.rtt_ms
 }
 
 /// The round-trip time between two members, whichever has measured it.
-fn between(accounts: &BTreeMap<u64, Account>, one: u64, other: u64) -> Option<f64> {
+fn between(accounts: &BTreeMap<u64, MemberReport>, one: u64, other: u64) -> Option<f64> {
     measured(accounts, one, other).or_else(|| measured(accounts, other, one))
 }
 
 /// How long a write takes if this voter leads: until it is on its own disk, and on as many others as make a majority.
-fn commit_ms(cluster: &ClusterReply, accounts: &BTreeMap<u64, Account>, leader: &MemberInfo) -> Option<f64> {
+fn commit_ms(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>, leader: &MemberInfo) -> Option<f64> {
     if leader.role != MemberRole::Voter {
         return None;
     }
@@ -183,7 +183,7 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-fn warn_of_absence(warnings: &mut Vec<Warning>, cluster: &ClusterReply, patients: &[Patient]) {
+fn warn_of_absence(warnings: &mut Vec<Warning>, cluster: &ClusterReply, patients: &[MemberDiagnosis]) {
     if cluster.view == ViewSource::Local {
         let text = "no leader answers; this is the local view of the node that was asked".to_owned();
         warnings.push(Warning { code: "no_leader", text });
@@ -239,7 +239,7 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
 fn warn_of_timers(
     warnings: &mut Vec<Warning>,
     cluster: &ClusterReply,
-    accounts: &BTreeMap<u64, Account>,
+    accounts: &BTreeMap<u64, MemberReport>,
     timers: &[Timers],
 ) {
     if timers.len() > 1 {
@@ -263,8 +263,8 @@ fn warn_of_timers(
 }
 
 /// Clocks that surely differ from each other by too much; the one here may be the wrong one.
-fn warn_of_clocks(warnings: &mut Vec<Warning>, patients: &[Patient]) {
-    let clock = |patient: &Patient| Some((patient.clock_offset_ms?, patient.clock_error_ms?));
+fn warn_of_clocks(warnings: &mut Vec<Warning>, patients: &[MemberDiagnosis]) {
+    let clock = |patient: &MemberDiagnosis| Some((patient.clock_offset_ms?, patient.clock_error_ms?));
     let known = || patients.iter().filter_map(|patient| Some((patient, clock(patient)?)));
     let fastest = known().max_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
     let slowest = known().min_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LOOK_INTERVAL, known_to_leader, tell};
+use super::{LOOK_INTERVAL, known_to_leader, print};
 use crate::api::model::{SyncInfo, SyncState};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
@@ -42,7 +42,7 @@ impl Switch {
             match current(&client, name).await {
                 Ok(None) => {
                     let done = format!("{name} is switched: this cluster accepts writes, and the other one mirrors it");
-                    return tell(global, &last, &done);
+                    return print(global, &last, &done);
                 }
                 Ok(Some(sync)) if sync.state == SyncState::Switching => last = sync,
                 Ok(Some(_)) => {

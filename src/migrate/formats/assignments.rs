@@ -2,7 +2,7 @@
 //!
 //! Quotes, escapes, comments and continuation lines follow the rules of shells and of Java. Variables are not expanded.
 
-use super::{Fault, Pair, offset};
+use super::{ItemError, Pair, offset};
 
 /// In which column of a line a slice of it begins.
 fn column(line: &str, slice: &str) -> usize {
@@ -17,7 +17,7 @@ pub(super) fn is_variable(name: &str) -> bool {
 }
 
 /// Reads `NAME=value` lines.
-pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
+pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<ItemError>) {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     let mut lines = text.lines().zip(1..);
     while let Some((whole, number)) = lines.next() {
@@ -28,13 +28,13 @@ pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
         }
         let Some((name, value)) = line.split_once('=') else {
             let behind_name = line.trim_start_matches(|character: char| !character.is_whitespace());
-            faults.push(Fault::at(number, column(whole, behind_name), "missing '='; expected NAME=value"));
+            faults.push(ItemError::at(number, column(whole, behind_name), "missing '='; expected NAME=value"));
             continue;
         };
         let (begin, mut last) = (column(whole, value.trim_start()), (whole, number));
         let (name, mut value) = (name.trim(), value.to_owned());
         if name.is_empty() || name.contains(char::is_whitespace) {
-            faults.push(Fault::at(number, column(whole, line), format!("'{name}' is not a valid name")));
+            faults.push(ItemError::at(number, column(whole, line), format!("'{name}' is not a valid name")));
             continue;
         }
         let read = loop {
@@ -43,14 +43,18 @@ pub(super) fn read_env(text: &str) -> (Vec<Pair>, Vec<Fault>) {
                 Unquoted::Open => match lines.next() {
                     // A value in quotes goes on.
                     Some(more) => (value, last) = (format!("{value}\n{}", more.0), more),
-                    None => break Err(Fault::at(number, begin, "the quoted value has no closing quote")),
+                    None => break Err(ItemError::at(number, begin, "the quoted value has no closing quote")),
                 },
                 Unquoted::GoesOn(rest) => {
                     let why = format!(
                         "unexpected {rest} after the closing quote; put the whole value in one pair of quotes, and write \
                          \\\" for a quote inside it"
                     );
-                    break Err(Fault::at(last.1, last.0.trim_end().chars().count() - rest.chars().count() + 1, why));
+                    break Err(ItemError::at(
+                        last.1,
+                        last.0.trim_end().chars().count() - rest.chars().count() + 1,
+                        why,
+                    ));
                 }
             }
         };
@@ -118,7 +122,7 @@ pub(super) fn quoted_for_env(value: &str) -> String {
 }
 
 /// Reads `name=value` lines, as `java.util.Properties` does.
-pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
+pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<ItemError>) {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -147,7 +151,7 @@ pub(super) fn read_properties(text: &str) -> (Vec<Pair>, Vec<Fault>) {
         let fault = |slice: &str, why: &str| {
             let at = offset(&line, slice);
             let (begin, number, first) = pieces[pieces.partition_point(|piece| piece.0 <= at) - 1];
-            Fault::at(number, first + line[begin..at].chars().count(), why)
+            ItemError::at(number, first + line[begin..at].chars().count(), why)
         };
         match (unescaped(name), unescaped(rest)) {
             (Ok(name), Ok(_)) if name.is_empty() => faults.push(fault(&line, "the name is missing")),

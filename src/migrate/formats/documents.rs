@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{Fault, Pair, Read, offset};
+use super::{ItemError, Pair, Parsed, offset};
 
 /// Values stay slices of the file, which tells where they stand.
 type Object<'a> = BTreeMap<String, &'a RawValue>;
@@ -23,11 +23,11 @@ struct Document<'a> {
 }
 
 /// A ConfigMap or a Secret, or a list of them, each then in a folder of its own, within that of its namespace if there are several.
-pub(super) fn read_manifest(text: &str) -> Read {
+pub(super) fn read_manifest(text: &str) -> Parsed {
     whole(text, Document::manifests)
 }
 
-pub(super) fn read_consul(text: &str) -> Read {
+pub(super) fn read_consul(text: &str) -> Parsed {
     whole(text, |document, root| {
         for entry in document.parse::<Vec<&RawValue>>(root, "expected a JSON array, as 'consul kv export' writes it")? {
             document.consul_entry(entry);
@@ -36,18 +36,18 @@ pub(super) fn read_consul(text: &str) -> Read {
     })
 }
 
-fn whole<'a>(text: &'a str, read: impl FnOnce(&mut Document<'a>, &'a RawValue) -> Option<()>) -> Read {
+fn whole<'a>(text: &'a str, read: impl FnOnce(&mut Document<'a>, &'a RawValue) -> Option<()>) -> Parsed {
     let mut document = Document::default();
     match serde_json::from_str(text) {
         Ok(root) => read(&mut document, root),
-        Err(error) => return (Vec::new(), vec![Fault::of_json(1, &error)]),
+        Err(error) => return (Vec::new(), vec![ItemError::of_json(1, &error)]),
     };
     let begins: Vec<usize> = text.lines().map(|line| offset(text, line)).collect();
     document.faults.sort_by_key(|(raw, _)| offset(text, raw.get()));
     let faults = document.faults.into_iter().map(|(raw, why)| {
         let at = offset(text, raw.get());
         let line = begins.partition_point(|begin| *begin <= at);
-        Fault::at(line, at - begins[line - 1] + 1, why)
+        ItemError::at(line, at - begins[line - 1] + 1, why)
     });
     (document.pairs, faults.collect())
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 /// A file format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum Format {
     Jsonl,
     Csv,
     Env,
@@ -21,7 +21,7 @@ pub(crate) enum Form {
 }
 
 /// The pairs of a file, and the errors in it.
-pub(crate) type Read = (Vec<Pair>, Vec<Fault>);
+pub(crate) type Parsed = (Vec<Pair>, Vec<ItemError>);
 
 /// A key with its value, as it stands in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,19 +34,19 @@ pub(crate) struct Pair {
 
 /// Something that can't be read or written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct ItemError {
     /// Where, or which key.
     place: String,
     why: String,
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for ItemError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.place, self.why)
     }
 }
 
-impl Fault {
+impl ItemError {
     pub(super) fn at_line(line: usize, why: impl ToString) -> Self {
         Self { place: format!("line {line}"), why: why.to_string() }
     }
@@ -77,7 +77,7 @@ fn offset(text: &str, slice: &str) -> usize {
 const FAULTS_SHOWN_MAX: usize = 10;
 
 /// Tells faults, the first ones in full.
-pub(crate) fn shown(faults: &[Fault]) -> String {
+pub(crate) fn summarize(faults: &[ItemError]) -> String {
     let mut lines: Vec<String> = faults.iter().take(FAULTS_SHOWN_MAX).map(ToString::to_string).collect();
     if faults.len() > FAULTS_SHOWN_MAX {
         lines.push(format!("and {} more", faults.len() - FAULTS_SHOWN_MAX));

@@ -10,38 +10,38 @@ use serde_json::{Map, Value};
 
 use super::assignments::{read_env, read_properties};
 use super::documents::{read_consul, read_manifest};
-use super::{Fault, Form, Pair, Read};
+use super::{Format, ItemError, Pair, Parsed};
 
 /// The form of a file by its name, or else by how it begins.
-pub(crate) fn form_of(name: &str, text: &str) -> Option<Form> {
+pub(crate) fn detect_format(name: &str, text: &str) -> Option<Format> {
     let name = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
     match ending {
-        "jsonl" | "ndjson" => return Some(Form::Jsonl),
-        "csv" | "tsv" => return Some(Form::Csv),
-        "env" => return Some(Form::Env),
-        "properties" => return Some(Form::Properties),
-        _ if name.starts_with(".env") => return Some(Form::Env),
+        "jsonl" | "ndjson" => return Some(Format::Jsonl),
+        "csv" | "tsv" => return Some(Format::Csv),
+        "env" => return Some(Format::Env),
+        "properties" => return Some(Format::Properties),
+        _ if name.starts_with(".env") => return Some(Format::Env),
         _ => {}
     }
     match text.trim_start().bytes().next()? {
-        b'[' => Some(Form::Consul),
+        b'[' => Some(Format::Consul),
         b'{' if serde_json::from_str::<Map<String, Value>>(text).is_ok_and(|all| all.contains_key("kind")) => {
-            Some(Form::Configmap)
+            Some(Format::Configmap)
         }
-        b'{' => Some(Form::Jsonl),
+        b'{' => Some(Format::Jsonl),
         _ => None,
     }
 }
 
-pub(crate) fn read(form: Form, text: &str) -> Read {
+pub(crate) fn read(form: Format, text: &str) -> Parsed {
     match form {
-        Form::Jsonl => read_lines(text),
-        Form::Csv => read_table(text),
-        Form::Env => read_env(text),
-        Form::Properties => read_properties(text),
-        Form::Configmap => read_manifest(text),
-        Form::Consul => read_consul(text),
+        Format::Jsonl => read_lines(text),
+        Format::Csv => read_table(text),
+        Format::Env => read_env(text),
+        Format::Properties => read_properties(text),
+        Format::Configmap => read_manifest(text),
+        Format::Consul => read_consul(text),
     }
 }
 
@@ -66,13 +66,13 @@ fn either(name: &str, plain: Option<String>, base64: Option<String>) -> Result<B
     }
 }
 
-fn read_lines(text: &str) -> Read {
+fn read_lines(text: &str) -> Parsed {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
-        let read = serde_json::from_str::<Line>(line).map_err(|error| Fault::of_json(number, &error));
+        let read = serde_json::from_str::<Line>(line).map_err(|error| ItemError::of_json(number, &error));
         let field = |name: &str, plain, base64| {
             let column = || line.find(&format!("\"{name}_base64\"")).unwrap_or(0) + 1;
-            either(name, plain, base64).map_err(|why| Fault::at(number, column(), why))
+            either(name, plain, base64).map_err(|why| ItemError::at(number, column(), why))
         };
         let pair = read.and_then(|Line { key, key_base64, value, value_base64 }| {
             let (key, value) = (field("key", key, key_base64)?, field("value", value, value_base64)?);
@@ -96,7 +96,7 @@ fn separator(text: &str) -> u8 {
     b"\t;,".iter().copied().max_by_key(|sign| count(*sign)).unwrap_or(b',')
 }
 
-fn read_table(text: &str) -> Read {
+fn read_table(text: &str) -> Parsed {
     let (mut pairs, mut faults) = (Vec::new(), Vec::new());
     let mut table = csv::ReaderBuilder::new()
         .has_headers(false)
@@ -108,7 +108,7 @@ fn read_table(text: &str) -> Read {
         let row = match row {
             Ok(row) => row,
             Err(error) => {
-                faults.push(Fault { place: "the table".into(), why: error.to_string() });
+                faults.push(ItemError { place: "the table".into(), why: error.to_string() });
                 continue;
             }
         };
@@ -131,11 +131,11 @@ fn read_table(text: &str) -> Read {
                 "the row has {} cells, expected {width}; put a value that contains the separator in quotes",
                 row.len()
             );
-            faults.push(Fault::at(line, width + 1, why));
+            faults.push(ItemError::at(line, width + 1, why));
             continue;
         }
         let [key, value, encoding] = columns.map(|column| column.and_then(|column| row.get(column)));
-        let fault = |of: usize, why: String| Fault::at(line, columns[of].unwrap_or(0) + 1, why);
+        let fault = |of: usize, why: String| ItemError::at(line, columns[of].unwrap_or(0) + 1, why);
         let pair = match (key, value, encoding.unwrap_or_default().trim()) {
             (Some(key), Some(value), "") => Ok((key.to_owned().into(), value.to_owned().into())),
             (Some(key), Some(value), "base64") => {
@@ -150,7 +150,7 @@ fn read_table(text: &str) -> Read {
             (Some(_), Some(_), other) => {
                 Err(fault(2, format!("unknown encoding '{other}'; it must be base64 or empty")))
             }
-            _ => Err(Fault::at(line, row.len() + 1, "expected two columns: the key, then the value")),
+            _ => Err(ItemError::at(line, row.len() + 1, "expected two columns: the key, then the value")),
         };
         match pair {
             Ok((key, value)) => pairs.push(Pair { key, value, line }),

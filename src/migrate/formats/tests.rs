@@ -4,32 +4,33 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::read::{form_of, read};
-use super::write::{Unwritten, Writer};
+use super::read::{detect_format, read};
+use super::write::{WriteError, Writer};
 use super::*;
 
-const ALL: [Form; 6] = [Form::Jsonl, Form::Csv, Form::Env, Form::Properties, Form::Configmap, Form::Consul];
+const ALL: [Format; 6] =
+    [Format::Jsonl, Format::Csv, Format::Env, Format::Properties, Format::Configmap, Format::Consul];
 
-fn pairs(form: Form, text: &str) -> Vec<(String, String)> {
+fn pairs(form: Format, text: &str) -> Vec<(String, String)> {
     let (pairs, faults) = read(form, text);
     assert_eq!(faults, [], "{text}");
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect()
 }
 
-fn faults(form: Form, text: &str) -> Vec<String> {
+fn faults(form: Format, text: &str) -> Vec<String> {
     read(form, text).1.iter().map(ToString::to_string).collect()
 }
 
 /// What a form holds of these, and what it says that it can't.
-fn written(form: Form, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<Fault>) {
+fn written(form: Format, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<ItemError>) {
     let mut writer = Writer::new(form, Vec::new()).unwrap();
     let mut left_out = Vec::new();
     for (key, value) in all {
         match writer.put(&key.clone().into(), &value.clone().into()) {
             Ok(()) => {}
-            Err(Unwritten::LeftOut(fault)) => left_out.push(fault),
-            Err(Unwritten::Failed(error)) => panic!("{error}"),
+            Err(WriteError::LeftOut(fault)) => left_out.push(fault),
+            Err(WriteError::Failed(error)) => panic!("{error}"),
         }
     }
     (String::from_utf8(writer.finish().unwrap()).unwrap(), left_out)
@@ -56,7 +57,7 @@ proptest! {
             for pair in pairs {
                 prop_assert_eq!(all.get(&pair.key[..]).map(|value| &value[..]), Some(&pair.value[..]), "{:?}: {}", form, text);
             }
-            if matches!(form, Form::Jsonl | Form::Csv) {
+            if matches!(form, Format::Jsonl | Format::Csv) {
                 prop_assert_eq!(left_out.len(), 0);
             }
         }
@@ -67,7 +68,7 @@ proptest! {
         for form in ALL {
             let _ = read(form, &text);
         }
-        let _ = form_of("file", &text);
+        let _ = detect_format("file", &text);
     }
 }
 
@@ -85,23 +86,23 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
         ("KEY", "line 1\nline 2"),
         ("LAST", "x"),
     ];
-    assert_eq!(pairs(Form::Env, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    assert_eq!(pairs(Format::Env, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     assert_eq!(
-        faults(Form::Env, "A=1\nnonsense\nB='x"),
+        faults(Format::Env, "A=1\nnonsense\nB='x"),
         [
             "line 2: column 9: missing '='; expected NAME=value",
             "line 3: column 3: the quoted value has no closing quote"
         ]
     );
     assert_eq!(
-        pairs(Form::Env, "PASSWORD= # set me\nA='x' # why\nB=\"1  \n2\"")
+        pairs(Format::Env, "PASSWORD= # set me\nA='x' # why\nB=\"1  \n2\"")
             .iter()
             .map(|(_, value)| &value[..])
             .collect::<Vec<_>>(),
         ["", "x", "1  \n2"]
     );
     for pieces in ["A='it'\\''s'", "A='it\\'s'", "A=\"b\"c"] {
-        assert!(faults(Form::Env, pieces)[0].contains(" after the closing quote; "), "{pieces}");
+        assert!(faults(Format::Env, pieces)[0].contains(" after the closing quote; "), "{pieces}");
     }
 }
 
@@ -116,9 +117,11 @@ fn properties_are_read_as_java_does() {
         ("uni", "é😀"),
         ("x", "y  "),
     ];
-    assert_eq!(pairs(Form::Properties, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    assert_eq!(pairs(Format::Properties, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     for wrong in ["\\u12g4", "\\u+123"] {
-        assert!(faults(Form::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: column 3: {wrong}")));
+        assert!(
+            faults(Format::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: column 3: {wrong}"))
+        );
     }
 }
 
@@ -130,45 +133,45 @@ fn a_table_is_read_whatever_spreadsheet_has_saved_it() {
         "Key;Value\na;1,5\nb;\"say \"\"hi\"\"\nthere\"",
         "value\tkey\n1,5\ta\n\"say \"\"hi\"\"\nthere\"\tb\n",
     ] {
-        assert_eq!(pairs(Form::Csv, text), expected, "{text}");
+        assert_eq!(pairs(Format::Csv, text), expected, "{text}");
     }
-    assert_eq!(pairs(Form::Csv, "a,1\nb,2\n").len(), 2, "without a heading");
+    assert_eq!(pairs(Format::Csv, "a,1\nb,2\n").len(), 2, "without a heading");
     assert_eq!(
-        pairs(Form::Csv, "db,postgres://h;x\n,\n\"a;b;c\",1\n"),
+        pairs(Format::Csv, "db,postgres://h;x\n,\n\"a;b;c\",1\n"),
         [("db", "postgres://h;x"), ("a;b;c", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()))
     );
     assert!(
-        faults(Form::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: the row has 3 cells, expected 2")
+        faults(Format::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: the row has 3 cells, expected 2")
     );
-    assert!(faults(Form::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: expected two columns"));
+    assert!(faults(Format::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: expected two columns"));
 }
 
 #[test]
 fn what_kubernetes_and_consul_write_is_read() {
     let map = r#"{"kind":"ConfigMap","metadata":{"name":"app"},"data":{"a":"1"},"binaryData":{"b":"Mg=="}}"#;
     let secret = r#"{"kind":"Secret","metadata":{"name":"db"},"data":{"password":"c2VjcmV0"}}"#;
-    assert_eq!(pairs(Form::Configmap, map), [("a".into(), "1".into()), ("b".into(), "2".into())]);
+    assert_eq!(pairs(Format::Configmap, map), [("a".into(), "1".into()), ("b".into(), "2".into())]);
     let list = format!(r#"{{"kind":"List","items":[{map},{secret}]}}"#);
-    let keys: Vec<String> = pairs(Form::Configmap, &list).into_iter().map(|(key, _)| key).collect();
+    let keys: Vec<String> = pairs(Format::Configmap, &list).into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["app/a", "app/b", "db/password"]);
     let of = |namespace: &str| {
         format!(r#"{{"kind":"ConfigMap","metadata":{{"name":"ca","namespace":"{namespace}"}},"data":{{"a":"1"}}}}"#)
     };
     let all = format!(r#"{{"kind":"List","items":[{},{}]}}"#, of("dev"), of("prod"));
-    let keys: Vec<String> = pairs(Form::Configmap, &all).into_iter().map(|(key, _)| key).collect();
+    let keys: Vec<String> = pairs(Format::Configmap, &all).into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["dev/ca/a", "prod/ca/a"]);
-    assert_eq!(pairs(Form::Consul, r#"[{"Key":"a","Flags":0,"Value":"MQ=="}]"#), [("a".into(), "1".into())]);
+    assert_eq!(pairs(Format::Consul, r#"[{"Key":"a","Flags":0,"Value":"MQ=="}]"#), [("a".into(), "1".into())]);
     let consul = r#"[{"key":"app/","flags":0,"value":""},{"key":"app/a","flags":0,"value":"MQ=="}]"#;
-    assert_eq!(pairs(Form::Consul, consul), [("app/".into(), String::new()), ("app/a".into(), "1".into())]);
-    assert_eq!(faults(Form::Consul, "[{\"key\":\"a\",\n\"value\":}]"), ["line 2: column 9: expected value"]);
+    assert_eq!(pairs(Format::Consul, consul), [("app/".into(), String::new()), ("app/a".into(), "1".into())]);
+    assert_eq!(faults(Format::Consul, "[{\"key\":\"a\",\n\"value\":}]"), ["line 2: column 9: expected value"]);
 }
 
 #[test]
 fn lines_that_are_broken_are_all_told_with_line_and_column() {
     let text = "{\"key\":\"a\",\"value\":\"1\",\"mod_revision\":7}\n{\"key\":\"b\"\n\n{\"key\":\"c\"}\n{\"key_base64\":\"YQ==\",\"value\":\"\"}";
-    assert_eq!(read(Form::Jsonl, text).0.len(), 2);
+    assert_eq!(read(Format::Jsonl, text).0.len(), 2);
     assert_eq!(
-        faults(Form::Jsonl, text),
+        faults(Format::Jsonl, text),
         ["line 2: column 10: EOF while parsing an object", "line 4: column 1: value is missing"]
     );
 }
@@ -176,13 +179,13 @@ fn lines_that_are_broken_are_all_told_with_line_and_column() {
 #[test]
 fn every_form_tells_all_its_faults_where_they_stand() {
     for (form, text, places) in [
-        (Form::Env, "export a b=1\nA=\"1\né\" x \n", [(1, 8), (3, 4)]),
-        (Form::Properties, " =1\na=b\\\n  é\\ud83d!", [(1, 2), (3, 4)]),
-        (Form::Csv, "key,value,encoding\r\nYQ==,!,base64\r\n\r\na,1,hex\r\n", [(2, 2), (4, 3)]),
-        (Form::Jsonl, "{\"key\":\"a\",\"value_base64\":\"!\"}\n{}", [(1, 12), (2, 1)]),
-        (Form::Configmap, "{\"kind\":\"Secret\",\"data\":{\n\"z\": 1,\n\"a\": \"!\"}}", [(2, 6), (3, 6)]),
-        (Form::Configmap, "{\"items\":[\n{\"kind\":\"ConfigMap\",\n\"data\":[]}]}", [(2, 1), (3, 8)]),
-        (Form::Consul, "[{},\r\n{\"key\":\"a\",\"value\":5},{\"key\":\"b/\",\"value\":null}]", [(1, 2), (2, 20)]),
+        (Format::Env, "export a b=1\nA=\"1\né\" x \n", [(1, 8), (3, 4)]),
+        (Format::Properties, " =1\na=b\\\n  é\\ud83d!", [(1, 2), (3, 4)]),
+        (Format::Csv, "key,value,encoding\r\nYQ==,!,base64\r\n\r\na,1,hex\r\n", [(2, 2), (4, 3)]),
+        (Format::Jsonl, "{\"key\":\"a\",\"value_base64\":\"!\"}\n{}", [(1, 12), (2, 1)]),
+        (Format::Configmap, "{\"kind\":\"Secret\",\"data\":{\n\"z\": 1,\n\"a\": \"!\"}}", [(2, 6), (3, 6)]),
+        (Format::Configmap, "{\"items\":[\n{\"kind\":\"ConfigMap\",\n\"data\":[]}]}", [(2, 1), (3, 8)]),
+        (Format::Consul, "[{},\r\n{\"key\":\"a\",\"value\":5},{\"key\":\"b/\",\"value\":null}]", [(1, 2), (2, 20)]),
     ] {
         let found: Vec<String> = read(form, text).1.into_iter().map(|fault| fault.place).collect();
         assert_eq!(found, places.map(|(line, column)| format!("line {line}: column {column}")), "{text}");
@@ -192,16 +195,16 @@ fn every_form_tells_all_its_faults_where_they_stand() {
 #[test]
 fn a_form_is_known_by_name_or_by_how_a_file_begins() {
     for (name, text, form) in [
-        ("a.jsonl", "", Some(Form::Jsonl)),
-        ("conf/.env.local", "", Some(Form::Env)),
-        ("prod.env", "", Some(Form::Env)),
-        ("-", " [{", Some(Form::Consul)),
-        ("x.json", "{\"kind\":\"Secret\"}", Some(Form::Configmap)),
-        ("x", "{\"key\":\"a\"}\n{", Some(Form::Jsonl)),
+        ("a.jsonl", "", Some(Format::Jsonl)),
+        ("conf/.env.local", "", Some(Format::Env)),
+        ("prod.env", "", Some(Format::Env)),
+        ("-", " [{", Some(Format::Consul)),
+        ("x.json", "{\"kind\":\"Secret\"}", Some(Format::Configmap)),
+        ("x", "{\"key\":\"a\"}\n{", Some(Format::Jsonl)),
         ("x", "A=1", None),
         ("x", "", None),
     ] {
-        assert_eq!(form_of(name, text), form, "{name}");
+        assert_eq!(detect_format(name, text), form, "{name}");
     }
 }
 
@@ -212,6 +215,6 @@ fn fuzzed_files_of_every_form_are_read_or_refused() {
     crate::codec::fuzz::run(ALL.map(|form| written(form, &all).0), |bytes| {
         let text = String::from_utf8_lossy(bytes);
         let sound: Vec<_> = ALL.into_iter().filter(|form| faults(*form, &text).is_empty()).collect();
-        form_of("", &text).is_some_and(|form| sound.contains(&form))
+        detect_format("", &text).is_some_and(|form| sound.contains(&form))
     });
 }

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::assignments::{escaped_for_properties, is_variable, quoted_for_env};
-use super::{Fault, Form};
+use super::{Format, ItemError};
 
 /// A file in the making.
 pub(crate) struct Writer<W: Write> {
-    form: Form,
+    form: Format,
     out: W,
     written: usize,
     /// Of a form that is one document.
@@ -23,29 +23,29 @@ pub(crate) struct Writer<W: Write> {
 }
 
 /// Why a pair was not written.
-pub(crate) enum Unwritten {
+pub(crate) enum WriteError {
     /// It can't stand in this form.
-    LeftOut(Fault),
+    LeftOut(ItemError),
     Failed(io::Error),
 }
 
-impl From<io::Error> for Unwritten {
+impl From<io::Error> for WriteError {
     fn from(error: io::Error) -> Self {
         Self::Failed(error)
     }
 }
 
-fn text<'a>(key: &[u8], what: &str, bytes: &'a [u8]) -> Result<&'a str, Unwritten> {
+fn text<'a>(key: &[u8], what: &str, bytes: &'a [u8]) -> Result<&'a str, WriteError> {
     let why = || format!("its {what} is not valid UTF-8; --format jsonl holds any bytes");
-    std::str::from_utf8(bytes).map_err(|_| Unwritten::LeftOut(Fault::of_key(key, why())))
+    std::str::from_utf8(bytes).map_err(|_| WriteError::LeftOut(ItemError::of_key(key, why())))
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(form: Form, mut out: W) -> io::Result<Self> {
+    pub(crate) fn new(form: Format, mut out: W) -> io::Result<Self> {
         match form {
-            Form::Csv => writeln!(out, "key,value,encoding")?,
-            Form::Consul => write!(out, "[")?,
-            Form::Jsonl | Form::Env | Form::Properties | Form::Configmap => {}
+            Format::Csv => writeln!(out, "key,value,encoding")?,
+            Format::Consul => write!(out, "[")?,
+            Format::Jsonl | Format::Env | Format::Properties | Format::Configmap => {}
         }
         Ok(Self { form, out, written: 0, data: Map::new(), binary: Map::new() })
     }
@@ -54,10 +54,10 @@ impl<W: Write> Writer<W> {
         self.written
     }
 
-    pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Unwritten> {
-        let left_out = |why: &str| Err(Unwritten::LeftOut(Fault::of_key(key, why)));
+    pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), WriteError> {
+        let left_out = |why: &str| Err(WriteError::LeftOut(ItemError::of_key(key, why)));
         match self.form {
-            Form::Jsonl => {
+            Format::Jsonl => {
                 let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
                     Ok(text) => (name.to_owned(), json!(text)),
                     Err(_) => (format!("{name}_base64"), json!(STANDARD.encode(bytes))),
@@ -66,7 +66,7 @@ impl<W: Write> Writer<W> {
                 serde_json::to_writer(&mut self.out, &line).map_err(io::Error::from)?;
                 writeln!(self.out)?;
             }
-            Form::Csv => {
+            Format::Csv => {
                 let mut row = csv::WriterBuilder::new().from_writer(Vec::new());
                 let written = match (std::str::from_utf8(key), std::str::from_utf8(value)) {
                     (Ok(key), Ok(value)) => row.write_record([key, value, ""]),
@@ -75,7 +75,7 @@ impl<W: Write> Writer<W> {
                 written.map_err(io::Error::other)?;
                 self.out.write_all(&row.into_inner().map_err(|error| io::Error::other(error.to_string()))?)?;
             }
-            Form::Env => {
+            Format::Env => {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
                 if !is_variable(name) {
                     return left_out(
@@ -84,14 +84,14 @@ impl<W: Write> Writer<W> {
                 }
                 writeln!(self.out, "{name}={}", quoted_for_env(value))?;
             }
-            Form::Properties => {
+            Format::Properties => {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
                 if name.is_empty() {
                     return left_out("the name is empty after --prefix is removed");
                 }
                 writeln!(self.out, "{}={}", escaped_for_properties(name, true), escaped_for_properties(value, false))?;
             }
-            Form::Configmap => {
+            Format::Configmap => {
                 let name = text(key, "name", key)?.to_owned();
                 if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) || name.is_empty() {
                     return left_out(
@@ -104,7 +104,7 @@ impl<W: Write> Writer<W> {
                     Err(_) => self.binary.insert(name, json!(STANDARD.encode(value))),
                 };
             }
-            Form::Consul => {
+            Format::Consul => {
                 let entry = json!({ "key": text(key, "name", key)?, "flags": 0, "value": STANDARD.encode(value) });
                 write!(self.out, "{}\n\t", if self.written == 0 { "" } else { "," })?;
                 serde_json::to_writer(&mut self.out, &entry).map_err(io::Error::from)?;
@@ -116,8 +116,8 @@ impl<W: Write> Writer<W> {
 
     pub(crate) fn finish(mut self) -> io::Result<W> {
         match self.form {
-            Form::Consul => writeln!(self.out, "\n]")?,
-            Form::Configmap => {
+            Format::Consul => writeln!(self.out, "\n]")?,
+            Format::Configmap => {
                 let mut map = json!({
                     "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "quorate" }, "data": self.data,
                 });
@@ -127,7 +127,7 @@ impl<W: Write> Writer<W> {
                 serde_json::to_writer_pretty(&mut self.out, &map)?;
                 writeln!(self.out)?;
             }
-            Form::Jsonl | Form::Csv | Form::Env | Form::Properties => {}
+            Format::Jsonl | Format::Csv | Format::Env | Format::Properties => {}
         }
         self.out.flush()?;
         Ok(self.out)

@@ -8,7 +8,7 @@ use super::*;
 type Row = (&'static str, &'static str, bool, f64, i64);
 
 /// Ids are 1, 2, …, in the order of the rows; `rtt` gives the time between two of them.
-fn group(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTreeMap<u64, Account>) {
+fn group(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTreeMap<u64, MemberReport>) {
     let member = |(at, row): (usize, &Row)| {
         json!({"id": at + 1, "name": row.0, "role": if row.2 { "voter" } else { "learner" }, "zone": row.1,
             "peer_addr": format!("{}:7481", row.0), "client_url": format!("http://{}:7480", row.0), "reachable": true,
@@ -28,7 +28,7 @@ fn group(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTre
             "peers": peers.collect::<Vec<_>>(), "fsync_ms": row.3, "time_unix_ms": 1_000_000 + row.4});
         let status = serde_json::from_value(status).unwrap();
         let (here, uncertain) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
-        (at as u64 + 1, Account { status, here, uncertain })
+        (at as u64 + 1, MemberReport { status, here, uncertain })
     };
     (serde_json::from_value(cluster).unwrap(), rows.iter().enumerate().map(status).collect())
 }
@@ -42,7 +42,7 @@ fn text(diagnosis: &Diagnosis, code: &str) -> String {
 }
 
 /// 2+2+1 voters: a ms inside a zone, 30 ms between a and b, 70 to c.
-fn three_zones() -> (ClusterReply, BTreeMap<u64, Account>) {
+fn three_zones() -> (ClusterReply, BTreeMap<u64, MemberReport>) {
     let rows =
         [("a1", "a", true, 1.0, 0), ("a2", "a", true, 1.0, 0), ("b1", "b", true, 2.0, 0), ("b2", "b", true, 3.0, 0)];
     let rows = [&rows[..], &[("c1", "c", true, 50.0, 0)]].concat();

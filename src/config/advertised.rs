@@ -10,7 +10,7 @@ use super::{ConfigError, Settings, invalid};
 use crate::node::{Said, Whereabouts};
 
 /// What a node's settings say of its place.
-pub(super) struct Place {
+pub(super) struct Advertised {
     pub(super) client_url: BaseUrl,
     pub(super) peer_addr: HostPort,
     /// What of it was said, rather than taken for granted.
@@ -19,7 +19,7 @@ pub(super) struct Place {
     pub(super) learner: bool,
 }
 
-impl Place {
+impl Advertised {
     pub(super) fn of(
         settings: &Settings,
         name: &Name,

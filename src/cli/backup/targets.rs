@@ -46,7 +46,7 @@ pub(in crate::cli) struct Add {
     #[arg(long, value_name = "KEY")]
     recipient: Vec<String>,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Update a backup target, or resume archiving to it after a restore
@@ -67,7 +67,7 @@ pub(in crate::cli) struct Set {
     #[arg(value_name = "SETTING=VALUE")]
     settings: Vec<String>,
     #[command(flatten)]
-    how: How,
+    how: ChangeArgs,
 }
 
 /// Remove a backup target that was added with 'backup add'; its archive is kept
@@ -84,7 +84,7 @@ pub(in crate::cli) struct Remove {
 
 /// How a change is made.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(in crate::cli) struct How {
+pub(in crate::cli) struct ChangeArgs {
     /// Test the object store, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -93,8 +93,8 @@ pub(in crate::cli) struct How {
     force: bool,
 }
 
-impl From<How> for BackupChangeOptions {
-    fn from(How { dry_run, force }: How) -> Self {
+impl From<ChangeArgs> for BackupChangeOptions {
+    fn from(ChangeArgs { dry_run, force }: ChangeArgs) -> Self {
         Self { dry_run, force }
     }
 }
@@ -107,20 +107,20 @@ impl Add {
         }
         block.insert("name".into(), Value::String(self.name));
         block.insert("url".into(), Value::String(self.url));
-        tell(global, &global.client()?.add_backup(&block, self.how.into()).await?.value)
+        print(global, &global.client()?.add_backup(&block, self.how.into()).await?.value)
     }
 }
 
 impl Set {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let patch = object(&self.settings, true)?;
-        tell(global, &global.client()?.update_backup(&self.name, &patch, self.how.into()).await?.value)
+        print(global, &global.client()?.update_backup(&self.name, &patch, self.how.into()).await?.value)
     }
 }
 
 impl Remove {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        tell(global, &global.client()?.remove_backup(&self.name, self.force).await?.value)
+        print(global, &global.client()?.remove_backup(&self.name, self.force).await?.value)
     }
 }
 
@@ -179,7 +179,7 @@ fn found(store: &StoreInfo) -> String {
     }
 }
 
-fn tell(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
+fn print(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(changed)?,

@@ -11,17 +11,17 @@ use crate::backup::plan::rfc3339;
 use crate::types::WallTime;
 
 /// A name and what stands there.
-pub(super) type Fact = (&'static str, Value);
+pub(super) type Field = (&'static str, Value);
 
 /// As one object.
-pub(super) fn object(facts: impl IntoIterator<Item = Fact>) -> Map<String, Value> {
-    facts.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+pub(super) fn object(fields: impl IntoIterator<Item = Field>) -> Map<String, Value> {
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// As lines, lined up. `plain` writes what is no number and no text.
-pub(super) fn lines(facts: &[Fact], plain: impl Fn(&Value) -> String) -> String {
-    let width = facts.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
-    let line = |(name, value): &Fact| {
+pub(super) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) -> String {
+    let width = fields.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
+    let line = |(name, value): &Field| {
         let value = match value {
             Value::Null => "-".to_owned(),
             Value::String(text) => text.clone(),
@@ -29,15 +29,15 @@ pub(super) fn lines(facts: &[Fact], plain: impl Fn(&Value) -> String) -> String 
         };
         format!("{:<width$}  {value}\n", format!("{name}:"))
     };
-    facts.iter().map(line).collect()
+    fields.iter().map(line).collect()
 }
 
 /// Tells facts, and that is all.
-pub(super) fn tell(global: &Global, facts: Vec<Fact>) -> Result<(), Failure> {
+pub(super) fn print(global: &Global, fields: Vec<Field>) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&object(facts))?,
-        Format::Text => out.text(&lines(&facts, Value::to_string))?,
+        Format::Json => out.json(&object(fields))?,
+        Format::Text => out.text(&lines(&fields, Value::to_string))?,
     }
     out.finish()
 }

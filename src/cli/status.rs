@@ -49,14 +49,14 @@ impl Status {
         }
         out.finish()?;
         // The table is for programs too, which count its columns.
-        format.iter().for_each(|format| note(&level::told(format)));
+        format.iter().for_each(|format| note(&level::describe(format)));
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
-        quotas.iter().for_each(|quota| note(&quota::told(quota)));
+        quotas.iter().for_each(|quota| note(&quota::describe(quota)));
         // Not everybody may see them, and older nodes have none.
         if silent.len() < global.endpoint.len()
             && let Ok(reply) = sync::known_to_leader(global).await
         {
-            reply.syncs.iter().for_each(|one| note(&sync::told(one)));
+            reply.syncs.iter().for_each(|one| note(&sync::describe(one)));
         }
         match silent.first() {
             None => Ok(()),

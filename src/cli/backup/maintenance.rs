@@ -20,7 +20,7 @@ use crate::backup::trim::TrimError;
 use crate::cli::Failure;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::connect::Global;
-use crate::cli::facts::{self, size};
+use crate::cli::fields::{self, size};
 use crate::cli::interrupt::interruptible;
 use crate::cli::output::Format;
 use crate::cli::scratch::scratch;
@@ -105,7 +105,7 @@ impl Prune {
         };
         let pruned = prune::run(&repository, cluster, how, now).await;
         let pruned = pruned.map_err(|error| prune_failure(&repository, &error))?;
-        tell(global, &pruned, self.dry_run)
+        print(global, &pruned, self.dry_run)
     }
 }
 
@@ -121,7 +121,7 @@ fn prune_failure(repository: &Repository, error: &PruneError) -> Failure {
     }
 }
 
-fn tell(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> {
+fn print(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> {
     let mut out = global.out();
     let bytes = |objects: &[crate::backup::repository::Listed]| objects.iter().map(|object| object.bytes).sum::<u64>();
     let reasons =
@@ -236,7 +236,7 @@ impl Copy {
         let copied = copy::copy(&from, &to, cluster, reseal, COPIER, seen).await;
         bar.finish_and_clear();
         let copied = copied.map_err(|error| copy_failure(&from, &to, &error))?;
-        facts::tell(
+        fields::print(
             global,
             vec![
                 ("cluster", json!(cluster_name(cluster))),

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use crate::backup::plan::Plan;
 use crate::cli::Failure;
-use crate::cli::facts::size;
 #[cfg(target_os = "linux")]
 use crate::cli::failure;
+use crate::cli::fields::size;
 use crate::raft::stand_back;
 
 /// What is restored takes this many times its size unpacked: as it was fetched, in the state that is built, and in the
@@ -59,7 +59,7 @@ fn enough(plain_bytes: u64, available: u64, spared: u64) -> Result<(), u64> {
 }
 
 /// Has this process give way to the node that has started it, of this process id, and end with it.
-pub(super) fn give_way(parent: u32) -> Result<(), Failure> {
+pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
     #[cfg(target_os = "linux")]
     {
         let end = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn a_drill_whose_node_has_ended_before_it_could_say_so_is_not_made() {
-        let error = give_way(u32::MAX).unwrap_err();
+        let error = yield_to_node(u32::MAX).unwrap_err();
         assert!(error.to_string().contains("has exited"), "{error}");
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::Failure;
+use super::{Failure, secret_file};
 use crate::backup::catalogue::{Catalogue, CatalogueError};
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::ManifestError;
@@ -84,6 +84,7 @@ impl StoreArgs {
         let given = self.given.entries().map(|(option, value)| (option.to_owned(), value.to_owned()));
         let mut options: BTreeMap<_, _> = given.collect();
         if let Some(path) = &self.credentials_file {
+            secret_file::require("--credentials-file", Some(path))?;
             options.extend(credentials(path).map_err(Failure::usage)?);
         }
         for option in &self.store_option {
@@ -101,6 +102,7 @@ impl KeyArgs {
     pub(super) fn identities(&self) -> Result<Identities, Failure> {
         let mut all = Identities::default();
         for path in &self.identity {
+            secret_file::require("--identity", Some(path))?;
             all.add(Identities::from_file(path).map_err(|error| Failure::usage(error.to_string()))?);
         }
         Ok(all)

@@ -7,7 +7,7 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use super::output::Format;
-use super::{Failure, Output};
+use super::{Failure, Output, secret_file};
 use crate::client::{Builder, Client, Consistency, ENDPOINT_DEFAULT, ReadOptions};
 use crate::codec::text;
 use crate::config::{Span, wait};
@@ -110,6 +110,7 @@ impl Global {
         if self.cacert.is_none() && identity.is_none() {
             return Ok(None);
         }
+        secret_file::require("--cert-key", self.cert_key.as_deref())?;
         let tls = ClientTls::new(self.cacert.as_deref(), identity);
         tls.map(Some).map_err(|error| Failure::usage(error.to_string()))
     }
@@ -121,6 +122,7 @@ impl Global {
                 "--token-file was given a token, not a file name; put the token in a file, or in QUORATE_TOKEN",
             )),
             (Some(path), _) => {
+                secret_file::require("--token-file", Some(path))?;
                 let unreadable = |why: String| Failure::usage(format!("{}: {why}", path.display()));
                 let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
                 let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;

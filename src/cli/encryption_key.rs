@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Failure;
+use super::{Failure, secret_file};
 use crate::config::{KeyFrom, Settings};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
@@ -59,6 +59,7 @@ impl EncryptionArg {
                 None => Ok(Encryption(None)),
             };
         };
+        secret_file::require_key(Some(&source))?;
         let masters = written.map_or_else(|| source.read(), |dir| source.read_for(dir));
         let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
         unlock(&masters, &read, written).map_err(|error| Failure::of_recovery(error.into()))?;

@@ -13,7 +13,7 @@ use super::export::FormatName;
 use super::failure::note;
 use super::prompt::password;
 use super::run_server::signal;
-use super::{Failure, fields};
+use super::{Failure, fields, secret_file};
 use crate::client::Client;
 use crate::config::Name;
 use crate::migrate::etcd_gateway::Etcd;
@@ -172,6 +172,7 @@ impl Import {
 
 impl EtcdArgs {
     async fn open(&self, url: &str) -> Result<EtcdSource, Failure> {
+        secret_file::require("--source-cert-key", self.source_cert_key.as_deref())?;
         let identity = self.source_cert.as_deref().zip(self.source_cert_key.as_deref());
         let tls = (self.source_cacert.is_some() || identity.is_some())
             .then(|| ClientTls::new(self.source_cacert.as_deref(), identity));

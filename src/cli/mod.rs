@@ -38,6 +38,7 @@ mod restore;
 mod restore_prefix;
 mod run_server;
 mod scratch;
+mod secret_file;
 mod serve;
 mod snapshot;
 mod status;

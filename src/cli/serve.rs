@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use super::{Failure, run_server};
+use super::{Failure, run_server, secret_file};
 use crate::config::{ServeConfig, Settings};
 
 /// Run one node of a cluster
@@ -35,6 +35,9 @@ impl Serve {
             [] => Failure::from(error),
             names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
         })?;
+        secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
+        secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
+        secret_file::require_key(config.encryption_key.as_ref())?;
         run_server::run(config, unknown)
     }
 }

@@ -437,3 +437,29 @@ fn variables_are_read_as_they_are_meant() {
     assert!(blank.starts_with("quorate: --name is missing;"), "{blank}");
     assert!(blank.ends_with("; unknown environment variables: QUORATE_DATADIR\n"), "{blank}");
 }
+
+#[test]
+fn a_secret_given_in_place_of_its_file_is_not_printed() {
+    let mut runner = Runner::new();
+    for (command, flag) in [
+        ("get a", "--token-file"),
+        ("get a --cert c.crt", "--cert-key"),
+        ("import NOBODY --source-cert c.crt", "--source-cert-key"),
+        ("serve --name n1 --data-dir d", "--setup-secret-file"),
+        ("serve --name n1 --data-dir d --tls-cert c.crt --tls-ca ca.crt", "--tls-key"),
+        ("serve --name n1 --data-dir d", "--encryption-key-from"),
+        ("backup keys check file:///absent", "--identity"),
+        ("backup copy file:///absent/a file:///absent/a", "--credentials-file"),
+        ("backup copy file:///absent/a file:///absent/a", "--to-credentials-file"),
+    ] {
+        // The second is too long for a file name, which is another I/O error.
+        for secret in ["hunter2".to_owned(), "hunter2".repeat(50)] {
+            let line = format!("{} {flag} {secret}", command.replace("NOBODY", &runner.nobody));
+            let output = runner.quorate(&words(&line)).unwrap();
+            let error = String::from_utf8(output.stderr).unwrap();
+            assert_eq!(output.status.code(), Some(2), "{flag}: {error}");
+            assert!(error.contains(&format!("given by {flag}: ")) && error.contains("os error"), "{flag}: {error}");
+            assert!(!error.contains("hunter2"), "{flag}: {error}");
+        }
+    }
+}

@@ -17,13 +17,13 @@ use crate::backup::retention::{Keep, Reason};
 use crate::backup::seal::Recipients;
 use crate::backup::transfer::StoreDataError;
 use crate::backup::trim::TrimError;
-use crate::cli::Failure;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::connect::Global;
 use crate::cli::fields::{self, size};
 use crate::cli::interrupt::interruptible;
 use crate::cli::output::Format;
 use crate::cli::scratch::scratch;
+use crate::cli::{Failure, secret_file};
 use crate::clock;
 use crate::config::Span;
 
@@ -216,6 +216,7 @@ impl Copy {
     }
 
     async fn copy(self, global: &Global) -> Result<(), Failure> {
+        secret_file::require("--to-credentials-file", self.to_credentials_file.as_deref())?;
         let to = StoreArgs::new(self.to_store_option, self.to_credentials_file);
         if normal(&self.from) == normal(&self.to) && self.store.options()? == to.options()? {
             return Err(Failure::usage("both URLs refer to the same repository; choose another destination"));

@@ -225,24 +225,4 @@ fn on_one_thread<T>(work: Pin<&mut dyn Future<Output = Result<T, Failure>>>) -> 
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::Cli;
-
-    #[test]
-    fn the_definition_of_the_command_line_is_consistent() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn help_never_shows_the_value_of_a_variable() {
-        let mut commands = vec![Cli::command()];
-        while let Some(command) = commands.pop() {
-            for argument in command.get_arguments().filter(|argument| argument.get_env().is_some()) {
-                assert!(argument.is_hide_env_values_set(), "{} of {}", argument.get_id(), command.get_name());
-            }
-            commands.extend(command.get_subcommands().cloned());
-        }
-    }
-}
+mod tests;

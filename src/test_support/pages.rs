@@ -17,9 +17,14 @@ const END: &str = "<!-- end -->";
 
 /// Checks that this is the table of a page, or makes it so if `UPDATE_DOCS` is set.
 pub(crate) fn check(page: &str, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+    check_text(page, &table(head, rows));
+}
+
+/// The same for any generated Markdown.
+pub(crate) fn check_text(page: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     let old = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let Some(new) = with_table(&old, &table(head, rows)) else {
+    let Some(new) = with_table(&old, text) else {
         panic!("docs/{page} has no line \"{BEGIN}{COMMAND} -->\" with a line \"{END}\" behind it");
     };
     if old == new {

@@ -1,0 +1,71 @@
+//! Checks of the command line's definition and help, and the generator of `docs/cli.md`.
+
+use clap::{Command, CommandFactory as _};
+
+use super::Cli;
+use crate::codec::pages;
+
+/// Every visible command with its full name, parents first. Only the root has the global options.
+fn commands(name: String, command: &Command) -> Vec<(String, Command)> {
+    let visible = command.get_subcommands().filter(|child| !child.is_hide_set());
+    let children: Vec<_> = visible.flat_map(|child| commands(format!("{name} {}", child.get_name()), child)).collect();
+    [(name, command.clone())].into_iter().chain(children).collect()
+}
+
+/// The text of `--help`, at a fixed width.
+fn help(name: &str, command: &Command) -> String {
+    let command = command.clone().bin_name(name.to_owned()).term_width(100);
+    let help = command.disable_help_flag(true).disable_help_subcommand(true).render_long_help().to_string();
+    help.trim_end().lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn the_page_has_what_the_code_says_of_commands() {
+    let root = Cli::command();
+    let mut page = "| command | purpose |\n|---|---|\n".to_owned();
+    for command in root.get_subcommands() {
+        let (name, about) = (command.get_name(), command.get_about().unwrap());
+        page += &format!("| [`{name}`](#quorate-{name}) | {about} |\n");
+    }
+    for (name, command) in commands("quorate".to_owned(), &root) {
+        let heading = "#".repeat(name.split(' ').count().max(2));
+        page += &format!("\n{heading} {name}\n\n```text\n{}\n```\n", help(&name, &command));
+    }
+    pages::check_text("cli.md", &page);
+}
+
+#[test]
+fn help_has_the_terms_that_an_etcd_operator_searches_for() {
+    let all = commands("quorate".to_owned(), &Cli::command());
+    for (name, terms) in [
+        (
+            "quorate",
+            &["authentication", "rbac", "mtls", "failover", "point-in-time", "rolling", "downgrade", "throughput"][..],
+        ),
+        ("quorate serve", &["bootstrap", "rate limit", "corrupt", "mtls", "authentication", "failover", "rolling"]),
+        ("quorate backup", &["corrupt", "point-in-time"]),
+        ("quorate sync", &["failover"]),
+    ] {
+        let (_, command) = all.iter().find(|(found, _)| found == name).unwrap();
+        let text = help(name, command).to_lowercase().split_whitespace().collect::<Vec<_>>().join(" ");
+        for term in terms {
+            assert!(text.contains(term), "'{name} --help' does not mention {term}");
+        }
+    }
+}
+
+#[test]
+fn the_definition_of_the_command_line_is_consistent() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn help_never_shows_the_value_of_a_variable() {
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        for argument in command.get_arguments().filter(|argument| argument.get_env().is_some()) {
+            assert!(argument.is_hide_env_values_set(), "{} of {}", argument.get_id(), command.get_name());
+        }
+        commands.extend(command.get_subcommands().cloned());
+    }
+}

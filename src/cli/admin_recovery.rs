@@ -1,6 +1,6 @@
 //! `auth recover`: a new administrator token for an operator who has the data directory of a running member.
 //!
-//! The command creates the token, and gives the node only its SHA-256, in a file. It uses no network. `node::admin_recovery` describes
+//! The command creates the token, and gives the node only its SHA-256, in a file. It uses no network. `node::auth::admin_recovery` describes
 //! the node's side.
 
 use std::fs::File;

@@ -34,7 +34,7 @@ const LOG_DEFAULT: &str = "quorate=info,warn,openraft=error,openraft::raft=off,o
 
 /// What a development cluster logs: its terminal belongs to the person in front of it.
 const LOG_DEV: &str = "warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
-    quorate::node::forming=error,chunked_wal::wal::chunked_wal=error";
+    quorate::node::lifecycle::bootstrap=error,chunked_wal::wal::chunked_wal=error";
 
 /// The version of the program.
 const VERSION: &str = env!("CARGO_PKG_VERSION");

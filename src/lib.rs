@@ -13,6 +13,7 @@ pub mod config;
 pub mod encryption;
 pub mod host;
 pub mod latest_value;
+pub mod listener;
 mod migrate;
 mod net;
 pub mod node;
@@ -28,6 +29,7 @@ mod test_support;
 pub mod tls;
 pub mod transport;
 pub mod types;
+pub mod wire;
 pub mod workload;
 
 #[doc(hidden)]

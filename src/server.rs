@@ -13,7 +13,6 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::model::SyncDeclaration;
 use crate::api::{self, Api, ApiConfig, ApiMetrics, JwtKeys, SetupSecret};
 use crate::audit::AuditLog;
 use crate::encryption::{KeyError, KeySource, Rotation};
@@ -29,6 +28,7 @@ use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::types::Name;
+use crate::wire::SyncDeclaration;
 
 /// What a member is started with.
 #[derive(Debug, Clone)]
@@ -218,7 +218,7 @@ impl Server {
             host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
         }
         listener::serve_with(tls.clone(), peers, handler, limits, transport_metrics, stop_peers, &server.peers);
-        host::spawn(&server.clients, api::serve_with(tls, clients, api, stop_clients));
+        host::spawn(&server.clients, crate::listener::serve_with(tls, clients, api, stop_clients));
         Ok(server)
     }
 

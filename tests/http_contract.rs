@@ -1,7 +1,7 @@
 //! The HTTP contract, asked of running nodes: every call, every status and every code that can be provoked.
 //!
 //! Leaves out: `revision_compacted` (`cluster_process/compaction.rs`) and `internal` (a healthy node has none);
-//! how they are told is tested beside the code. Limits of the accept loop are tested in `src/api/server/tests.rs`.
+//! how they are told is tested beside the code. Limits of the accept loop are tested in `src/listener/accept/tests.rs`.
 
 #[path = "support/http.rs"]
 mod http;

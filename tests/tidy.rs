@@ -47,6 +47,7 @@ const MODULES: &[Module] = &[
     Module { name: "latest_value", may_use: &[], crates: &[] },
     Module { name: "net", may_use: &["host"], crates: &[] },
     Module { name: "clock", may_use: &["types", "host"], crates: &[] },
+    Module { name: "rate_limit", may_use: &["clock"], crates: &[] },
     Module { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
     Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
     Module {
@@ -75,6 +76,7 @@ const MODULES: &[Module] = &[
             "latest_value",
             "watch",
             "clock",
+            "rate_limit",
             "telemetry",
             "encryption",
             "storage",
@@ -85,15 +87,40 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "backup",
-        may_use: &["types", "codec", "host", "latest_value", "watch", "clock", "encryption", "storage", "state", "tls"],
+        may_use: &[
+            "types",
+            "codec",
+            "host",
+            "latest_value",
+            "watch",
+            "clock",
+            "rate_limit",
+            "encryption",
+            "storage",
+            "state",
+            "tls",
+        ],
         crates: &["object_store", "age", "croner"],
     },
     Module { name: "node", may_use: CORE, crates: &[] },
     Module {
         name: "service",
-        may_use: &["types", "codec", "host", "latest_value", "watch", "net", "clock", "audit", "state", "node"],
+        may_use: &[
+            "types",
+            "codec",
+            "host",
+            "latest_value",
+            "watch",
+            "net",
+            "clock",
+            "rate_limit",
+            "audit",
+            "state",
+            "node",
+        ],
         crates: &["jsonwebtoken", "argon2"],
     },
+    Module { name: "wire", may_use: &["types", "codec", "state", "node"], crates: &["utoipa"] },
     Module {
         name: "api",
         // Of storage only two types that appear in the interfaces of `state` and `node`.
@@ -112,23 +139,28 @@ const MODULES: &[Module] = &[
             "storage::Error",
             "node",
             "service",
+            "wire",
+            // Only to re-export them under their old paths.
+            "listener::serve",
+            "listener::serve_with",
         ],
         crates: &["axum", "http", "utoipa"],
     },
+    Module { name: "listener", may_use: &["host", "net", "tls", "api"], crates: &["axum", "http"] },
     // `migrate::etcd_gateway` only to re-export its types under their old paths.
     Module {
         name: "client",
-        may_use: &["types", "clock", "tls", "api::model", "migrate::etcd_gateway"],
+        may_use: &["types", "clock", "tls", "wire", "migrate::etcd_gateway"],
         crates: &["reqwest", "http"],
     },
     Module {
         name: "migrate",
-        may_use: &["types", "codec", "tls", "client", "api::model"],
+        may_use: &["types", "codec", "tls", "client", "wire", "api::model"],
         crates: &["reqwest", "http"],
     },
     Module {
         name: "workload",
-        may_use: &["types", "clock", "tls", "client", "api::model"],
+        may_use: &["types", "clock", "tls", "client", "wire", "api::model"],
         crates: &["hdrhistogram", "http"],
     },
     Module {
@@ -144,6 +176,7 @@ const MODULES: &[Module] = &[
             "state",
             "storage::Order",
             "node",
+            "wire",
             "api::model",
             "client",
         ],
@@ -164,7 +197,9 @@ const MODULES: &[Module] = &[
             "state::Grant",
             "node",
             "service",
+            "wire",
             "api",
+            "listener",
             "sync",
         ],
         crates: &[],
@@ -788,7 +823,7 @@ mod violations {
         check(layers, "src/state/apply.rs", "use super::view::View;\nuse super::super::api::router;", &[2]);
         check(layers, "src/state/mod.rs", "use super::types::Key;\nuse super::client::Client;", &[2]);
         check(layers, "src/state/mod.rs", "mod tests {\n use super::view;\n use super::super::cli;\n}", &[3]);
-        check(layers, "src/client/mod.rs", "use crate::api::model::Record;\nuse crate::api::router;", &[2]);
+        check(layers, "src/client/mod.rs", "use crate::wire::Record;\nuse crate::api::router;", &[2]);
         check(layers, "src/state/apply/tests.rs", "use crate::clock;\nuse crate::raft::RaftNode;", &[2]);
         check(layers, "src/shed/mod.rs", "", &[1]);
         check(layers, "src/cli/serve.rs", "use crate::raft::RaftNode; // crate::everything", &[]);

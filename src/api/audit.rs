@@ -14,7 +14,6 @@ use http::header::{self, HeaderValue};
 use super::call::{Call, Finished, REQUEST_ID};
 use super::credentials::{self, Certified};
 use super::edge::Api;
-use super::model::Problem;
 use super::problem::Failure;
 use super::users::TOKENS;
 use crate::audit::Record;
@@ -22,6 +21,7 @@ use crate::codec::text;
 use crate::service::{Deed, Ended, Telling};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{redact_url_and_path, redact_urls};
+use crate::wire::Problem;
 
 /// The fields of orders that nobody else may read.
 const SECRETS: [&str; 2] = ["password", "token"];

@@ -11,13 +11,13 @@ use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
 use super::members;
-use super::model::{
-    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupsReply, Invalid,
-    Problem,
-};
 use super::problem::{Failure, NotTaken};
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
+use crate::wire::{
+    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupsReply, Invalid,
+    Problem,
+};
 
 /// What stands before the name in the path.
 const PATH_PREFIX: &str = "/v1/backups/";

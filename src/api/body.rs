@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 
 use super::call::Call;
 use super::edge::Api;
-use super::model::Invalid;
 use super::problem::{EdgeError, Failure};
 use crate::codec::text;
 use crate::service::{Admission, Pass};
+use crate::wire::Invalid;
 
 /// What is set aside of the byte budget before a body has shown more. Not what it declares: a few clients that declare
 /// much and send nothing would shut out everybody else.
@@ -25,14 +25,14 @@ const FIRST_SHARE: usize = 64 * 1024;
 pub(super) const ORDER_BYTES_MAX: usize = 4 * 1024;
 
 /// A body and its share of the byte budget, which is held until this is dropped.
-pub(super) struct Held {
-    pub(super) bytes: Bytes,
+pub(crate) struct Held {
+    pub(crate) bytes: Bytes,
     _share: Pass,
 }
 
 /// Reads a body of at most `limit` bytes within `time`. What there is no room for by what it declares is refused before any
 /// of it is kept.
-pub(super) async fn read(mut body: Body, limit: usize, time: Duration, admission: &Admission) -> Result<Held, Failure> {
+pub(crate) async fn read(mut body: Body, limit: usize, time: Duration, admission: &Admission) -> Result<Held, Failure> {
     use http_body::Body as _;
     let declared = body.size_hint();
     if declared.lower() > limit as u64 {

@@ -17,7 +17,6 @@ use xxhash_rust::xxh3::Xxh3;
 use super::edge::Api;
 use super::etag::{Form, etag};
 use super::freshness;
-use super::model::{Invalid, LeaderHint, Problem};
 use super::problem::{EdgeError, Failure};
 use super::query::{Query, shown};
 use crate::clock::Instant;
@@ -25,6 +24,7 @@ use crate::node::{Consistency, WriteError};
 use crate::service::{Caller, Freshness, Pass, Request, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{Keys, OpReply, RequestId, Right, StateView, Txn, TxnReply};
 use crate::types::Revision;
+use crate::wire::{Invalid, LeaderHint, Problem};
 
 pub(super) const REVISION: HeaderName = HeaderName::from_static("quorate-revision");
 const STALENESS: HeaderName = HeaderName::from_static("quorate-staleness-ms");

@@ -11,10 +11,10 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply};
 use super::problem::{Failure, NotTaken};
 use crate::state::Level;
 use crate::types::NodeId;
+use crate::wire::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply};
 
 /// What says who shall lead.
 const LEADER_EXAMPLE: &str = "{\"to\": 2}";

@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use super::{Api, ApiConfig, ApiMetrics};
+use super::config::ApiConfig;
+use super::edge::Api;
+use super::metrics::ApiMetrics;
 use crate::node::Node;
 use crate::service::Service;
 

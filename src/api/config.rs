@@ -15,16 +15,16 @@ pub(super) const TXN_BODY_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 const ANSWER_BYTES_MIN: usize = 64 * 1024;
 
 /// The most headers of a request.
-pub(super) const HEADERS_MAX: usize = 64;
+pub(crate) const HEADERS_MAX: usize = 64;
 
 /// The most bytes of a request's line and headers. A range with a cursor, all of it percent-encoded, fits.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The hard limits of hyper stand above ours, so that what is a little over ours is answered like any other request.
-pub(super) const PARSER_FACTOR: usize = 2;
+pub(crate) const PARSER_FACTOR: usize = 2;
 
 /// The most bytes of a head that hyper reads.
-pub(super) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
+pub(crate) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
 
 /// The limits and timeouts of the HTTP edge.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 
-use super::model::Invalid;
 use crate::service::Credentials;
+use crate::wire::Invalid;
 
 /// The user that the certificate of a connection names: goes with each of its requests.
 #[derive(Clone)]
-pub(super) struct Certified(pub(super) String);
+pub(crate) struct Certified(pub(crate) String);
 
 /// The credentials of a request: those in its headers, or else those of its connection.
 pub(super) fn of(head: &Parts) -> Result<Credentials, Invalid> {

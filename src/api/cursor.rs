@@ -8,11 +8,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::model::Invalid;
 use crate::codec::framed;
 use crate::storage::Order;
 use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX};
 use crate::types::{Key, KeyRange, Revision};
+use crate::wire::Invalid;
 
 const MAGIC: [u8; 4] = *b"qcur";
 

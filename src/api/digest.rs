@@ -9,11 +9,11 @@ use super::call::{Call, json};
 use super::edge::Api;
 use super::freshness;
 use super::kv::selector_of;
-use super::model::{DigestReply, Problem, Selector};
 use super::problem::Failure;
 use crate::node::ReadError;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{self, KeyRange};
+use crate::wire::{DigestReply, Problem, Selector};
 
 const PARAMETERS: &[&str] =
     &["prefix", "start", "end", "skip", "limit", "consistency", "max_staleness", "min_revision", "revision"];

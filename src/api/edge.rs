@@ -1,32 +1,13 @@
-//! One node's HTTP edge: what handlers are given, and the way of a request through it.
-//!
-//! Guarantees: whatever a handler does, also a panic, the client gets an answer, and it is counted. Leaves out: which endpoints
-//! there are (`routes`), and what the handlers do.
+//! [`Api`]: the state that all HTTP handlers of a node share.
 
-use std::net::IpAddr;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
 
-use axum::body::Body;
-use axum::extract::Request;
-use axum::response::Response;
-use futures::FutureExt;
-use http::Method;
 use tokio_util::sync::CancellationToken;
 
-use super::audit;
-use super::call::Call;
 use super::config::ApiConfig;
-use super::credentials;
-use super::guard;
 use super::metrics::ApiMetrics;
-use super::problem::{EdgeError, Failure};
-use super::request_log::RequestLog;
-use super::routes::Route;
 use crate::audit::AuditLog;
-use crate::clock;
-use crate::net::Open;
-use crate::service::{Admission, Credentials, JwtKeys, Service, ServiceError, SetupSecret};
+use crate::service::{Admission, JwtKeys, Service, SetupSecret, Sparing};
 use crate::state::Grant;
 
 /// The HTTP edge of one node: a cheap handle.
@@ -38,7 +19,7 @@ struct Shared {
     config: ApiConfig,
     metrics: ApiMetrics,
     metrics_text: Box<dyn Fn() -> String + Send + Sync>,
-    log: RequestLog,
+    log_throttle: Sparing,
     /// Cancelled once the listener is to stop.
     closing: OnceLock<CancellationToken>,
 }
@@ -56,7 +37,7 @@ impl Api {
             config,
             metrics,
             metrics_text: Box::new(metrics_text),
-            log: RequestLog::default(),
+            log_throttle: Sparing::default(),
             closing: OnceLock::new(),
         }))
     }
@@ -86,7 +67,7 @@ impl Api {
     }
 
     /// From now on what goes on for ever ends with this.
-    pub(super) fn ends_with(&self, shutdown: &CancellationToken) {
+    pub(crate) fn ends_with(&self, shutdown: &CancellationToken) {
         let _ = self.0.closing.set(shutdown.clone());
     }
 
@@ -94,12 +75,16 @@ impl Api {
         self.0.closing.get().cloned().unwrap_or_default()
     }
 
-    pub(super) fn config(&self) -> &ApiConfig {
+    pub(crate) fn config(&self) -> &ApiConfig {
         &self.0.config
     }
 
-    pub(super) fn metrics(&self) -> &ApiMetrics {
+    pub(crate) fn metrics(&self) -> &ApiMetrics {
         &self.0.metrics
+    }
+
+    pub(super) fn log_throttle(&self) -> &Sparing {
+        &self.0.log_throttle
     }
 
     pub(super) fn metrics_text(&self) -> String {
@@ -107,59 +92,7 @@ impl Api {
         (self.0.metrics_text)()
     }
 
-    pub(super) fn admission(&self) -> &Admission {
+    pub(crate) fn admission(&self) -> &Admission {
         self.service().admission()
-    }
-
-    /// Answers a request to an endpoint, or to none, that came from this address.
-    pub(super) async fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> Response {
-        let started = clock::now();
-        let metrics = self.metrics();
-        let _in_flight = Open::new(metrics.in_flight.clone());
-        let (head, body) = request.into_parts();
-        let is_write = !matches!(head.method, Method::GET | Method::HEAD);
-        let kind = route.map(|route| route.kind(&head.method));
-        let mut call = Call::new(head);
-        let (caller, deed) = self.service().begin(kind, client, || audit::request(&call, client));
-        call.caller = caller;
-        // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
-        let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
-        let result = result.unwrap_or_else(|_| {
-            let what = "the request met a defect; see the log of this node".to_owned();
-            Err(if is_write { EdgeError::InternalInWrite(what) } else { EdgeError::Internal(what) }.into())
-        });
-        call.pass = None;
-        let finished = call.finish(self, result);
-        if let Some(telling) = audit::end(self, deed, &finished, client) {
-            Box::pin(telling.finish()).await;
-        }
-        let took = clock::now().saturating_duration_since(started);
-        if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
-            metrics.refused(*what);
-        }
-        metrics.answered(route, finished.method(), finished.response.status(), took);
-        self.0.log.tell(route, finished, took)
-    }
-
-    /// Refuses a request without a look at what it asks for.
-    pub(super) fn refuse(&self, request: Request, why: Failure) -> Response {
-        let started = clock::now();
-        if let Failure::Service(ServiceError::Busy(what)) = &why {
-            self.metrics().refused(*what);
-        }
-        let finished = Call::new(request.into_parts().0).finish(self, Err(why));
-        let took = clock::now().saturating_duration_since(started);
-        self.metrics().answered(None, finished.method(), finished.response.status(), took);
-        self.0.log.tell(None, finished, took)
-    }
-
-    async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
-        guard::check(&call.head, self.config())?;
-        let route = route.ok_or(EdgeError::UnknownEndpoint)?;
-        let shown = credentials::of(&call.head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail));
-        // A malformed timeout is refused by the handlers that take one.
-        let deadline = self.service().deadline(call.timeout().unwrap_or_default());
-        call.pass = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
-        route.handle(self, call, body).await
     }
 }

@@ -6,10 +6,10 @@
 
 use http::header::{HeaderName, HeaderValue};
 
-use super::model::Invalid;
 use super::query::shown;
 use crate::types::Revision;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::wire::Invalid;
 
 /// The forms in which a key is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

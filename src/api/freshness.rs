@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use super::model::Invalid;
 use super::query::{Query, shown};
 use crate::node::Consistency;
 use crate::service::Freshness;
+use crate::wire::Invalid;
 
 /// The loosest bound a read may name.
 const STALENESS_MAX: Duration = Duration::from_secs(24 * 3_600);

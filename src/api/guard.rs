@@ -8,9 +8,9 @@ use http::request::Parts;
 use http::{Method, Version};
 
 use super::config::{ApiConfig, HEAD_BYTES_MAX, HEADERS_MAX};
-use super::model::Invalid;
 use super::problem::{EdgeError, Failure};
 use super::query::shown;
+use crate::wire::Invalid;
 
 /// Judges a request by its head.
 ///

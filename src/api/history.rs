@@ -9,9 +9,9 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{CompactReply, CompactRequest, Problem};
 use super::problem::{Failure, NotTaken};
 use crate::types::Revision;
+use crate::wire::{CompactReply, CompactRequest, Problem};
 
 /// Give up history
 ///

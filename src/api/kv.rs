@@ -17,7 +17,6 @@ use super::edge::Api;
 use super::etag::{Form, etag};
 use super::freshness;
 use super::leases;
-use super::model::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
 use super::path::key_of;
 use super::precondition::{Guarded, Precondition, ReadVerdict};
 use super::problem::{EdgeError, Failure, NotTaken};
@@ -25,6 +24,7 @@ use super::query::Query;
 use crate::state::{self, Keys, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::wire::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("quorate-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("quorate-version");

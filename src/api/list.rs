@@ -17,8 +17,6 @@ use super::cursor::Cursor;
 use super::edge::Api;
 use super::freshness;
 use super::kv::selector_of;
-use super::model::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
-use super::model::{Invalid, Listing, Problem, Record};
 use super::problem::{EdgeError, Failure};
 use super::query::Query;
 use crate::node::{Consistency, ReadError};
@@ -27,6 +25,8 @@ use crate::state::{self, Page, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
 use crate::types::{KeyRange, Revision, Selector};
+use crate::wire::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
+use crate::wire::{Invalid, Listing, Problem, Record};
 
 const PARAMETERS: &[&str] = &[
     "prefix",
@@ -76,7 +76,7 @@ impl Plan {
             Some(_) => return Err(Invalid::request("the query parameter \"order\" must be asc or desc")),
         };
         let limit = query.number("limit", 1..=PAGE_RECORDS_MAX as u64)?.unwrap_or(PAGE_RECORDS_DEFAULT as u64);
-        let range = match selector_of(query, false)?.map(super::model::Selector::into_state).transpose()? {
+        let range = match selector_of(query, false)?.map(crate::wire::Selector::into_state).transpose()? {
             Some(Selector::Range(range)) => Some(range),
             Some(Selector::Key(key)) => Some(KeyRange::single(&key)),
             None => None,

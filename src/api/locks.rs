@@ -14,7 +14,6 @@ use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
 use super::leases;
-use super::model::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
 use super::path::key_in;
 use super::problem::{EdgeError, Failure, NotTaken};
 use super::watch::{self, Told};
@@ -23,6 +22,7 @@ use crate::service::{Caller, Claim, Freshness, Held, News, Sign, Watch, Watcher}
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{KeyRange, LeaseId, Selector};
+use crate::wire::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
 
 const LOCKS: &str = "/v1/locks/";
 const ELECTIONS: &str = "/v1/elections/";

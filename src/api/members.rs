@@ -11,11 +11,11 @@ use serde::de::DeserializeOwned;
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{AddMemberRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
 use super::problem::{Failure, NotTaken};
 use crate::node::{Change, ChangeOptions};
 use crate::types::NodeId;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::wire::{AddMemberRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
 
 /// The most bytes of an order to change the members.
 const BODY_BYTES_MAX: usize = 16 * 1024;

@@ -14,7 +14,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::routes::Route;
 use crate::service::{Admission, Scarce};
 
 /// Upper bounds of the latency histogram, in seconds.
@@ -27,9 +26,6 @@ const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
 /// Statuses with a place of their own; any other falls into the last.
 const STATUSES: [u16; 21] =
     [200, 201, 304, 307, 400, 403, 404, 405, 408, 410, 412, 413, 429, 431, 500, 503, 504, 507, 409, 422, 0];
-
-/// Routes, and one place for requests without any.
-const ROUTES: usize = Route::ALL.len() + 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
@@ -56,6 +52,7 @@ struct RejectedLabels {
 /// The metrics of the HTTP edge.
 #[derive(Debug)]
 pub struct ApiMetrics {
+    routes: &'static [&'static str],
     requests: Family<RequestLabels, Counter>,
     /// The counters of `requests` that have been used, by route, method and status.
     handles: Vec<OnceLock<Counter>>,
@@ -67,18 +64,19 @@ pub struct ApiMetrics {
     write_bytes_limit: Gauge,
     watches: Gauge,
     pub(super) in_flight: Gauge,
-    pub(super) connections: Gauge,
-    pub(super) rejected_total: Counter,
-    pub(super) rejected_per_ip: Counter,
-    pub(super) rejected_files: Counter,
-    pub(super) timed_out: Counter,
-    pub(super) stalled: Counter,
+    pub(crate) connections: Gauge,
+    pub(crate) rejected_total: Counter,
+    pub(crate) rejected_per_ip: Counter,
+    pub(crate) rejected_files: Counter,
+    pub(crate) timed_out: Counter,
+    pub(crate) stalled: Counter,
 }
 
 impl ApiMetrics {
-    /// Registers them as `http_…`.
-    #[must_use]
-    pub fn register(registry: &mut Registry) -> Self {
+    /// Registers the metrics as `http_…`, for routes with these paths.
+    pub(super) fn for_routes(registry: &mut Registry, routes: &'static [&'static str]) -> Self {
+        // One more for requests without a route.
+        let route_count = routes.len() + 1;
         let registry = registry.sub_registry_with_prefix("http");
         let requests = Family::default();
         registry.register("requests", "requests answered, by route, method and status", requests.clone());
@@ -101,15 +99,12 @@ impl ApiMetrics {
         let watches = Gauge::default();
         registry.register("watches", "watches that are open", watches.clone());
         let reason = |reason| rejected.get_or_create_owned(&RejectedLabels { reason });
-        let labels = |place: usize| RouteLabels { route: label(place) };
-        // An alert on the rate of unknown outcomes sees the first one only if the series was there before.
-        for (route, method) in [(Route::Key, "PUT"), (Route::Key, "DELETE"), (Route::Txn, "POST")] {
-            drop(requests.get_or_create_owned(&RequestLabels { route: route.template(), method, status: 504 }));
-        }
+        let labels = |index: usize| RouteLabels { route: label(routes, index) };
         Self {
+            routes,
             requests,
-            handles: (0..ROUTES * METHODS.len() * STATUSES.len()).map(|_| OnceLock::new()).collect(),
-            durations: (0..ROUTES).map(|place| durations.get_or_create_owned(&labels(place))).collect(),
+            handles: (0..route_count * METHODS.len() * STATUSES.len()).map(|_| OnceLock::new()).collect(),
+            durations: (0..route_count).map(|index| durations.get_or_create_owned(&labels(index))).collect(),
             refused: Scarce::ALL.map(|what| refused.get_or_create_owned(&RejectedLabels { reason: what.label() })),
             body_bytes: of_kind("bodies"),
             answer_bytes: of_kind("answers"),
@@ -124,6 +119,11 @@ impl ApiMetrics {
             timed_out: reason("timeout"),
             stalled: reason("stalled"),
         }
+    }
+
+    /// Exports a series of `requests` with the value 0.
+    pub(super) fn create_series(&self, route: &'static str, method: &'static str, status: u16) {
+        drop(self.requests.get_or_create_owned(&RequestLabels { route, method, status }));
     }
 
     /// Counts a request that was refused for lack of something.
@@ -141,47 +141,21 @@ impl ApiMetrics {
         set(&self.watches, admission.watches.taken());
     }
 
-    /// Counts an answered request.
-    pub(super) fn answered(&self, route: Option<Route>, method: &Method, status: StatusCode, took: Duration) {
-        let route = route.map_or(Route::ALL.len(), |route| route as usize);
+    /// Counts a completed request. `route` is an index into the registered routes.
+    pub(super) fn answered(&self, route: Option<usize>, method: &Method, status: StatusCode, took: Duration) {
+        let route = route.unwrap_or(self.routes.len());
         let last = METHODS.len() - 1;
         let method = METHODS[..last].iter().position(|known| *known == method.as_str()).unwrap_or(last);
         let known = STATUSES.iter().position(|known| *known == status.as_u16()).unwrap_or(STATUSES.len() - 1);
         let handle = &self.handles[(route * METHODS.len() + method) * STATUSES.len() + known];
-        let labels = || RequestLabels { route: label(route), method: METHODS[method], status: STATUSES[known] };
+        let labels =
+            || RequestLabels { route: label(self.routes, route), method: METHODS[method], status: STATUSES[known] };
         handle.get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();
         self.durations[route].observe(took.as_secs_f64());
     }
 }
 
-fn label(route: usize) -> &'static str {
-    Route::ALL.get(route).map_or("unknown", |route| route.template())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_are_counted_by_route_method_and_status() {
-        let mut registry = Registry::default();
-        let metrics = ApiMetrics::register(&mut registry);
-        for (method, status) in [(Method::GET, 200), (Method::GET, 200), (Method::PATCH, 405), (Method::PUT, 599)] {
-            let status = StatusCode::from_u16(status).unwrap();
-            metrics.answered(Some(Route::Key), &method, status, Duration::from_millis(3));
-        }
-        metrics.answered(None, &Method::GET, StatusCode::NOT_FOUND, Duration::ZERO);
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-        for line in [
-            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"504\"} 0",
-            "http_requests_total{route=\"/v1/kv/{key}\",method=\"GET\",status=\"200\"} 2",
-            "http_requests_total{route=\"/v1/kv/{key}\",method=\"other\",status=\"405\"} 1",
-            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"0\"} 1",
-            "http_requests_total{route=\"unknown\",method=\"GET\",status=\"404\"} 1",
-            "http_request_duration_seconds_count{route=\"/v1/kv/{key}\"} 4",
-        ] {
-            assert!(text.contains(line), "{line}\n{text}");
-        }
-    }
+/// The `route` label for an index into `routes`; one past the end stands for a path without a route.
+fn label(routes: &[&'static str], route: usize) -> &'static str {
+    routes.get(route).copied().unwrap_or("unknown")
 }

@@ -12,23 +12,21 @@ mod call;
 mod cluster;
 mod compat;
 mod config;
-mod connection;
 mod credentials;
 mod cursor;
 mod digest;
+mod dispatch;
 mod edge;
 mod etag;
 mod freshness;
 mod guard;
 mod history;
-mod http2;
 mod kv;
 mod leases;
 mod list;
 mod locks;
 mod members;
 mod metrics;
-pub mod model;
 mod openapi;
 mod ops;
 mod path;
@@ -39,19 +37,25 @@ mod quotas;
 mod refusal;
 mod request_log;
 mod routes;
-mod seats;
-mod server;
 mod syncs;
 mod txn;
-mod unread;
 mod users;
 mod watch;
 
+#[cfg(test)]
+pub(crate) use body::read as read_body;
 pub use config::{ApiConfig, InvalidConfig};
+pub(crate) use config::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
+pub(crate) use credentials::Certified;
+pub(crate) use dispatch::FrontEnd;
+pub use dispatch::router;
 pub use edge::Api;
 pub use metrics::ApiMetrics;
 pub use openapi::openapi_json;
-pub use routes::router;
-pub use server::{serve, serve_with};
+pub(crate) use refusal::{instead_of, too_many_connections};
 
+#[doc(hidden)]
+pub use crate::listener::{serve, serve_with};
 pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};
+#[doc(hidden)]
+pub use crate::wire as model;

@@ -12,11 +12,11 @@ use http::header;
 use utoipa::OpenApi;
 
 use super::call::{Call, JSON};
-use super::model;
 use super::problem::Failure;
 use super::{
     audit, backups, cluster, digest, history, kv, leases, list, locks, members, ops, quotas, syncs, txn, users, watch,
 };
+use crate::wire;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -97,12 +97,12 @@ use super::{
         get_openapi,
     ),
     components(schemas(
-        model::Problem,
-        model::Record,
-        model::PutReply,
-        model::TxnRequest,
-        model::TxnReply,
-        model::WatchMessage
+        wire::Problem,
+        wire::Record,
+        wire::PutReply,
+        wire::TxnRequest,
+        wire::TxnReply,
+        wire::WatchMessage
     )),
     tags(
         (name = "keys", description = "keys, values and transactions"),
@@ -125,7 +125,7 @@ pub fn openapi_json() -> Bytes {
 /// This document
 #[utoipa::path(get, path = "/openapi.json", tag = "operations", responses(
     (status = 200, description = "OpenAPI 3.1", body = Object),
-    (status = 400, description = "bad_request", body = model::Problem, content_type = "application/problem+json"),
+    (status = 400, description = "bad_request", body = wire::Problem, content_type = "application/problem+json"),
 ))]
 pub(super) fn get_openapi(call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;

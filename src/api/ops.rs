@@ -15,12 +15,12 @@ use http::header::{self, HeaderName, HeaderValue};
 use super::accept::{VARY, welcome};
 use super::call::Call;
 use super::edge::Api;
-use super::model::{Problem, RawBytes};
 use super::problem::{EdgeError, Failure};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::service::{Request, TIMEOUT_MAX};
 use crate::telemetry;
+use crate::wire::{Problem, RawBytes};
 
 const SNAPSHOT_REVISION: HeaderName = HeaderName::from_static("quorate-snapshot-revision");
 const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");

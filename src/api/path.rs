@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::model::Invalid;
 use crate::types::Key;
+use crate::wire::Invalid;
 
 /// What stands before a key in a path.
 pub(super) const KEY_PREFIX: &str = "/v1/kv/";
@@ -69,8 +69,8 @@ pub(super) fn key_in(raw: &str) -> Result<Key, Invalid> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::model::Code;
     use super::*;
+    use crate::wire::Code;
 
     fn key(path: &str) -> Result<Vec<u8>, Code> {
         key_of(&format!("{KEY_PREFIX}{path}")).map(|key| key.as_bytes().to_vec()).map_err(|invalid| invalid.code)

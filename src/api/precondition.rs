@@ -9,9 +9,9 @@ use http::HeaderMap;
 use http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 
 use super::etag::{Form, Tag};
-use super::model::Invalid;
 use crate::state::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
 use crate::types::{Key, Revision, Selector};
+use crate::wire::Invalid;
 
 /// The most entity tags in one header.
 const TAGS_MAX: usize = 64;

@@ -11,12 +11,12 @@ use http::{Method, StatusCode};
 use utoipa::IntoResponses;
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Response, ResponseBuilder};
 
-use super::model::{Code, Invalid, OutcomeKind};
 use super::query::shown;
 use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
 use crate::service::{LockError, Scarce, ServiceError};
 use crate::state::{Denial, MirrorRefusal, Rejection};
 use crate::types::Revision;
+use crate::wire::{Code, Invalid, OutcomeKind};
 
 /// When to try again where nothing better is known: about as long as an election takes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const ANSWERS_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Why a request was not answered as asked.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     #[error(transparent)]
     Invalid(#[from] Invalid),
     #[error(transparent)]
@@ -52,7 +52,7 @@ impl From<Scarce> for Failure {
 
 /// What the edge itself refuses or fails at.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EdgeError {
+pub(crate) enum EdgeError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all")]
     UnknownEndpoint,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
@@ -118,8 +118,8 @@ impl IntoResponses for NotTaken {
 
 /// How a failure is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Class {
-    pub(super) status: StatusCode,
+pub(crate) struct Class {
+    pub(crate) status: StatusCode,
     pub(super) code: Code,
     pub(super) retryable: bool,
     pub(super) outcome: OutcomeKind,
@@ -143,7 +143,7 @@ impl Class {
 
 impl Failure {
     /// Status, code and the rest for each failure there is.
-    pub(super) fn class(&self) -> Class {
+    pub(crate) fn class(&self) -> Class {
         match self {
             Self::Invalid(invalid) => of_invalid(invalid),
             Self::Write(error) => of_write(error),

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::model::Invalid;
 use super::path::decode;
 use crate::types::Revision;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::wire::Invalid;
 
 /// The most characters of a foreign name or value that are shown in a message.
 const SHOWN_CHARS_MAX: usize = 64;

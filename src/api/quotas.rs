@@ -11,10 +11,10 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
 use super::path::key_in;
 use super::problem::{Failure, NotTaken};
 use crate::service::{Request, SetQuota};
+use crate::wire::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
 
 /// What stands before a prefix in a path.
 const PATH_PREFIX: &str = "/v1/quotas/";

@@ -8,17 +8,17 @@
 use http::StatusCode;
 
 use super::config::{HEAD_BYTES_MAX, HEADERS_MAX};
-use super::model::Problem;
 use super::problem::{EdgeError, Failure};
 use crate::service::Scarce;
+use crate::wire::Problem;
 
 /// What a connection over the limit is told before it is closed.
-pub(super) fn too_many_connections() -> Vec<u8> {
+pub(crate) fn too_many_connections() -> Vec<u8> {
     whole(StatusCode::SERVICE_UNAVAILABLE, &Scarce::Connections.into())
 }
 
 /// The answer to send in place of a bare one of the parser; `None` for every other answer.
-pub(super) fn instead_of(answer: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn instead_of(answer: &[u8]) -> Option<Vec<u8>> {
     // Nearly all answers end here.
     if !answer.starts_with(b"HTTP/1.1 4") {
         return None;

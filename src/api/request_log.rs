@@ -11,38 +11,32 @@ use super::call::Finished;
 use super::routes::Route;
 use crate::service::Sparing;
 
-/// Tells the log of requests.
-#[derive(Debug, Default)]
-pub(super) struct RequestLog(Sparing);
-
-impl RequestLog {
-    /// Tells of a request, and gives its answer out.
-    pub(super) fn tell(&self, route: Option<Route>, mut finished: Finished, took: Duration) -> Response {
-        let status = finished.response.status().as_u16();
-        // A node that is not ready says so once itself; who asks for it every second knows.
-        let failed = status >= 500 && route != Some(Route::Readyz);
-        let debug = tracing::enabled!(tracing::Level::DEBUG);
-        let left_out = if failed { self.0.admit() } else { None };
-        if left_out.is_none() && !debug {
-            return finished.response;
-        }
-        let id = finished.call.request_id();
-        let request_id = id.to_str().unwrap_or_default();
-        let route = route.map_or("unknown", Route::template);
-        let method = finished.method().as_str();
-        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        match (&finished.failure, left_out) {
-            (Some(failure), Some(0)) => {
-                tracing::warn!(request_id, method, route, status, took_us, %failure, "request failed");
-            }
-            (Some(failure), Some(left_out)) => {
-                tracing::warn!(request_id, method, route, status, took_us, left_out, %failure, "request failed");
-            }
-            (Some(failure), None) => {
-                tracing::debug!(request_id, method, route, status, took_us, %failure, "request refused");
-            }
-            (None, _) => tracing::debug!(request_id, method, route, status, took_us, "request answered"),
-        }
-        finished.response
+/// Logs a request and returns its response.
+pub(super) fn log(throttle: &Sparing, route: Option<Route>, mut finished: Finished, took: Duration) -> Response {
+    let status = finished.response.status().as_u16();
+    // A node that is not ready says so once itself; who asks for it every second knows.
+    let failed = status >= 500 && route != Some(Route::Readyz);
+    let debug = tracing::enabled!(tracing::Level::DEBUG);
+    let left_out = if failed { throttle.admit() } else { None };
+    if left_out.is_none() && !debug {
+        return finished.response;
     }
+    let id = finished.call.request_id();
+    let request_id = id.to_str().unwrap_or_default();
+    let route = route.map_or("unknown", Route::template);
+    let method = finished.method().as_str();
+    let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    match (&finished.failure, left_out) {
+        (Some(failure), Some(0)) => {
+            tracing::warn!(request_id, method, route, status, took_us, %failure, "request failed");
+        }
+        (Some(failure), Some(left_out)) => {
+            tracing::warn!(request_id, method, route, status, took_us, left_out, %failure, "request failed");
+        }
+        (Some(failure), None) => {
+            tracing::debug!(request_id, method, route, status, took_us, %failure, "request refused");
+        }
+        (None, _) => tracing::debug!(request_id, method, route, status, took_us, "request answered"),
+    }
+    finished.response
 }

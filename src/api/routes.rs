@@ -3,18 +3,15 @@
 //! Guarantees: an endpoint is declared here and nowhere else: the router, `Allow`, the metrics and the OpenAPI document's test
 //! go by it. Leaves out: what the handlers do, and what is the same for all requests (`edge`).
 
-use std::net::IpAddr;
-
-use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
 use axum::response::Response;
-use axum::routing::any;
 use futures::future::{BoxFuture, err};
 use http::Method;
+use prometheus_client::registry::Registry;
 
 use super::call::Call;
 use super::edge::Api;
+use super::metrics::ApiMetrics;
 use super::problem::{EdgeError, Failure};
 use super::{
     audit, backups, cluster, digest, history, kv, leases, list, locks, members, openapi, ops, quotas, syncs, txn,
@@ -38,6 +35,9 @@ macro_rules! endpoints {
         impl Route {
             /// All of them; the place of each is its number.
             pub(super) const ALL: &[Self] = &[$(Self::$route,)+];
+
+            /// The paths of [`Self::ALL`], in the same order.
+            const TEMPLATES: &[&str] = &[$($template,)+];
 
             /// Its path, as the OpenAPI document and the metrics name it.
             pub(super) const fn template(self) -> &'static str {
@@ -289,35 +289,25 @@ impl Route {
     }
 }
 
-/// The address that a request came from, which goes with it on the way through the router.
-#[derive(Clone, Copy)]
-pub(super) struct ClientIp(pub(super) IpAddr);
-
-/// The endpoints as a service of axum.
-pub fn router(api: Api) -> Router {
-    let to = |route: Option<Route>| {
-        let api = api.clone();
-        any(move |request: Request| async move {
-            let client = request.extensions().get().map(|ClientIp(address)| *address);
-            api.answer(route, request, client).await
-        })
-    };
-    let mut router = Router::new();
-    for route in Route::ALL.iter().copied() {
-        router = match route {
-            // The key is read from the raw path, so the router must only find out that there is one.
-            Route::Key | Route::Quota | Route::Lock | Route::Election | Route::Outcome => {
-                let folder = route.template().split_once('{').map_or("", |(folder, _)| folder);
-                router.route(folder, to(Some(route))).route(&format!("{folder}{{*key}}"), to(Some(route)))
-            }
-            _ => router.route(route.template(), to(Some(route))),
-        };
+impl ApiMetrics {
+    /// Registers the metrics as `http_…`, with series for every route.
+    #[must_use]
+    pub fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::for_routes(registry, Route::TEMPLATES);
+        // An alert on the rate of unknown outcomes sees the first one only if the series existed before.
+        for (route, method) in [(Route::Key, "PUT"), (Route::Key, "DELETE"), (Route::Txn, "POST")] {
+            metrics.create_series(route.template(), method, 504);
+        }
+        metrics
     }
-    router.fallback_service(to(None).with_state(()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use http::StatusCode;
+
     use super::*;
 
     #[test]
@@ -333,6 +323,29 @@ mod tests {
         }
         for path in ["/v1/kv/a", "/v1/kv", "/v1/txn", "/v1/snapshot", "/healthz/", "/"] {
             assert!(!Route::is_spared(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn requests_are_counted_by_route_method_and_status() {
+        let mut registry = Registry::default();
+        let metrics = ApiMetrics::register(&mut registry);
+        for (method, status) in [(Method::GET, 200), (Method::GET, 200), (Method::PATCH, 405), (Method::PUT, 599)] {
+            let status = StatusCode::from_u16(status).unwrap();
+            metrics.answered(Some(Route::Key as usize), &method, status, Duration::from_millis(3));
+        }
+        metrics.answered(None, &Method::GET, StatusCode::NOT_FOUND, Duration::ZERO);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        for line in [
+            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"504\"} 0",
+            "http_requests_total{route=\"/v1/kv/{key}\",method=\"GET\",status=\"200\"} 2",
+            "http_requests_total{route=\"/v1/kv/{key}\",method=\"other\",status=\"405\"} 1",
+            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"0\"} 1",
+            "http_requests_total{route=\"unknown\",method=\"GET\",status=\"404\"} 1",
+            "http_request_duration_seconds_count{route=\"/v1/kv/{key}\"} 4",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
         }
     }
 }

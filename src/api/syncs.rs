@@ -9,12 +9,12 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{ComparedInfo, Invalid, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply};
 use super::problem::{Failure, NotTaken};
 use crate::node::SourceSeen;
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
 use crate::state::{Mirror, MirrorChange};
 use crate::types::Name;
+use crate::wire::{ComparedInfo, Invalid, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply};
 
 const SYNCS: &str = "/v1/syncs/";
 

@@ -12,10 +12,10 @@ use super::call::{Call, DURABILITY, json, json_bytes};
 use super::config::TXN_BODY_BYTES_MAX;
 use super::edge::Api;
 use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
-use super::model::{Invalid, Problem, TxnReply, TxnRequest};
 use super::problem::{EdgeError, Failure, NotTaken};
 use crate::state::{OpReply, REPLY_OVERHEAD_BYTES, Record, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
 use crate::types::Selector;
+use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};
 
 /// A body up to this size is parsed where it was read; a larger one would hold up other requests for too long.
 const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;

@@ -10,13 +10,13 @@ use http::{HeaderValue, StatusCode, header};
 use super::body;
 use super::call::{Call, json};
 use super::edge::Api;
-use super::model::{
-    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
-    SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
-};
 use super::problem::{Failure, NotTaken};
 use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
 use crate::state::{Grant, Token, User};
+use crate::wire::{
+    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
+    SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+};
 
 const USERS: &str = "/v1/auth/users/";
 const ROLES: &str = "/v1/auth/roles/";

@@ -18,7 +18,6 @@ use self::encode::Messages;
 use super::accept::{VARY, welcome};
 use super::call::Call;
 use super::edge::Api;
-use super::model::{Invalid, Problem, Selector, WatchMessage};
 use super::problem::Failure;
 use super::query::Query;
 use crate::clock;
@@ -27,6 +26,7 @@ use crate::service::{News, ServiceError, Sign, Watch, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
+use crate::wire::{Invalid, Problem, Selector, WatchMessage};
 
 const PARAMETERS: &[&str] = &["key", "prefix", "start", "end", "from_revision", "prev", "type", "progress"];
 

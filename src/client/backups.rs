@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::call::Call;
 use super::{Answer, Client, Error};
-use crate::api::model::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupsReply};
+use crate::wire::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupsReply};
 
 /// How long a change may take: the store is tried first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ impl Client {
         self.call(Call::write(Method::POST, format!("/v1/backups/{}/run", encoded(name)))).await?.json()
     }
 
-    /// Declares a place for backups. The block is that of [`BackupDeclaration`](crate::api::model::BackupDeclaration).
+    /// Declares a place for backups. The block is that of [`BackupDeclaration`](crate::wire::BackupDeclaration).
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.

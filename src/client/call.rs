@@ -15,10 +15,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
 use super::{Answer, Client, Error};
-use crate::api::model::{Code, OutcomeKind, Problem};
 use crate::clock::{self, Instant};
 use crate::tls;
 use crate::types::Revision;
+use crate::wire::{Code, OutcomeKind, Problem};
 
 /// The most attempts of one call.
 pub(super) const ATTEMPTS_MAX: u32 = 100;

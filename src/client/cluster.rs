@@ -10,11 +10,11 @@ use serde::de::DeserializeOwned;
 
 use super::call::Call;
 use super::{Answer, Client, Error};
-use crate::api::model::{
+use crate::types::{NodeId, Revision};
+use crate::wire::{
     AddMemberRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
     MemberChangeReply, StatusReply, UpdateMemberRequest,
 };
-use crate::types::{NodeId, Revision};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use crate::api::model::{Code, Problem};
+use crate::wire::{Code, Problem};
 
 /// Why a call brought nothing.
 #[derive(Debug, thiserror::Error)]

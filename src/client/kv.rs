@@ -11,8 +11,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::call::{Call, number};
 use super::{Answer, Client, Consistency, Error, ListOptions, Precondition, ReadOptions, WriteOptions};
-use crate::api::model::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 use crate::types::{Key, KeyRange};
+use crate::wire::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 
 /// What needs no escape in a path.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');

@@ -12,11 +12,11 @@ use serde::Serialize;
 use super::call::Call;
 use super::kv::{SEGMENT, append, key_target, with_precondition};
 use super::{Answer, Client, Error, WriteOptions};
-use crate::api::model::{
+use crate::types::{Key, LeaseId};
+use crate::wire::{
     CampaignRequest, DeleteReply, GrantLeaseRequest, LeaseInfo, LeaseReply, LeasesReply, LockReply, LockRequest,
     OutcomeReply, PutReply,
 };
-use crate::types::{Key, LeaseId};
 
 /// What a key is attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

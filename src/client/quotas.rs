@@ -7,8 +7,8 @@ use http::{HeaderValue, Method, header};
 use super::call::Call;
 use super::kv::path_below;
 use super::{Answer, Client, Error};
-use crate::api::model::{QuotaInfo, QuotasReply, SetQuotaRequest};
 use crate::types::Key;
+use crate::wire::{QuotaInfo, QuotasReply, SetQuotaRequest};
 
 impl Client {
     /// How much is stored, and all quotas.

@@ -8,9 +8,9 @@ use percent_encoding::percent_encode;
 use super::call::Call;
 use super::kv::SEGMENT;
 use super::{Answer, Client, Error};
-use crate::api::model::{Code, LeaseReply, SyncDeclaration, SyncInfo, SyncsReply};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
+use crate::wire::{Code, LeaseReply, SyncDeclaration, SyncInfo, SyncsReply};
 
 /// What can be ordered of a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use super::call::{Call, Effect};
 use super::{Answer, Client, Error};
-use crate::api::model::{
+use crate::clock;
+use crate::types::Name;
+use crate::wire::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleInfo, RolesReply, SetRoleRequest, SetUserRequest,
     SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
-use crate::clock;
-use crate::types::Name;
 
 const AUTH: &str = "/v1/auth";
 

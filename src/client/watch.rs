@@ -13,8 +13,8 @@ use percent_encoding::percent_encode;
 use super::call::Call;
 use super::kv::{SEGMENT, append, range_query};
 use super::{Client, Error};
-use crate::api::model::WatchMessage;
 use crate::types::{Revision, Selector};
+use crate::wire::WatchMessage;
 
 /// How often a node gives a sign of life.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 pub struct WatchOptions {
     /// The first revision that is told; only what comes from now on if not given.
     pub from_revision: Option<Revision>,
-    /// Deliver the previous value with each change; see [`crate::api::model::WatchEvent::is_prev_missing`].
+    /// Deliver the previous value with each change; see [`crate::wire::WatchEvent::is_prev_missing`].
     pub previous: bool,
     /// Only deletes, or only puts.
     pub deletes: Option<bool>,

@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 
 use super::Form;
-use crate::api::model::size::{CLIENT_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
-use crate::api::model::{Encoded, Record, WatchEvent};
 use crate::node::{Found, KeyChange};
 use crate::state::{self, Change};
+use crate::wire::size::{CLIENT_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
+use crate::wire::{Encoded, Record, WatchEvent};
 
 /// The most bytes of a message beside its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;

@@ -59,12 +59,7 @@ pub struct LeaseInfo {
 }
 
 impl LeaseInfo {
-    pub(in crate::api) fn new(
-        lease: LeaseReply,
-        remaining_seconds: u64,
-        keys: Vec<Bytes>,
-        mut more_keys: bool,
-    ) -> Self {
+    pub(crate) fn new(lease: LeaseReply, remaining_seconds: u64, keys: Vec<Bytes>, mut more_keys: bool) -> Self {
         let LeaseReply { id, ttl_seconds } = lease;
         let (mut texts, mut others) = (Vec::new(), Vec::new());
         // Starts with enough for the other fields.

@@ -20,9 +20,9 @@ use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::config::HEAD_BYTES_HARD_MAX;
 use super::connection::{TrackedBody, Watched};
-use super::seats::{Room, Seat, Taken};
+use super::slots::{Room, Seat, Taken};
+use crate::api::HEAD_BYTES_HARD_MAX;
 use crate::net::{Pulse, Work};
 use crate::tls::Stream;
 

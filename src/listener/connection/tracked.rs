@@ -17,7 +17,7 @@ use crate::net::{Pulse, Unsent};
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
 const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
 
-pub(in crate::api) struct TrackedBody {
+pub(in crate::listener) struct TrackedBody {
     body: Body,
     pulse: Arc<Pulse>,
     /// On HTTP/2, resets the stream of this response.
@@ -28,7 +28,7 @@ pub(in crate::api) struct TrackedBody {
 }
 
 impl TrackedBody {
-    pub(in crate::api) fn new(body: Body, pulse: Arc<Pulse>, reset: Option<CancellationToken>) -> Self {
+    pub(in crate::listener) fn new(body: Body, pulse: Arc<Pulse>, reset: Option<CancellationToken>) -> Self {
         Self { body, pulse, reset, sending: None }
     }
 
@@ -68,7 +68,7 @@ impl http_body::Body for TrackedBody {
 }
 
 /// A frame that notes each part of it that the connection takes.
-pub(in crate::api) struct TrackedData {
+pub(in crate::listener) struct TrackedData {
     data: Bytes,
     unsent: Option<Unsent>,
     _sending: Option<oneshot::Sender<()>>,

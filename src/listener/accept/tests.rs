@@ -6,8 +6,8 @@ use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 
-use super::super::body;
 use super::*;
+use crate::api::read_body;
 use crate::clock;
 use crate::service::Admission;
 
@@ -48,7 +48,7 @@ async fn start(config: ApiConfig) -> Server {
                 "/large" => return Response::new(Body::from(vec![b'x'; 64 * 1024 * 1024])),
                 _ => {}
             }
-            match body::read(request.into_body(), BODY_MAX, body_timeout, &admission).await {
+            match read_body(request.into_body(), BODY_MAX, body_timeout, &admission).await {
                 Ok(held) => Response::new(Body::from(format!("{path} {}", held.bytes.len()))),
                 Err(failure) => {
                     let mut response = Response::new(Body::from(failure.to_string()));
@@ -356,8 +356,8 @@ async fn more_connections_than_allowed_are_told_so() {
         assert_eq!(statuses(&answer), [503]);
         let (head, document) = answer.split_once("\r\n\r\n").unwrap();
         assert!(head.contains(&format!("content-length: {}", document.len())), "{head} {}", document.len());
-        let problem: super::super::model::Problem = serde_json::from_str(document).unwrap();
-        assert_eq!(problem.code, super::super::model::Code::TooManyRequests);
+        let problem: crate::wire::Problem = serde_json::from_str(document).unwrap();
+        assert_eq!(problem.code, crate::wire::Code::TooManyRequests);
         // A place that was left is taken again.
         drop(held);
         let retried = async {

@@ -3,20 +3,20 @@
 //! Guarantees: no size computed here is below the size of what is written. Leaves out: writing (`bytestring`).
 
 /// The largest response or watch message that every released client accepts.
-pub(in crate::api) const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The most bytes that one byte takes in a JSON string: `\u0000`.
-pub(in crate::api) const ESCAPE_BYTES_MAX: usize = 6;
+pub(crate) const ESCAPE_BYTES_MAX: usize = 6;
 
 /// The most bytes of a record or a put event beside its key and value: field names, numbers and punctuation.
-pub(in crate::api) const RECORD_OVERHEAD_BYTES: usize = 224;
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 224;
 
 /// Text stays readable unless base64 saves more than this.
 const TEXT_PREFERENCE_BYTES: usize = 64;
 
 /// How a byte string that is valid UTF-8 is written. Any other is always base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::api) enum Encoding {
+pub(crate) enum Encoding {
     /// As a JSON string.
     Text,
     /// As base64 where escapes make the string longer than that.
@@ -31,13 +31,13 @@ impl Encoding {
     }
 
     /// The length of the bytes between their quotes.
-    pub(in crate::api) fn len_of(self, bytes: &[u8]) -> usize {
+    pub(crate) fn len_of(self, bytes: &[u8]) -> usize {
         let escaped = std::str::from_utf8(bytes).is_ok().then(|| escaped_len(bytes));
         escaped.filter(|len| self == Self::Text || is_short(bytes, *len)).unwrap_or_else(|| base64_len(bytes))
     }
 
     /// The most bytes that a record with this key and value takes.
-    pub(in crate::api) fn record_len(self, key: &[u8], value: &[u8]) -> usize {
+    pub(crate) fn record_len(self, key: &[u8], value: &[u8]) -> usize {
         RECORD_OVERHEAD_BYTES + self.len_of(key) + self.len_of(value)
     }
 }

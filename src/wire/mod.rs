@@ -19,7 +19,7 @@ mod operation;
 mod problem;
 mod quotas;
 mod selector;
-pub(super) mod size;
+pub(crate) mod size;
 mod syncs;
 mod txn;
 mod txn_reply;
@@ -30,7 +30,7 @@ pub use backups::{
     AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin, BackupRunReply,
     BackupsReply, FailedInfo, FullInfo, ProofsInfo, StoreInfo, TroubleInfo,
 };
-pub(super) use bytestring::Encoded;
+pub(crate) use bytestring::Encoded;
 pub use cluster::{
     ClusterReply, CompactReply, CompactRequest, FormatInfo, LeaderInfo, LeaderReply, LeaderRequest, LevelReply,
     LevelRequest, MemberInfo, MemberRole, NodeRole, PeerInfo, PendingChange, QuorumInfo, SizesInfo, StatusReply,

@@ -23,22 +23,15 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt;
 
-use super::config::{ApiConfig, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
 use super::connection::{TrackedBody, Watched};
-use super::credentials::Certified;
-use super::edge::Api;
 use super::http2;
-use super::metrics::ApiMetrics;
-use super::path::KEY_PREFIX;
-use super::problem::EdgeError;
-use super::refusal::too_many_connections;
-use super::routes::{ClientIp, Route, router};
-use super::seats::{Room, Seat};
+use super::slots::{Room, Seat};
 use super::unread::Unread;
+use crate::api::{
+    ApiConfig, ApiMetrics, Certified, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
+};
 use crate::net::{self, Full, Gate, Open, Pulse, Sweeper, Watch, Work};
-use crate::service::Scarce;
 use crate::tls::{NodeTls, Stream};
 
 /// The longest that one request on a spare seat may take, in coming and in being answered.
@@ -48,46 +41,8 @@ const SPARE_TIME: Duration = Duration::from_secs(5);
 /// To hang up at once would leave a client without an answer to a write.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
 
-/// Serves the API on a listener until `shutdown`, then until its requests are done or the drain timeout has passed.
-pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    serve_with(None, listener, api, shutdown).await;
-}
-
-/// As [`serve`], with TLS where there is any.
-pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    api.ends_with(&shutdown);
-    let router = router(api.clone());
-    let config = api.config().clone();
-    let (metrics_of, memory_of) = (api.clone(), api.clone());
-    let is_memory_short = move || memory_of.admission().is_memory_short();
-    let handler = move |mut request: Request, seat: Seat, ip: IpAddr| {
-        let (api, router) = (api.clone(), router.clone());
-        async move {
-            let is_served = match seat {
-                Seat::Regular => true,
-                Seat::Spare => Route::is_spared(request.uri().path()),
-                Seat::None => false,
-                Seat::Clear => return api.refuse(request, EdgeError::NotEncrypted.into()),
-            };
-            if !is_served {
-                return api.refuse(request, Scarce::Connections.into());
-            }
-            // Single keys are most of the work, and need no routing beyond this comparison.
-            if request.uri().path().starts_with(KEY_PREFIX) {
-                return api.answer(Some(Route::Key), request, Some(ip)).await;
-            }
-            request.extensions_mut().insert(ClientIp(ip));
-            match Box::pin(router.oneshot(request)).await {
-                Ok(response) => response,
-                Err(never) => match never {},
-            }
-        }
-    };
-    run((listener, tls), handler, &config, metrics_of.metrics(), is_memory_short, shutdown).await;
-}
-
 /// The loop itself, for any handler.
-async fn run<H, F>(
+pub(super) async fn run<H, F>(
     (listener, tls): (TcpListener, Option<NodeTls>),
     handler: H,
     config: &ApiConfig,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio_util::task::TaskTracker;
 
-use super::config::ApiConfig;
+use crate::api::ApiConfig;
 use crate::host::files::{Connection, Guest};
 use crate::net::{Full, Gate, Pass, Place, Places};
 

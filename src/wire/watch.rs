@@ -211,7 +211,7 @@ impl WatchMessage {
     }
 
     /// Its name among server-sent events, as in `event`.
-    pub(in crate::api) fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Changes { .. } => "changes",
             Self::Progress { .. } => "progress",
@@ -222,7 +222,7 @@ impl WatchMessage {
     }
 
     /// Whether nothing follows.
-    pub(in crate::api) fn is_last(&self) -> bool {
+    pub(crate) fn is_last(&self) -> bool {
         matches!(self, Self::Compacted { .. } | Self::End { .. })
     }
 

@@ -14,7 +14,7 @@ use hyper::rt::{ReadBufCursor, Write as _};
 use hyper_util::rt::TokioIo;
 
 pub(super) use self::tracked::TrackedBody;
-use super::refusal;
+use crate::api;
 use crate::net::Pulse;
 use crate::tls::Stream;
 
@@ -53,7 +53,7 @@ impl Watched {
     fn consider(&mut self, bytes: &[u8]) {
         if self.instead.is_none() && !self.is_http2 && !self.pulse.is_busy() {
             let claimed = bytes.len();
-            self.instead = refusal::instead_of(bytes).map(|bytes| Instead { bytes, sent: 0, claimed });
+            self.instead = api::instead_of(bytes).map(|bytes| Instead { bytes, sent: 0, claimed });
         }
     }
 

@@ -34,7 +34,7 @@ pub(super) const LAST: Name = Name { plain: "last", base64: "last_base64" };
 pub(super) const END: Name = Name { plain: "end", base64: "end_base64" };
 
 /// A value that is serialized with the given encoding of its byte strings.
-pub(in crate::api) struct Encoded<'a, T>(pub(in crate::api) &'a T, pub(in crate::api) Encoding);
+pub(crate) struct Encoded<'a, T>(pub(crate) &'a T, pub(crate) Encoding);
 
 /// Writes the bytes under the name that suits them, without a copy where they are UTF-8.
 pub(super) fn put<S: SerializeStruct>(out: &mut S, name: Name, bytes: &[u8]) -> Result<(), S::Error> {

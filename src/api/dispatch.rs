@@ -1,0 +1,147 @@
+//! The path of a request through the HTTP front end: routing, admission, its handler, audit, metrics and the log.
+//!
+//! Every request gets a response and is counted, even if its handler panics.
+
+use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use axum::routing::any;
+use futures::FutureExt;
+use http::Method;
+use tower::ServiceExt;
+
+use super::call::Call;
+use super::edge::Api;
+use super::path::KEY_PREFIX;
+use super::problem::{EdgeError, Failure};
+use super::routes::Route;
+use super::{audit, credentials, guard, request_log};
+use crate::clock;
+use crate::net::Open;
+use crate::service::{Credentials, Scarce, ServiceError};
+
+/// The HTTP front end as the listener sees it.
+#[derive(Clone)]
+pub(crate) struct FrontEnd {
+    api: Api,
+    router: Router,
+}
+
+impl FrontEnd {
+    pub(crate) fn new(api: Api) -> Self {
+        Self { router: router(api.clone()), api }
+    }
+
+    /// Whether a request is served on a spare connection slot.
+    pub(crate) fn is_served_on_spare_slot(request: &Request) -> bool {
+        Route::is_spared(request.uri().path())
+    }
+
+    /// Serves a request from `ip`.
+    pub(crate) async fn serve(self, mut request: Request, ip: IpAddr) -> Response {
+        // Most requests are for single keys, and need no routing beyond this comparison.
+        if request.uri().path().starts_with(KEY_PREFIX) {
+            return self.api.answer(Some(Route::Key), request, Some(ip)).await;
+        }
+        request.extensions_mut().insert(ClientIp(ip));
+        match Box::pin(self.router.oneshot(request)).await {
+            Ok(response) => response,
+            Err(never) => match never {},
+        }
+    }
+
+    /// Rejects a plaintext request to a listener that requires TLS.
+    pub(crate) fn reject_plaintext(&self, request: Request) -> Response {
+        self.api.refuse(request, EdgeError::NotEncrypted.into())
+    }
+
+    /// Rejects a request that got no connection slot.
+    pub(crate) fn reject_over_limit(&self, request: Request) -> Response {
+        self.api.refuse(request, Scarce::Connections.into())
+    }
+}
+
+/// The address that a request came from, which goes with it on the way through the router.
+#[derive(Clone, Copy)]
+struct ClientIp(IpAddr);
+
+/// The endpoints as a service of axum.
+pub fn router(api: Api) -> Router {
+    let to = |route: Option<Route>| {
+        let api = api.clone();
+        any(move |request: Request| async move {
+            let client = request.extensions().get().map(|ClientIp(address)| *address);
+            api.answer(route, request, client).await
+        })
+    };
+    let mut router = Router::new();
+    for route in Route::ALL.iter().copied() {
+        router = match route {
+            // The key is read from the raw path, so the router must only find out that there is one.
+            Route::Key | Route::Quota | Route::Lock | Route::Election | Route::Outcome => {
+                let folder = route.template().split_once('{').map_or("", |(folder, _)| folder);
+                router.route(folder, to(Some(route))).route(&format!("{folder}{{*key}}"), to(Some(route)))
+            }
+            _ => router.route(route.template(), to(Some(route))),
+        };
+    }
+    router.fallback_service(to(None).with_state(()))
+}
+
+impl Api {
+    /// Answers a request to an endpoint, or to none, that came from this address.
+    async fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> Response {
+        let started = clock::now();
+        let metrics = self.metrics();
+        let _in_flight = Open::new(metrics.in_flight.clone());
+        let (head, body) = request.into_parts();
+        let is_write = !matches!(head.method, Method::GET | Method::HEAD);
+        let kind = route.map(|route| route.kind(&head.method));
+        let mut call = Call::new(head);
+        let (caller, deed) = self.service().begin(kind, client, || audit::request(&call, client));
+        call.caller = caller;
+        // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
+        let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
+        let result = result.unwrap_or_else(|_| {
+            let what = "the request met a defect; see the log of this node".to_owned();
+            Err(if is_write { EdgeError::InternalInWrite(what) } else { EdgeError::Internal(what) }.into())
+        });
+        call.pass = None;
+        let finished = call.finish(self, result);
+        if let Some(telling) = audit::end(self, deed, &finished, client) {
+            Box::pin(telling.finish()).await;
+        }
+        let took = clock::now().saturating_duration_since(started);
+        if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
+            metrics.refused(*what);
+        }
+        metrics.answered(route.map(|route| route as usize), finished.method(), finished.response.status(), took);
+        request_log::log(self.log_throttle(), route, finished, took)
+    }
+
+    /// Refuses a request without a look at what it asks for.
+    fn refuse(&self, request: Request, why: Failure) -> Response {
+        let started = clock::now();
+        if let Failure::Service(ServiceError::Busy(what)) = &why {
+            self.metrics().refused(*what);
+        }
+        let finished = Call::new(request.into_parts().0).finish(self, Err(why));
+        let took = clock::now().saturating_duration_since(started);
+        self.metrics().answered(None, finished.method(), finished.response.status(), took);
+        request_log::log(self.log_throttle(), None, finished, took)
+    }
+
+    async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
+        guard::check(&call.head, self.config())?;
+        let route = route.ok_or(EdgeError::UnknownEndpoint)?;
+        let shown = credentials::of(&call.head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail));
+        // A malformed timeout is refused by the handlers that take one.
+        let deadline = self.service().deadline(call.timeout().unwrap_or_default());
+        call.pass = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
+        route.handle(self, call, body).await
+    }
+}

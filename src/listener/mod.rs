@@ -1,0 +1,47 @@
+//! The client listener: the accept loop, HTTP/1.1 and HTTP/2, and connection slots.
+//!
+//! This file dispatches each request to a front end. The files below it know nothing of routes.
+
+mod accept;
+mod connection;
+mod http2;
+mod slots;
+mod unread;
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use self::slots::Seat;
+use crate::api::{Api, FrontEnd};
+use crate::tls::NodeTls;
+
+/// Serves the API on a listener until `shutdown`, then until its requests are done or the drain timeout has passed.
+pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken) {
+    serve_with(None, listener, api, shutdown).await;
+}
+
+/// Like [`serve`], with optional TLS.
+pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
+    api.ends_with(&shutdown);
+    let front_end = FrontEnd::new(api.clone());
+    let handler = move |request: Request, seat: Seat, ip: IpAddr| {
+        let front_end = front_end.clone();
+        async move {
+            match seat {
+                Seat::Regular => {}
+                Seat::Spare if FrontEnd::is_served_on_spare_slot(&request) => {}
+                Seat::Spare | Seat::None => return front_end.reject_over_limit(request),
+                Seat::Clear => return front_end.reject_plaintext(request),
+            }
+            front_end.serve(request, ip).await
+        }
+    };
+    let is_memory_short = {
+        let api = api.clone();
+        move || api.admission().is_memory_short()
+    };
+    accept::run((listener, tls), handler, api.config(), api.metrics(), is_memory_short, shutdown).await;
+}

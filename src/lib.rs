@@ -18,6 +18,7 @@ mod migrate;
 mod net;
 pub mod node;
 pub mod raft;
+mod rate_limit;
 pub mod server;
 mod service;
 pub mod state;

@@ -25,11 +25,11 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use super::audit::Trail;
-use super::rates::{self, Rates};
 use super::{Freshness, Scarce, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::net::Gate;
+use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Credential, Denial, Keys, Principal, Right, Token, Users};
 use crate::types::{Name, WallTime};
 
@@ -132,14 +132,14 @@ pub(super) struct Passwords {
     places: Gate<Scarce>,
     known: Mutex<HashMap<[u8; 32], Instant>>,
     failures: Mutex<HashMap<String, (u32, Instant)>>,
-    wrong: Rates<IpAddr>,
+    wrong: KeyedRateLimiter<IpAddr>,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
         let turns = Arc::new(Semaphore::new(HASHED_AT_ONCE));
         let places = Gate::new(HASHED_AT_ONCE + WAITING_MAX, Scarce::SignIns);
-        let wrong = Rates::new(WRONG_EVERY, WRONG_FROM_ADDRESS);
+        let wrong = KeyedRateLimiter::new(WRONG_EVERY, WRONG_FROM_ADDRESS);
         Self { turns, places, known: Mutex::default(), failures: Mutex::default(), wrong }
     }
 }
@@ -240,7 +240,7 @@ impl Passwords {
         if self.known.lock().get(&digest).is_some_and(|until| now < *until) {
             return Ok(true);
         }
-        let client = client.map(rates::network);
+        let client = client.map(client_network);
         let must_wait = self.failures.lock().get(user).is_some_and(|(_, until)| now < *until);
         if must_wait || client.is_some_and(|client| !self.wrong.allows(&client)) {
             return Err(Scarce::SignIns.into());

@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::rates::{self, Rates};
 use super::{Caller, Credentials, Pass, Scarce, Service, ServiceError};
 use crate::clock::{self, Instant};
+use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::Principal;
 
 /// How long an admin request waits for this node to catch up before its head is checked.
@@ -69,7 +69,7 @@ pub(super) enum Client {
 impl Service {
     /// Limits each client to this many requests per second, and to a burst of as many.
     pub(crate) fn set_rate_limit(&self, per_second: u32) {
-        let _ = self.rates.set(Rates::new(Duration::from_secs(1) / per_second.max(1), per_second));
+        let _ = self.rates.set(KeyedRateLimiter::new(Duration::from_secs(1) / per_second.max(1), per_second));
     }
 
     /// Admits a request and authenticates `caller`. Returns the permit to hold while the request is in flight, if its kind is limited.
@@ -120,7 +120,7 @@ impl Service {
     /// Counts a request against the rate limit of its client.
     fn count(&self, caller: &Caller) -> Result<(), Scarce> {
         let Some(rates) = self.rates.get() else { return Ok(()) };
-        let address = || caller.client().map(|client| Client::Address(rates::network(client)));
+        let address = || caller.client().map(|client| Client::Address(client_network(client)));
         let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);
         if client.is_none_or(|client| rates.take(client)) { Ok(()) } else { Err(Scarce::Rate) }
     }

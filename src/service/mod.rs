@@ -18,7 +18,6 @@ mod limits;
 mod locks;
 mod monitoring;
 mod pace;
-mod rates;
 mod read_only;
 mod request;
 mod setup;
@@ -46,10 +45,10 @@ pub(crate) use users::{CreateToken, EnableAuth, SetUser, SignIn};
 pub(crate) use watch::{News, Sign, Watch, Watcher};
 
 use self::admit::Client;
-use self::rates::Rates;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{BackupError, Consistency, MemberError, Node, ReadError, ReadView, TransferError, WriteError};
+use crate::rate_limit::KeyedRateLimiter;
 use crate::state::{Denial, Keys, Level, RequestId, Right, TxnReply};
 
 /// Why the service did not give what was asked for.
@@ -95,7 +94,7 @@ pub(crate) struct Service {
     jwts: OnceLock<JwtKeys>,
     setup: OnceLock<SetupSecret>,
     /// How often each client may ask, if that is bounded.
-    rates: OnceLock<Rates<Client>>,
+    rates: OnceLock<KeyedRateLimiter<Client>>,
 }
 
 impl Service {

@@ -16,7 +16,7 @@ use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError
 use crate::service::{LockError, Scarce, ServiceError};
 use crate::state::{Denial, MirrorRefusal, Rejection};
 use crate::types::Revision;
-use crate::wire::{Code, Invalid, OutcomeKind};
+use crate::wire::{Code, Invalid, OutcomeKind, Reason};
 
 /// When to try again where nothing better is known: about as long as an election takes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -121,6 +121,7 @@ impl IntoResponses for NotTaken {
 pub(crate) struct Class {
     pub(crate) status: StatusCode,
     pub(super) code: Code,
+    pub(super) reason: Option<Reason>,
     pub(super) retryable: bool,
     pub(super) outcome: OutcomeKind,
     /// Sent as `Retry-After`, in whole seconds, rounded up.
@@ -129,7 +130,11 @@ pub(crate) struct Class {
 
 impl Class {
     const fn refused(status: StatusCode, code: Code) -> Self {
-        Self { status, code, retryable: false, outcome: OutcomeKind::NotApplied, retry_after: None }
+        Self { status, code, reason: None, retryable: false, outcome: OutcomeKind::NotApplied, retry_after: None }
+    }
+
+    const fn because(self, reason: Reason) -> Self {
+        Self { reason: Some(reason), ..self }
     }
 
     const fn later(status: StatusCode, code: Code, retry_after: Duration) -> Self {
@@ -177,8 +182,9 @@ fn of_write(error: &WriteError) -> Class {
             Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, *retry_after)
         }
         WriteError::NoRoom { .. } => Class::later(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded, RETRY_AFTER),
-        WriteError::NoOffsite { .. } | WriteError::LevelHeldBack { .. } => {
-            Class::refused(StatusCode::CONFLICT, Code::Conflict)
+        WriteError::NoOffsite { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        WriteError::LevelHeldBack { .. } => {
+            Class::refused(StatusCode::CONFLICT, Code::Conflict).because(Reason::FormatLevelTooLow)
         }
         WriteError::NotOffsite { .. } => {
             Class { outcome: OutcomeKind::Applied, ..Class::refused(StatusCode::GATEWAY_TIMEOUT, Code::NotOffsite) }
@@ -197,13 +203,17 @@ fn of_rejection(rejection: &Rejection) -> Class {
         Rejection::ReplyTooLarge { .. }
         | Rejection::TooManyKeys { .. }
         | Rejection::TooMuchRead { .. }
-        | Rejection::AnswerTooLarge { .. }
         | Rejection::NotWritten { .. } => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        Rejection::AnswerTooLarge { .. } => {
+            Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest).because(Reason::StoredResponseTooLarge)
+        }
+        Rejection::LevelTooLow { .. } => {
+            Class::refused(StatusCode::CONFLICT, Code::Conflict).because(Reason::FormatLevelTooLow)
+        }
         Rejection::Compacted { .. } => Class::refused(StatusCode::GONE, Code::RevisionCompacted),
         Rejection::NothingToKeep { .. } => Class::refused(StatusCode::NOT_FOUND, Code::KeyNotFound),
         Rejection::TargetExists { .. }
         | Rejection::TooManyTargets { .. }
-        | Rejection::LevelTooLow { .. }
         | Rejection::QuotaTooLow { .. }
         | Rejection::TooManyQuotas { .. }
         | Rejection::LeaseExists { .. }

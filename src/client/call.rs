@@ -14,11 +14,11 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
-use super::{Answer, Client, Error};
+use super::{Answer, Client, Error, legacy};
 use crate::clock::{self, Instant};
 use crate::tls;
 use crate::types::Revision;
-use crate::wire::{Code, OutcomeKind, Problem};
+use crate::wire::{Code, OutcomeKind, Problem, ProblemBody, Reason};
 
 /// The most attempts of one call.
 pub(super) const ATTEMPTS_MAX: u32 = 100;
@@ -98,8 +98,8 @@ enum Miss {
     Unsent(String),
     /// It left, and no whole answer came.
     Lost(String),
-    /// A problem document, and when to come back at the earliest.
-    Problem(Box<Problem>, Option<Duration>),
+    /// A problem document, its `Retry-After`, and its reason.
+    Problem(Box<Problem>, Option<Duration>, Option<Reason>),
     /// An answer that no node gives; it comes from something in between.
     Foreign(StatusCode, String),
 }
@@ -110,13 +110,17 @@ impl Miss {
         match self {
             Self::Unsent(_) => false,
             Self::Lost(_) => true,
-            Self::Problem(problem, _) => problem.outcome == OutcomeKind::Unknown,
+            Self::Problem(problem, ..) => problem.outcome == OutcomeKind::Unknown,
             Self::Foreign(status, _) => !status.is_client_error(),
         }
     }
 
+    fn reason(&self) -> Option<Reason> {
+        if let Self::Problem(_, _, reason) = self { *reason } else { None }
+    }
+
     fn problem(&self) -> Option<Box<Problem>> {
-        if let Self::Problem(problem, _) = self { Some(problem.clone()) } else { None }
+        if let Self::Problem(problem, ..) = self { Some(problem.clone()) } else { None }
     }
 }
 
@@ -125,17 +129,15 @@ fn settles(problem: &Problem) -> bool {
     matches!(problem.code, Code::PreconditionFailed | Code::KeyNotFound)
 }
 
-/// Whether a write is refused because its answer would have to be kept.
-fn is_too_long_to_keep(problem: &Problem) -> bool {
-    problem.code == Code::BadRequest && problem.detail.contains("kept for an idempotency key")
+/// The error of a call, with the reason of the rejection that ended it.
+struct Failed {
+    error: Error,
+    reason: Option<Reason>,
 }
 
-/// Whether a refusal means that the cluster does not know idempotency keys: it is of the first version, or not at the level yet.
-fn takes_no_names(problem: &Problem) -> bool {
-    match problem.code {
-        Code::BadRequest => problem.detail.contains(IDEMPOTENCY_KEY.as_str()),
-        Code::Conflict => problem.detail.contains("format level"),
-        _ => false,
+impl From<Error> for Failed {
+    fn from(error: Error) -> Self {
+        Self { error, reason: None }
     }
 }
 
@@ -143,7 +145,7 @@ impl fmt::Display for Miss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unsent(why) | Self::Lost(why) => f.write_str(why),
-            Self::Problem(problem, _) => f.write_str(&problem.detail),
+            Self::Problem(problem, ..) => f.write_str(&problem.detail),
             Self::Foreign(status, excerpt) => {
                 write!(f, "the answer is none of this store: status {}, '{excerpt}'", status.as_u16())
             }
@@ -234,17 +236,17 @@ impl Client {
             let named = named.header(IDEMPOTENCY_KEY, name).header(PREFER, HeaderValue::from_static("keep-level"));
             match self.attempts_as_is(&named, collect).await {
                 // Nothing was done, or it would be told that its fate is unknown.
-                Err(Error::Refused(problem)) if takes_no_names(&problem) => {
+                Err(Failed { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
                     self.shared.names.store(false, Ordering::Relaxed);
                 }
-                Err(Error::Refused(problem)) if is_too_long_to_keep(&problem) => {}
-                done => return done,
+                Err(Failed { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
+                done => return done.map_err(|failed| failed.error),
             }
         }
-        self.attempts_as_is(call, collect).await
+        self.attempts_as_is(call, collect).await.map_err(|failed| failed.error)
     }
 
-    async fn attempts_as_is(&self, call: &Call, collect: bool) -> Result<Response, Error> {
+    async fn attempts_as_is(&self, call: &Call, collect: bool) -> Result<Response, Failed> {
         let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.shared.timeout));
         let (mut deadline, end) = (now + timeout, now + timeout.max(call.work));
         let endpoints = &self.shared.endpoints;
@@ -269,22 +271,22 @@ impl Client {
                 Err(miss) => miss,
             };
             if call.ends_where_refused
-                && let Miss::Problem(problem, _) = &miss
+                && let Miss::Problem(problem, ..) = &miss
                 && problem.status == StatusCode::CONFLICT.as_u16()
             {
-                return Err(Error::Refused(problem.clone()));
+                return Err(Failed { error: Error::Refused(problem.clone()), reason: miss.reason() });
             }
             let pause = match judge(call.effect, endpoint, &miss, attempts) {
                 Ok(pause) => pause,
                 Err(Error::Refused(problem)) if unknown.is_some() && !settles(&problem) => {
                     // A node that lags does not know names yet; another one does.
-                    if !takes_no_names(&problem) {
+                    if miss.reason() != Some(Reason::FormatLevelTooLow) {
                         let (why, problem) = unknown.unwrap_or_default();
-                        return Err(Error::OutcomeUnknown { why, problem });
+                        return Err(Error::OutcomeUnknown { why, problem }.into());
                     }
                     Duration::ZERO
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(Failed { error, reason: miss.reason() }),
             };
             if call.effect == Effect::Once && miss.leaves_open() {
                 unknown = Some((format!("{endpoint}: {miss}"), miss.problem()));
@@ -299,7 +301,7 @@ impl Client {
             if attempts >= self.shared.attempts_max || clock::now() + wait >= deadline {
                 // One of the attempts may have done it, whatever the last one met.
                 let unknown = unknown.map(|(why, problem)| Error::OutcomeUnknown { why, problem });
-                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, &miss, attempts)));
+                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, &miss, attempts)).into());
             }
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
@@ -350,7 +352,7 @@ impl Client {
             return Ok(Response { absent: false, headers, whole: body, stream: None });
         }
         match problem_of(status, &headers, &body) {
-            Miss::Problem(problem, _) if call.may_be_absent && problem.code == Code::KeyNotFound => {
+            Miss::Problem(problem, ..) if call.may_be_absent && problem.code == Code::KeyNotFound => {
                 Ok(Response { absent: true, headers, whole: body, stream: None })
             }
             miss => Err(miss),
@@ -371,19 +373,19 @@ fn judge(effect: Effect, endpoint: &str, miss: &Miss, attempts: u32) -> Result<D
     let unknown = |problem| Error::OutcomeUnknown { why: format!("{endpoint}: {miss}"), problem };
     match (effect, miss) {
         (_, Miss::Unsent(_)) | (Effect::Read | Effect::Once, Miss::Lost(_)) => Ok(Duration::ZERO),
-        (Effect::Once, Miss::Problem(problem, pause)) if problem.outcome == OutcomeKind::Unknown => {
+        (Effect::Once, Miss::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
             Ok(pause.unwrap_or_default())
         }
         (Effect::Write, Miss::Lost(_)) => Err(unknown(None)),
-        (Effect::Write, Miss::Problem(problem, _)) if problem.outcome == OutcomeKind::Unknown => {
+        (Effect::Write, Miss::Problem(problem, ..)) if problem.outcome == OutcomeKind::Unknown => {
             Err(unknown(Some(problem.clone())))
         }
-        (_, Miss::Problem(problem, _)) if problem.outcome == OutcomeKind::Applied => {
+        (_, Miss::Problem(problem, ..)) if problem.outcome == OutcomeKind::Applied => {
             Err(Error::Incomplete(problem.clone()))
         }
-        (_, Miss::Problem(problem, pause)) if problem.retryable => Ok(pause.unwrap_or_default()),
-        (_, Miss::Problem(problem, _)) if problem.code == Code::Internal => Err(unavailable(endpoint, miss, attempts)),
-        (_, Miss::Problem(problem, _)) => Err(Error::Refused(problem.clone())),
+        (_, Miss::Problem(problem, pause, _)) if problem.retryable => Ok(pause.unwrap_or_default()),
+        (_, Miss::Problem(problem, ..)) if problem.code == Code::Internal => Err(unavailable(endpoint, miss, attempts)),
+        (_, Miss::Problem(problem, ..)) => Err(Error::Refused(problem.clone())),
         (Effect::Read | Effect::Once, Miss::Foreign(status, _)) if status.is_server_error() => Ok(Duration::ZERO),
         // Who turned the request away did not pass it on.
         (_, Miss::Foreign(status, _)) if effect == Effect::Read || status.is_client_error() => {
@@ -395,7 +397,7 @@ fn judge(effect: Effect, endpoint: &str, miss: &Miss, attempts: u32) -> Result<D
 
 fn unavailable(endpoint: &str, miss: &Miss, attempts: u32) -> Error {
     let problem = match miss {
-        Miss::Problem(problem, _) => Some(problem.clone()),
+        Miss::Problem(problem, ..) => Some(problem.clone()),
         _ => None,
     };
     Error::Unavailable { attempts, last: format!("{endpoint}: {miss}"), problem }
@@ -417,10 +419,11 @@ async fn whole_body(mut response: reqwest::Response) -> Result<Bytes, Miss> {
 }
 
 fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> Miss {
-    match serde_json::from_slice::<Problem>(body) {
-        Ok(problem) => {
+    match serde_json::from_slice::<ProblemBody>(body) {
+        Ok(ProblemBody { problem, reason }) => {
             let retry_after = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-            Miss::Problem(Box::new(problem), retry_after.map(Duration::from_secs))
+            let reason = reason.or_else(|| legacy::reason_from_wording(&problem));
+            Miss::Problem(Box::new(problem), retry_after.map(Duration::from_secs), reason)
         }
         Err(_) => {
             let text = String::from_utf8_lossy(body);

@@ -13,6 +13,7 @@ mod endpoints;
 mod error;
 mod kv;
 mod leases;
+mod legacy;
 mod options;
 mod quotas;
 mod snapshot;

@@ -44,6 +44,7 @@ pub use locks::{CampaignRequest, LockReply, LockRequest};
 pub use members::{AddMemberRequest, MemberChangeReply, QuorumReport, UpdateMemberRequest, ZoneReport};
 pub use operation::{QueryOptions, SortBy, SortOrder, TxnDelete, TxnGet, TxnOp, TxnPut, TxnQuery, TxnTake, TxnUpdate};
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
+pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
 pub use selector::Selector;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};

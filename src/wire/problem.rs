@@ -266,7 +266,32 @@ pub struct LeaderHint {
     pub client_url: String,
 }
 
+/// Distinguishes rejections that share a [`Code`] and that a client handles differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reason {
+    /// The request needs a higher format level than the cluster has.
+    FormatLevelTooLow,
+    /// The response is too large to be stored for an idempotency key.
+    StoredResponseTooLarge,
+    /// A reason from a newer server.
+    #[serde(other)]
+    Unknown,
+}
+
+/// A problem document as it is sent. `reason` is not a field of [`Problem`], because programs may construct that struct.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ProblemBody {
+    #[serde(flatten)]
+    pub(crate) problem: Problem,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<Reason>,
+}
+
 /// A problem document: `application/problem+json`, RFC 9457.
+///
+/// Some documents also have the field `reason`, which refines `code`: `format_level_too_low` or
+/// `stored_response_too_large`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Names the kind of problem: `urn:quorate:problem:<code>`.

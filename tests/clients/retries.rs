@@ -113,6 +113,26 @@ async fn a_cluster_that_takes_no_names_gets_writes_without() {
 }
 
 #[tokio::test]
+async fn the_reason_of_a_rejection_decides_whatever_its_wording() {
+    for (status, code, reason, expected) in [
+        (409, "conflict", "format_level_too_low", [true, false, false]),
+        (400, "bad_request", "stored_response_too_large", [true, false, true]),
+    ] {
+        let Reaction::Answer { status, headers, body } = problem(status, code, false, "not_applied") else { panic!() };
+        let mut body: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        body["reason"] = reason.into();
+        let rejection = Reaction::Answer { status, headers, body: body.to_string().into() };
+        let server = Server::script([rejection, put_done(), put_done()]);
+        let client = naming(&[&server.url]);
+        put(&client).await.unwrap();
+        put(&client).await.unwrap();
+        let named: Vec<_> =
+            server.requests().iter().map(|request| request.header("idempotency-key").is_some()).collect();
+        assert_eq!(named, expected, "{reason}");
+    }
+}
+
+#[tokio::test]
 async fn a_connection_that_was_closed_while_idle_costs_no_request() {
     let Reaction::Answer { status, headers, body } = put_done() else { panic!("it answers") };
     let server = Server::script([Reaction::Last { status, headers, body }, put_done()]);

@@ -188,8 +188,8 @@ impl Server {
             node.audit_to(log);
         }
         client_rate_max.into_iter().for_each(|rate| service.set_rate_limit(rate));
-        setup_secret.into_iter().for_each(|secret| service.set_up_by(secret));
-        jwt.iter().for_each(|keys| service.sign_in_by(keys.clone()));
+        setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
+        jwt.iter().for_each(|keys| service.set_jwt_keys(keys.clone()));
         let api = Api::with_service(service, config.api, api_metrics, move || text.encode());
         let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {

@@ -14,7 +14,7 @@ pub(super) const VARY: HeaderValue = HeaderValue::from_static("accept");
 
 /// How welcome a media type is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Welcome {
+pub(super) struct Preference {
     /// 0 for not at all.
     pub(super) weight: u16,
     /// Whether the client has named it, rather than everything or every type of its kind.
@@ -30,7 +30,7 @@ enum Exactness {
 }
 
 /// How welcome a media type (`kind/name`) is to the client that sent these headers.
-pub(super) fn welcome(headers: &HeaderMap, media_type: &str) -> Welcome {
+pub(super) fn preference(headers: &HeaderMap, media_type: &str) -> Preference {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|line| line.to_str().ok());
     let ranges = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|range| !range.is_empty());
     let mut best: Option<(Exactness, u16)> = None;
@@ -42,8 +42,8 @@ pub(super) fn welcome(headers: &HeaderMap, media_type: &str) -> Welcome {
         best = best.max(fits.map(|exactness| (exactness, parts.find_map(weight).unwrap_or(WHOLE))));
     }
     match best {
-        Some((exactness, weight)) => Welcome { weight, named: exactness == Exactness::Type },
-        None => Welcome { weight: if any { 0 } else { WHOLE }, named: false },
+        Some((exactness, weight)) => Preference { weight, named: exactness == Exactness::Type },
+        None => Preference { weight: if any { 0 } else { WHOLE }, named: false },
     }
 }
 
@@ -73,12 +73,12 @@ mod tests {
 
     use super::*;
 
-    fn welcome_in(lines: &[&str], media_type: &str) -> (u16, bool) {
+    fn preference_in(lines: &[&str], media_type: &str) -> (u16, bool) {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append(ACCEPT, HeaderValue::from_str(line).unwrap());
         }
-        let Welcome { weight, named } = welcome(&headers, media_type);
+        let Preference { weight, named } = preference(&headers, media_type);
         (weight, named)
     }
 
@@ -99,14 +99,14 @@ mod tests {
             (&["text/plain, application/jsonp"], (0, false)),
         ];
         for (lines, expected) in cases {
-            assert_eq!(welcome_in(lines, "application/json"), expected, "{lines:?}");
+            assert_eq!(preference_in(lines, "application/json"), expected, "{lines:?}");
         }
     }
 
     proptest! {
         #[test]
         fn no_header_makes_it_panic(line in "[ -~]*") {
-            let (weight, _) = welcome_in(&[&line], "text/plain");
+            let (weight, _) = preference_in(&[&line], "text/plain");
             prop_assert!(weight <= WHOLE);
         }
     }

@@ -12,13 +12,13 @@ use http::StatusCode;
 use http::header::{self, HeaderValue};
 
 use super::call::{Call, Finished, REQUEST_ID};
-use super::credentials::{self, Certified};
-use super::edge::Api;
+use super::context::Api;
+use super::credentials::{self, CertificateUser};
 use super::problem::Failure;
 use super::users::TOKENS;
 use crate::audit::Record;
 use crate::codec::text;
-use crate::service::{Deed, Ended, Telling};
+use crate::service::{AuditEvent, PendingAuditWrite, RequestOutcome};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{redact_url_and_path, redact_urls};
 use crate::wire::Problem;
@@ -43,13 +43,18 @@ fn line(call: &Call) -> String {
 
 /// What is known of a request at its beginning.
 pub(super) fn request(call: &Call, client: Option<IpAddr>) -> Record {
-    let user = call.head.extensions.get::<Certified>().map(|user| user.0.clone());
+    let user = call.head.extensions.get::<CertificateUser>().map(|user| user.0.clone());
     let request = line(call);
     Record { request, user, client, ..Record::default() }
 }
 
 /// Records how a request ended, if that is the rule.
-pub(super) fn end(api: &Api, deed: Option<Deed>, finished: &Finished, client: Option<IpAddr>) -> Option<Telling> {
+pub(super) fn end(
+    api: &Api,
+    audit_event: Option<AuditEvent>,
+    finished: &Finished,
+    client: Option<IpAddr>,
+) -> Option<PendingAuditWrite> {
     let Finished { call, response, failure } = finished;
     let status = response.status();
     let ended = || {
@@ -63,7 +68,7 @@ pub(super) fn end(api: &Api, deed: Option<Deed>, finished: &Finished, client: Op
             request.truncate(end);
             request.push('…');
         }
-        Ended {
+        RequestOutcome {
             request,
             request_id: response.headers().get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
             code: failure.as_ref().map(|failure| failure.class().code.to_string()),
@@ -72,7 +77,7 @@ pub(super) fn end(api: &Api, deed: Option<Deed>, finished: &Finished, client: Op
         }
     };
     let refused = || (request(call, client), credentials::of(&call.head).unwrap_or_default());
-    api.service().end(deed, status.as_u16(), ended, refused)
+    api.service().end(audit_event, status.as_u16(), ended, refused)
 }
 
 fn without_secrets(order: &[u8]) -> Option<serde_json::Value> {

@@ -9,9 +9,9 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
+use super::context::Api;
 use super::members;
-use super::problem::{Failure, NotTaken};
+use super::problem::{BodyErrorResponses, Failure};
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
 use crate::wire::{
@@ -67,7 +67,7 @@ pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failu
     ("force" = Option<bool>, Query, description = "also where the store can't be used at present, or a member does not answer"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = BackupDeclaration), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "with dry_run: what was found", body = BackupChangeReply),
     (status = 201, description = "it is declared, and all members archive to it or are ready to", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -92,7 +92,7 @@ pub(super) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Resul
     ("force" = Option<bool>, Query, description = "also where the store can't be used at present, or a member does not answer"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = BackupDeclaration), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it is changed; or, with dry_run, what was found", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),

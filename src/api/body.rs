@@ -11,10 +11,10 @@ use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
 
 use super::call::Call;
-use super::edge::Api;
-use super::problem::{EdgeError, Failure};
+use super::context::Api;
+use super::problem::{Failure, HttpError};
 use crate::codec::text;
-use crate::service::{Admission, Pass};
+use crate::service::{Admission, Permit};
 use crate::wire::Invalid;
 
 /// What is set aside of the byte budget before a body has shown more. Not what it declares: a few clients that declare
@@ -22,31 +22,36 @@ use crate::wire::Invalid;
 const FIRST_SHARE: usize = 64 * 1024;
 
 /// The most bytes of an order.
-pub(super) const ORDER_BYTES_MAX: usize = 4 * 1024;
+pub(super) const ADMIN_BODY_BYTES_MAX: usize = 4 * 1024;
 
 /// A body and its share of the byte budget, which is held until this is dropped.
-pub(crate) struct Held {
+pub(crate) struct BufferedBody {
     pub(crate) bytes: Bytes,
-    _share: Pass,
+    _share: Permit,
 }
 
 /// Reads a body of at most `limit` bytes within `time`. What there is no room for by what it declares is refused before any
 /// of it is kept.
-pub(crate) async fn read(mut body: Body, limit: usize, time: Duration, admission: &Admission) -> Result<Held, Failure> {
+pub(crate) async fn read(
+    mut body: Body,
+    limit: usize,
+    time: Duration,
+    admission: &Admission,
+) -> Result<BufferedBody, Failure> {
     use http_body::Body as _;
     let declared = body.size_hint();
     if declared.lower() > limit as u64 {
-        return Err(EdgeError::BodyTooLarge { limit }.into());
+        return Err(HttpError::BodyTooLarge { limit }.into());
     }
     let claimed = declared.lower() as usize;
-    admission.writes.has_room(claimed)?;
-    admission.bytes.has_room(claimed)?;
+    admission.writes.check_capacity(claimed)?;
+    admission.bytes.check_capacity(claimed)?;
     let first = declared.exact().map_or(FIRST_SHARE, |bytes| FIRST_SHARE.min(bytes as usize)).min(limit);
     let mut share = admission.bytes.enter(first)?;
     let most = declared.upper().map_or(limit, |bytes| limit.min(bytes as usize));
     match tokio::time::timeout(time, gather(&mut body, limit, most, &mut share)).await {
-        Ok(bytes) => Ok(Held { bytes: bytes?, _share: share }),
-        Err(_) => Err(EdgeError::BodyTooSlow { limit: time }.into()),
+        Ok(bytes) => Ok(BufferedBody { bytes: bytes?, _share: share }),
+        Err(_) => Err(HttpError::BodyTooSlow { limit: time }.into()),
     }
 }
 
@@ -60,11 +65,11 @@ pub(super) async fn order<T: DeserializeOwned>(
     call.query(&[])?;
     call.refuse_name()?;
     call.deadline(api)?;
-    Ok(object(&ordered(api, call, body, ORDER_BYTES_MAX).await?.bytes, example)?)
+    Ok(object(&ordered(api, call, body, ADMIN_BODY_BYTES_MAX).await?.bytes, example)?)
 }
 
 /// Reads the body of an order, and notes it for its record.
-pub(super) async fn ordered(api: &Api, call: &Call, body: Body, limit: usize) -> Result<Held, Failure> {
+pub(super) async fn ordered(api: &Api, call: &Call, body: Body, limit: usize) -> Result<BufferedBody, Failure> {
     let held = read(body, limit, api.config().body_timeout, api.admission()).await?;
     let _ = call.order.set(held.bytes.clone());
     Ok(held)
@@ -83,14 +88,14 @@ pub(super) fn object<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<
 
 /// The data of all frames, of which there are at most `most` bytes if the body is as declared. A body in one frame, as small
 /// ones are, is not copied.
-async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Pass) -> Result<Bytes, Failure> {
+async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) -> Result<Bytes, Failure> {
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|_| EdgeError::BodyBroken)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|_| HttpError::BodyBroken)?.into_data() else { continue };
         let sum = first.len().max(all.len()) + data.len();
         if sum > limit {
-            return Err(EdgeError::BodyTooLarge { limit }.into());
+            return Err(HttpError::BodyTooLarge { limit }.into());
         }
         if sum > share.size() {
             // Doubling keeps both the reservations and the copies few; no more than what is to come is set aside.

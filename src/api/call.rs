@@ -14,14 +14,14 @@ use http::{Method, StatusCode};
 use http_body::Body as _;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::edge::Api;
+use super::context::Api;
 use super::etag::{Form, etag};
 use super::freshness;
-use super::problem::{EdgeError, Failure};
+use super::problem::{Failure, HttpError};
 use super::query::{Query, shown};
 use crate::clock::Instant;
 use crate::node::{Consistency, WriteError};
-use crate::service::{Caller, Freshness, Pass, Request, ServiceError, TIMEOUT_MAX, Write};
+use crate::service::{Caller, Freshness, Permit, Request, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{Keys, OpReply, RequestId, Right, StateView, Txn, TxnReply};
 use crate::types::Revision;
 use crate::wire::{Invalid, LeaderHint, Problem, ProblemBody};
@@ -67,7 +67,7 @@ pub(super) struct Call {
     /// The name that the client has given a write.
     pub(super) name: Option<RequestId>,
     /// Its place among the requests at work.
-    pub(super) pass: Option<Pass>,
+    pub(super) permit: Option<Permit>,
     /// The body of an order to the cluster.
     pub(super) order: OnceLock<Bytes>,
 }
@@ -87,7 +87,7 @@ impl Call {
             consistency: None,
             request_id,
             name: None,
-            pass: None,
+            permit: None,
             order: OnceLock::new(),
         }
     }
@@ -284,10 +284,10 @@ impl Call {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(after.as_millis().div_ceil(1_000).max(1) as u64));
         }
         match failure {
-            Failure::Edge(EdgeError::PreconditionFailed { current: Some(current), .. }) => {
+            Failure::Http(HttpError::PreconditionFailed { current: Some(current), .. }) => {
                 headers.insert(header::ETAG, etag(*current, Form::Value));
             }
-            Failure::Edge(EdgeError::MethodNotAllowed { allowed, .. }) => {
+            Failure::Http(HttpError::MethodNotAllowed { allowed, .. }) => {
                 headers.insert(header::ALLOW, HeaderValue::from_static(allowed));
             }
             _ => {}
@@ -320,7 +320,7 @@ impl Finished {
 
 /// An answer in JSON whose size depends on what is stored.
 pub(super) fn counted_json(api: &Api, value: &impl serde::Serialize) -> Result<Response, Failure> {
-    let body = serde_json::to_vec(value).map_err(|error| EdgeError::Internal(error.to_string()))?;
+    let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
     Ok(json_bytes(StatusCode::OK, api.admission().answer(body)?))
 }
 
@@ -334,7 +334,7 @@ pub(super) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response 
 
 /// An answer in JSON.
 pub(super) fn json(status: StatusCode, value: &impl serde::Serialize) -> Result<Response, Failure> {
-    let body = serde_json::to_vec(value).map_err(|error| EdgeError::Internal(error.to_string()))?;
+    let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
     Ok(json_bytes(status, body))
 }
 
@@ -380,7 +380,7 @@ pub(super) fn only(reply: TxnReply) -> Result<OpReply, Failure> {
     let mut responses = reply.responses.into_iter();
     match (responses.next(), responses.next()) {
         (Some(only), None) => Ok(only),
-        _ => Err(EdgeError::InternalInWrite("the transaction of one operation had not one answer".to_owned()).into()),
+        _ => Err(HttpError::InternalInWrite("the transaction of one operation had not one answer".to_owned()).into()),
     }
 }
 

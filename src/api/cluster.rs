@@ -10,8 +10,8 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
-use super::problem::{Failure, NotTaken};
+use super::context::Api;
+use super::problem::{BodyErrorResponses, Failure};
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply};
@@ -51,7 +51,7 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
 #[utoipa::path(post, path = "/v1/cluster/leader", tag = "cluster", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LeaderRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "that member leads", body = LeaderReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
@@ -75,7 +75,7 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
 #[utoipa::path(post, path = "/v1/cluster/level", tag = "cluster", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LevelRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "the cluster is at this level", body = LevelReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: a member does not know the level, or does not answer",

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::config::ApiConfig;
-use super::edge::Api;
+use super::context::Api;
 use super::metrics::ApiMetrics;
 use crate::node::Node;
 use crate::service::Service;

@@ -12,13 +12,13 @@ use crate::wire::Invalid;
 
 /// The user that the certificate of a connection names: goes with each of its requests.
 #[derive(Clone)]
-pub(crate) struct Certified(pub(crate) String);
+pub(crate) struct CertificateUser(pub(crate) String);
 
 /// The credentials of a request: those in its headers, or else those of its connection.
 pub(super) fn of(head: &Parts) -> Result<Credentials, Invalid> {
     let mut values = head.headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else {
-        let certified = head.extensions.get::<Certified>();
+        let certified = head.extensions.get::<CertificateUser>();
         return Ok(certified.map_or(Credentials::Nothing, |user| Credentials::Certificate(user.0.clone())));
     };
     if values.next().is_some() {
@@ -47,7 +47,7 @@ mod tests {
 
     fn shown(values: &[&str]) -> Result<String, String> {
         let mut request = http::Request::new(()).into_parts().0;
-        request.extensions.insert(Certified("bob".into()));
+        request.extensions.insert(CertificateUser("bob".into()));
         for value in values {
             request.headers.append(AUTHORIZATION, value.parse().unwrap());
         }

@@ -6,7 +6,7 @@ use axum::response::Response;
 use http::StatusCode;
 
 use super::call::{Call, json};
-use super::edge::Api;
+use super::context::Api;
 use super::freshness;
 use super::kv::selector_of;
 use super::problem::Failure;

@@ -15,14 +15,14 @@ use http::Method;
 use tower::ServiceExt;
 
 use super::call::Call;
-use super::edge::Api;
+use super::context::Api;
 use super::path::KEY_PREFIX;
-use super::problem::{EdgeError, Failure};
+use super::problem::{Failure, HttpError};
 use super::routes::Route;
 use super::{audit, credentials, guard, request_log};
 use crate::clock;
 use crate::net::Open;
-use crate::service::{Credentials, Scarce, ServiceError};
+use crate::service::{Credentials, OverloadReason, ServiceError};
 
 /// The HTTP front end as the listener sees it.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ impl FrontEnd {
 
     /// Whether a request is served on a spare connection slot.
     pub(crate) fn is_served_on_spare_slot(request: &Request) -> bool {
-        Route::is_spared(request.uri().path())
+        Route::is_served_on_spare_slot(request.uri().path())
     }
 
     /// Serves a request from `ip`.
@@ -56,12 +56,12 @@ impl FrontEnd {
 
     /// Rejects a plaintext request to a listener that requires TLS.
     pub(crate) fn reject_plaintext(&self, request: Request) -> Response {
-        self.api.refuse(request, EdgeError::NotEncrypted.into())
+        self.api.refuse(request, HttpError::NotEncrypted.into())
     }
 
     /// Rejects a request that got no connection slot.
     pub(crate) fn reject_over_limit(&self, request: Request) -> Response {
-        self.api.refuse(request, Scarce::Connections.into())
+        self.api.refuse(request, OverloadReason::Connections.into())
     }
 }
 
@@ -102,18 +102,18 @@ impl Api {
         let is_write = !matches!(head.method, Method::GET | Method::HEAD);
         let kind = route.map(|route| route.kind(&head.method));
         let mut call = Call::new(head);
-        let (caller, deed) = self.service().begin(kind, client, || audit::request(&call, client));
+        let (caller, audit_event) = self.service().begin(kind, client, || audit::request(&call, client));
         call.caller = caller;
         // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
         let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
             let what = "the request met a defect; see the log of this node".to_owned();
-            Err(if is_write { EdgeError::InternalInWrite(what) } else { EdgeError::Internal(what) }.into())
+            Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
         });
-        call.pass = None;
+        call.permit = None;
         let finished = call.finish(self, result);
-        if let Some(telling) = audit::end(self, deed, &finished, client) {
-            Box::pin(telling.finish()).await;
+        if let Some(pending) = audit::end(self, audit_event, &finished, client) {
+            Box::pin(pending.finish()).await;
         }
         let took = clock::now().saturating_duration_since(started);
         if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
@@ -137,11 +137,11 @@ impl Api {
 
     async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
         guard::check(&call.head, self.config())?;
-        let route = route.ok_or(EdgeError::UnknownEndpoint)?;
+        let route = route.ok_or(HttpError::UnknownEndpoint)?;
         let shown = credentials::of(&call.head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail));
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
-        call.pass = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
+        call.permit = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
         route.handle(self, call, body).await
     }
 }

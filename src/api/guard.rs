@@ -8,7 +8,7 @@ use http::request::Parts;
 use http::{Method, Version};
 
 use super::config::{ApiConfig, HEAD_BYTES_MAX, HEADERS_MAX};
-use super::problem::{EdgeError, Failure};
+use super::problem::{Failure, HttpError};
 use super::query::shown;
 use crate::wire::Invalid;
 
@@ -21,12 +21,12 @@ pub(super) fn check(head: &Parts, config: &ApiConfig) -> Result<(), Failure> {
     let path_bytes = head.uri.path().len() + head.uri.query().map_or(0, str::len);
     let head_bytes = headers.iter().fold(path_bytes, |sum, (name, value)| sum + name.as_str().len() + value.len());
     if headers.len() > HEADERS_MAX || head_bytes > HEAD_BYTES_MAX {
-        return Err(EdgeError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX }.into());
+        return Err(HttpError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX }.into());
     }
     // A page of whatever site must not reach a store through the browser of somebody who can reach it (CSRF). Pages of
     // this store do not exist, so no origin is the right one.
     if let Some(origin) = headers.get(header::ORIGIN) {
-        return Err(EdgeError::FromBrowser { origin: shown(origin.as_bytes()) }.into());
+        return Err(HttpError::FromBrowser { origin: shown(origin.as_bytes()) }.into());
     }
     check_host(head, config)?;
     check_codings(&head.method, headers)
@@ -44,7 +44,7 @@ fn check_host(head: &Parts, config: &ApiConfig) -> Result<(), Failure> {
         _ => return Err(Invalid::request("the request needs exactly one Host header").into()),
     };
     if config.local_hosts_only && !is_local(host) {
-        return Err(EdgeError::ForeignHost { host: shown(host) }.into());
+        return Err(HttpError::ForeignHost { host: shown(host) }.into());
     }
     Ok(())
 }

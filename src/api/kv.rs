@@ -10,16 +10,16 @@ use axum::response::Response;
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::accept::{VARY, welcome};
+use super::accept::{VARY, preference};
 use super::body;
 use super::call::{Call, DURABILITY, counted_json, json, json_bytes, only};
-use super::edge::Api;
+use super::context::Api;
 use super::etag::{Form, etag};
 use super::freshness;
 use super::leases;
 use super::path::key_of;
 use super::precondition::{Guarded, Precondition, ReadVerdict};
-use super::problem::{EdgeError, Failure, NotTaken};
+use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::query::Query;
 use crate::state::{self, Keys, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
@@ -78,13 +78,13 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let freshness = freshness::parse(&call.query(&freshness::PARAMETERS)?, call.prefers("local"))?;
     let precondition = Precondition::parse(call.headers())?;
     let view = call.read(api, freshness, Some(Keys::one(key.as_ref()))).await?;
-    let record = view.get(&key).map_err(crate::node::ReadError::from)?.ok_or(EdgeError::KeyNotFound)?;
+    let record = view.get(&key).map_err(crate::node::ReadError::from)?.ok_or(HttpError::KeyNotFound)?;
     let (meta, form) = (record.meta, form_of(call.headers()));
     let mut response = match precondition.judge_read(meta.mod_revision, form) {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
             let encode = move || {
                 let body = serde_json::to_vec(&Record::from_state(record, false));
-                body.map_err(|error| Failure::from(EdgeError::Internal(error.to_string())))
+                body.map_err(|error| Failure::from(HttpError::Internal(error.to_string())))
             };
             let body = Box::pin(api.service().scan(Some(call.deadline(api)?), encode)).await?;
             json_bytes(StatusCode::OK, api.admission().answer(body)?)
@@ -97,7 +97,7 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
         }
         ReadVerdict::Failed => {
             let had_weak_tag = precondition.has_weak_tag();
-            return Err(EdgeError::PreconditionFailed { current: Some(meta.mod_revision), had_weak_tag }.into());
+            return Err(HttpError::PreconditionFailed { current: Some(meta.mod_revision), had_weak_tag }.into());
         }
     };
     set_meta(response.headers_mut(), meta, form);
@@ -116,7 +116,7 @@ pub(super) fn head_key() {}
 /// The form in which a client wants a key: the record only if it is more welcome than the value. Many clients ask for
 /// JSON and for everything else alike (`application/json, text/plain, */*`) without a thought of either.
 fn form_of(headers: &HeaderMap) -> Form {
-    let weight = |media_type| welcome(headers, media_type).weight;
+    let weight = |media_type| preference(headers, media_type).weight;
     let wants_record = headers.contains_key(header::ACCEPT) && weight("application/json") > weight(OCTET_STREAM);
     if wants_record { Form::Record } else { Form::Value }
 }
@@ -179,7 +179,7 @@ fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
         answer 409 rather than raise the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = RawBytes, content_type = "application/octet-stream"), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "updated", body = PutReply),
     (status = 201, description = "created", body = PutReply),
     (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
@@ -257,7 +257,7 @@ pub(super) async fn delete_key(api: &Api, call: &mut Call) -> Result<Response, F
     let delete = TxnOp::Delete { selector: crate::types::Selector::Key(key.clone()) };
     let guarded = precondition.guard(&key, delete)?;
     match guarded_write(api, call, guarded, 0).await? {
-        OpReply::Delete { deleted: 0 } => Err(EdgeError::KeyNotFound.into()),
+        OpReply::Delete { deleted: 0 } => Err(HttpError::KeyNotFound.into()),
         OpReply::Delete { deleted } => deleted_response(call, deleted),
         other => Err(unexpected(&other)),
     }
@@ -338,7 +338,7 @@ async fn guarded_write(api: &Api, call: &mut Call, guarded: Guarded, bytes: usiz
         response if done => Ok(response),
         OpReply::Get { records, .. } => {
             let current = records.first().map(|record| record.meta.mod_revision);
-            Err(EdgeError::PreconditionFailed { current, had_weak_tag }.into())
+            Err(HttpError::PreconditionFailed { current, had_weak_tag }.into())
         }
         other => Err(unexpected(&other)),
     }
@@ -352,7 +352,7 @@ fn unexpected(reply: &OpReply) -> Failure {
         OpReply::Txn { .. } => "transaction",
         OpReply::Granted { .. } | OpReply::Revoked { .. } => "lease",
     };
-    EdgeError::InternalInWrite(format!("the answer was that of another operation, a {kind}")).into()
+    HttpError::InternalInWrite(format!("the answer was that of another operation, a {kind}")).into()
 }
 
 #[cfg(test)]

@@ -11,16 +11,16 @@ use futures::stream;
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, StatusCode};
 
-use super::accept::{VARY, welcome};
+use super::accept::{VARY, preference};
 use super::call::{Call, json_bytes};
+use super::context::Api;
 use super::cursor::Cursor;
-use super::edge::Api;
 use super::freshness;
 use super::kv::selector_of;
-use super::problem::{EdgeError, Failure};
+use super::problem::{Failure, HttpError};
 use super::query::Query;
 use crate::node::{Consistency, ReadError};
-use crate::service::{Caller, Freshness, Pass};
+use crate::service::{Caller, Freshness, Permit};
 use crate::state::{self, Page, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
@@ -208,8 +208,8 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
 
 /// Whether a client wants lines: only if it names them, and likes a page no better.
 fn wants_stream(headers: &HeaderMap) -> bool {
-    let lines = welcome(headers, NDJSON_TYPE);
-    lines.named && lines.weight > 0 && lines.weight >= welcome(headers, "application/json").weight
+    let lines = preference(headers, NDJSON_TYPE);
+    lines.named && lines.weight > 0 && lines.weight >= preference(headers, "application/json").weight
 }
 
 /// Reads and writes out one page.
@@ -232,7 +232,7 @@ fn page_body(plan: &Plan, view: &StateView) -> Result<Vec<u8>, Failure> {
         };
         plan.listing(page, revision, count)
     };
-    serde_json::to_vec(&listing).map_err(|error| EdgeError::Internal(error.to_string()).into())
+    serde_json::to_vec(&listing).map_err(|error| HttpError::Internal(error.to_string()).into())
 }
 
 /// The most bytes that a record takes in JSON.
@@ -291,7 +291,7 @@ struct Streaming {
     /// What is still to be read; `None` at the end.
     rest: Option<KeyRange>,
     /// The stream's place among the streamed answers.
-    _pass: Pass,
+    _pass: Permit,
 }
 
 /// Streams a whole range. Nothing is read before the client has taken what was read before. A compaction on command
@@ -333,7 +333,7 @@ fn lines(records: Vec<state::Record>, keys_only: bool, bytes: usize) -> Result<V
     let mut lines = Vec::with_capacity(bytes);
     for record in records {
         serde_json::to_writer(&mut lines, &Record::from_state(record, keys_only))
-            .map_err(|error| EdgeError::Internal(error.to_string()))?;
+            .map_err(|error| HttpError::Internal(error.to_string()))?;
         lines.push(b'\n');
     }
     Ok(lines)

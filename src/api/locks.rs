@@ -12,13 +12,13 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
+use super::context::Api;
 use super::leases;
 use super::path::key_in;
-use super::problem::{EdgeError, Failure, NotTaken};
-use super::watch::{self, Told};
+use super::problem::{BodyErrorResponses, Failure, HttpError};
+use super::watch::{self, MessageSource};
 use crate::node::Consistency;
-use crate::service::{Caller, Claim, Freshness, Held, News, Sign, Watch, Watcher};
+use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{KeyRange, LeaseId, Selector};
@@ -33,8 +33,8 @@ const ELECTION_EXAMPLE: &str = "{\"value\": \"10.0.0.7:80\", \"ttl_seconds\": 30
 /// The longest time that a lock is waited for.
 const WAIT_MAX: u64 = 60;
 
-impl From<Held> for LockReply {
-    fn from(held: Held) -> Self {
+impl From<HeldLock> for LockReply {
+    fn from(held: HeldLock) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
             lease: held.lease.get(),
@@ -71,7 +71,7 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
 #[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` may stand as it is"),
 ), request_body(content = LockRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it is held", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
@@ -126,15 +126,15 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let range = KeyRange::prefix([&name[..], b"/"].concat()).map_err(Invalid::key)?;
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
     let rights = &[Right::Lock, Right::Read];
-    let watch = Watch { selector, rights, behind: None, previous: false, deletes: None, progress };
+    let watch = Watch { selector, rights, after_revision: None, previous: false, deletes: None, progress };
     let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
     let form = watch::form_of(call.headers());
     let caller = call.caller.clone();
-    Ok(watch::response(form, Following { api: api.clone(), caller, name, watcher, form, told: None }))
+    Ok(watch::response(form, ElectionWatch { api: api.clone(), caller, name, watcher, form, told: None }))
 }
 
 /// Somebody who follows an election.
-struct Following {
+struct ElectionWatch {
     api: Api,
     caller: Caller,
     name: Bytes,
@@ -144,7 +144,7 @@ struct Following {
     told: Option<Option<LockReply>>,
 }
 
-impl Told for Following {
+impl MessageSource for ElectionWatch {
     async fn next(&mut self) -> Result<(Bytes, bool), String> {
         let (message, mut out) = (self.message().await.map_err(|error| error.to_string())?, Vec::new());
         let is_last = self.form.write(&message, &mut out)?;
@@ -152,15 +152,15 @@ impl Told for Following {
     }
 }
 
-impl Following {
+impl ElectionWatch {
     async fn message(&mut self) -> Result<WatchMessage, Failure> {
         loop {
             match self.watcher.next().await? {
-                News::Sign(sign) if self.told.is_some() || !matches!(sign, Sign::Progress { .. }) => {
+                WatchUpdate::Status(sign) if self.told.is_some() || !matches!(sign, WatchStatus::Progress { .. }) => {
                     return Ok(sign.into());
                 }
                 // Something has changed: who leads is looked up here, where the change is known.
-                News::Changes(_) | News::Sign(_) => {
+                WatchUpdate::Changes(_) | WatchUpdate::Status(_) => {
                     let freshness = Freshness { consistency: Consistency::Stale, ..Freshness::default() };
                     let deadline = self.api.service().deadline(None);
                     let (leader, revision) =
@@ -182,7 +182,7 @@ impl Following {
 #[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` may stand as it is"),
 ), request_body(content = CampaignRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it leads", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
@@ -222,7 +222,7 @@ fn name(call: &Call, folder: &str) -> Result<Bytes, Invalid> {
 async fn holder(api: &Api, call: &Call, folder: &str) -> Result<Response, Failure> {
     let (name, deadline) = (name(call, folder)?, call.deadline(api)?);
     let (held, _) = api.service().holder(&call.caller, &name, Freshness::default(), deadline).await?;
-    json(StatusCode::OK, &LockReply::from(held.ok_or(EdgeError::LockNotHeld { by_lease: false })?))
+    json(StatusCode::OK, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }
 
 async fn take(
@@ -262,6 +262,6 @@ async fn release(api: &Api, call: &Call, folder: &str) -> Result<Response, Failu
     let lease =
         lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing: that of the holder"))?;
     let released = api.service().unlock(&call.caller, &name(call, folder)?, LeaseId::new(lease)).await?;
-    let revision = released.ok_or(EdgeError::LockNotHeld { by_lease: true })?.get();
+    let revision = released.ok_or(HttpError::LockNotHeld { by_lease: true })?.get();
     json(StatusCode::OK, &DeleteReply { deleted: 1, revision })
 }

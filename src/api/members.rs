@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
-use super::problem::{Failure, NotTaken};
+use super::context::Api;
+use super::problem::{BodyErrorResponses, Failure};
 use crate::node::{Change, ChangeOptions};
 use crate::types::NodeId;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -32,7 +32,7 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
     ("force" = Option<bool>, Query, description = "also where too few voters would be reachable"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = AddMemberRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "with dry_run: what would happen", body = MemberChangeReply),
     (status = 202, description = "it is a member; whether it votes already, done tells", body = MemberChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -59,7 +59,7 @@ pub(super) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Resul
     ("force" = Option<bool>, Query, description = "also where too few voters would be reachable"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = UpdateMemberRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it is changed; or, if done is false, will vote once it has caught up", body = MemberChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),

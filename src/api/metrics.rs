@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::service::{Admission, Scarce};
+use crate::service::{Admission, OverloadReason};
 
 /// Upper bounds of the latency histogram, in seconds.
 const SECONDS: [f64; 16] =
@@ -57,7 +57,7 @@ pub struct ApiMetrics {
     /// The counters of `requests` that have been used, by route, method and status.
     handles: Vec<OnceLock<Counter>>,
     durations: Vec<Histogram>,
-    refused: [Counter; Scarce::ALL.len()],
+    refused: [Counter; OverloadReason::ALL.len()],
     body_bytes: Gauge,
     answer_bytes: Gauge,
     write_bytes: Gauge,
@@ -105,7 +105,8 @@ impl ApiMetrics {
             requests,
             handles: (0..route_count * METHODS.len() * STATUSES.len()).map(|_| OnceLock::new()).collect(),
             durations: (0..route_count).map(|index| durations.get_or_create_owned(&labels(index))).collect(),
-            refused: Scarce::ALL.map(|what| refused.get_or_create_owned(&RejectedLabels { reason: what.label() })),
+            refused: OverloadReason::ALL
+                .map(|what| refused.get_or_create_owned(&RejectedLabels { reason: what.label() })),
             body_bytes: of_kind("bodies"),
             answer_bytes: of_kind("answers"),
             write_bytes: of_kind("writes"),
@@ -127,12 +128,12 @@ impl ApiMetrics {
     }
 
     /// Counts a request that was refused for lack of something.
-    pub(super) fn refused(&self, what: Scarce) {
+    pub(super) fn refused(&self, what: OverloadReason) {
         self.refused[what as usize].inc();
     }
 
     /// Takes over what is in flight, which is counted elsewhere.
-    pub(super) fn tell_admission(&self, admission: &Admission) {
+    pub(super) fn update_from_admission(&self, admission: &Admission) {
         let set = |gauge: &Gauge, bytes: usize| gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         set(&self.body_bytes, admission.bytes.taken());
         set(&self.answer_bytes, admission.answer_bytes());

@@ -14,7 +14,8 @@ use utoipa::OpenApi;
 use super::call::{Call, JSON};
 use super::problem::Failure;
 use super::{
-    audit, backups, cluster, digest, history, kv, leases, list, locks, members, ops, quotas, syncs, txn, users, watch,
+    audit, backups, cluster, compaction, digest, kv, leases, list, locks, members, ops, quotas, syncs, txn, users,
+    watch,
 };
 use crate::wire;
 
@@ -47,7 +48,7 @@ use crate::wire;
         locks::get_election,
         locks::post_election,
         locks::delete_election,
-        history::post_compact,
+        compaction::post_compact,
         quotas::list_quotas,
         quotas::put_total_quota,
         quotas::delete_total_quota,

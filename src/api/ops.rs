@@ -12,10 +12,10 @@ use base64::engine::general_purpose::STANDARD;
 use futures::{Stream, StreamExt, stream};
 use http::header::{self, HeaderName, HeaderValue};
 
-use super::accept::{VARY, welcome};
+use super::accept::{VARY, preference};
 use super::call::Call;
-use super::edge::Api;
-use super::problem::{EdgeError, Failure};
+use super::context::Api;
+use super::problem::{Failure, HttpError};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::service::{Request, TIMEOUT_MAX};
@@ -73,7 +73,7 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
 ))]
 pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let weight = |media_type| welcome(call.headers(), media_type).weight;
+    let weight = |media_type| preference(call.headers(), media_type).weight;
     let metrics = api.service().visible_metrics(&call.caller, api.metrics_text())?;
     let mut response = match weight("text/plain") > weight("application/openmetrics-text") {
         true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
@@ -101,7 +101,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let request = Request { caller: call.caller.clone(), deadline, operation: () };
     let (snapshot, pass) = api.service().snapshot(request).await?;
     let unreadable = |error: io::Error| {
-        EdgeError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
+        HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
     let path = snapshot.path.clone();
     let opened = host::blocking(move || DataFile::open(&path)).await;

@@ -13,7 +13,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Response, ResponseBuilder};
 
 use super::query::shown;
 use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
-use crate::service::{LockError, Scarce, ServiceError};
+use crate::service::{LockError, OverloadReason, ServiceError};
 use crate::state::{Denial, MirrorRefusal, Rejection};
 use crate::types::Revision;
 use crate::wire::{Code, Invalid, OutcomeKind, Reason};
@@ -41,18 +41,18 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error(transparent)]
-    Edge(#[from] EdgeError),
+    Http(#[from] HttpError),
 }
 
-impl From<Scarce> for Failure {
-    fn from(what: Scarce) -> Self {
+impl From<OverloadReason> for Failure {
+    fn from(what: OverloadReason) -> Self {
         Self::Service(what.into())
     }
 }
 
 /// What the edge itself refuses or fails at.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EdgeError {
+pub(crate) enum HttpError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all")]
     UnknownEndpoint,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
@@ -97,9 +97,9 @@ pub(crate) enum EdgeError {
 }
 
 /// What every request with a body may be answered with instead, for the OpenAPI document.
-pub(super) struct NotTaken;
+pub(super) struct BodyErrorResponses;
 
-impl IntoResponses for NotTaken {
+impl IntoResponses for BodyErrorResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
         let told = [
             ("408", "bad_request: the body came too slowly"),
@@ -160,7 +160,7 @@ impl Failure {
             Self::Lock(LockError::Mixed { .. }) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
             Self::Lock(LockError::Name(_)) => Class::refused(StatusCode::BAD_REQUEST, Code::InvalidKey),
             Self::Lock(LockError::Service(error)) => of_service(error),
-            Self::Edge(error) => of_edge(error),
+            Self::Http(error) => of_http(error),
         }
     }
 }
@@ -325,34 +325,36 @@ fn of_denial(denial: &Denial) -> Class {
     }
 }
 
-fn of_edge(error: &EdgeError) -> Class {
+fn of_http(error: &HttpError) -> Class {
     match error {
-        EdgeError::UnknownEndpoint => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
-        EdgeError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
-        EdgeError::HeadersTooLarge { .. } => {
+        HttpError::UnknownEndpoint => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
+        HttpError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
+        HttpError::HeadersTooLarge { .. } => {
             Class::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::BadRequest)
         }
-        EdgeError::FromBrowser { .. } | EdgeError::ForeignHost { .. } => {
+        HttpError::FromBrowser { .. } | HttpError::ForeignHost { .. } => {
             Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied)
         }
-        EdgeError::UriTooLong { .. } => Class::refused(StatusCode::URI_TOO_LONG, Code::BadRequest),
-        EdgeError::KeyNotFound => Class::refused(StatusCode::NOT_FOUND, Code::KeyNotFound),
-        EdgeError::LockNotHeld { .. } => Class::refused(StatusCode::NOT_FOUND, Code::LockNotHeld),
-        EdgeError::OutcomeNotFound => Class::refused(StatusCode::NOT_FOUND, Code::OutcomeNotFound),
-        EdgeError::PreconditionFailed { .. } => {
+        HttpError::UriTooLong { .. } => Class::refused(StatusCode::URI_TOO_LONG, Code::BadRequest),
+        HttpError::KeyNotFound => Class::refused(StatusCode::NOT_FOUND, Code::KeyNotFound),
+        HttpError::LockNotHeld { .. } => Class::refused(StatusCode::NOT_FOUND, Code::LockNotHeld),
+        HttpError::OutcomeNotFound => Class::refused(StatusCode::NOT_FOUND, Code::OutcomeNotFound),
+        HttpError::PreconditionFailed { .. } => {
             Class::refused(StatusCode::PRECONDITION_FAILED, Code::PreconditionFailed)
         }
-        EdgeError::BodyTooLarge { .. } => Class::refused(StatusCode::PAYLOAD_TOO_LARGE, Code::ValueTooLarge),
-        EdgeError::BodyTooSlow { .. } => {
+        HttpError::BodyTooLarge { .. } => Class::refused(StatusCode::PAYLOAD_TOO_LARGE, Code::ValueTooLarge),
+        HttpError::BodyTooSlow { .. } => {
             Class { retryable: true, ..Class::refused(StatusCode::REQUEST_TIMEOUT, Code::BadRequest) }
         }
-        EdgeError::NotHttp | EdgeError::NotEncrypted | EdgeError::BodyBroken => {
+        HttpError::NotHttp | HttpError::NotEncrypted | HttpError::BodyBroken => {
             Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest)
         }
-        EdgeError::Internal(_) => failed(),
-        EdgeError::InternalInWrite(_) => Class::unknown(StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
+        HttpError::Internal(_) => failed(),
+        HttpError::InternalInWrite(_) => Class::unknown(StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
     }
 }
+
+pub(super) use {BodyErrorResponses as NotTaken, HttpError as EdgeError};
 
 #[cfg(test)]
 mod tests;

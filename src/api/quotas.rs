@@ -10,9 +10,9 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
+use super::context::Api;
 use super::path::key_in;
-use super::problem::{Failure, NotTaken};
+use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{Request, SetQuota};
 use crate::wire::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
 
@@ -49,7 +49,7 @@ pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Fail
     ("force" = Option<bool>, Query, description = "also if more is stored"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it holds", body = QuotaInfo),
     (status = 202, description = "it is declared, and holds once all is counted", body = QuotaInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -105,7 +105,7 @@ pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failur
     ("force" = Option<bool>, Query, description = "also if more is stored"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "it holds", body = QuotaInfo),
     (status = 202, description = "it is declared, and holds once all is counted", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
@@ -147,7 +147,7 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
     let force = call.query(&["force"])?.flag("force")?.unwrap_or(false);
     call.refuse_name()?;
     let deadline = call.deadline(api)?;
-    let held = body::ordered(api, call, body, body::ORDER_BYTES_MAX).await?;
+    let held = body::ordered(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
     let SetQuotaRequest { limit_bytes } = body::object(&held.bytes, EXAMPLE)?;
     let operation = SetQuota { prefix, limit_bytes, force };
     let quota = api.service().set_quota(Request { caller: call.caller.clone(), deadline, operation }).await?;

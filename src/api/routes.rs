@@ -1,7 +1,7 @@
 //! The table of endpoints.
 //!
 //! Guarantees: an endpoint is declared here and nowhere else: the router, `Allow`, the metrics and the OpenAPI document's test
-//! go by it. Leaves out: what the handlers do, and what is the same for all requests (`edge`).
+//! go by it. Leaves out: what the handlers do, and what is the same for all requests (`context`).
 
 use axum::body::Body;
 use axum::response::Response;
@@ -10,11 +10,11 @@ use http::Method;
 use prometheus_client::registry::Registry;
 
 use super::call::Call;
-use super::edge::Api;
+use super::context::Api;
 use super::metrics::ApiMetrics;
-use super::problem::{EdgeError, Failure};
+use super::problem::{Failure, HttpError};
 use super::{
-    audit, backups, cluster, digest, history, kv, leases, list, locks, members, openapi, ops, quotas, syncs, txn,
+    audit, backups, cluster, compaction, digest, kv, leases, list, locks, members, openapi, ops, quotas, syncs, txn,
     users, watch,
 };
 use crate::service::RequestKind;
@@ -67,7 +67,7 @@ macro_rules! endpoints {
                 match (self, $call.head.method.clone()) {
                     $($((Self::$route, Method::$method $(| Method::$also)?) => Box::pin(async move { $answer }),)+)+
                     (route, method) => {
-                        Box::pin(err(EdgeError::MethodNotAllowed { method, allowed: route.allowed() }.into()))
+                        Box::pin(err(HttpError::MethodNotAllowed { method, allowed: route.allowed() }.into()))
                     }
                 }
             }
@@ -121,7 +121,7 @@ endpoints! {
         DELETE => locks::delete_election(api, call).await,
     }
     Compact "/v1/compact" {
-        POST => history::post_compact(api, call, body).await,
+        POST => compaction::post_compact(api, call, body).await,
     }
     Quotas "/v1/quotas" {
         GET | HEAD => quotas::list_quotas(api, call).await,
@@ -280,7 +280,7 @@ impl Route {
     }
 
     /// Whether this path is for those who look after the node, and so answered also on a spare connection.
-    pub(super) fn is_spared(path: &str) -> bool {
+    pub(super) fn is_served_on_spare_slot(path: &str) -> bool {
         let is_at = |route: &Self| match route.template().split_once('{') {
             Some((prefix, _)) => path.starts_with(prefix),
             None => route.template() == path,
@@ -319,10 +319,10 @@ mod tests {
     #[test]
     fn a_spare_connection_serves_what_is_about_the_node() {
         for path in ["/healthz", "/v1/cluster/members/2", "/v1/backups/main/run"] {
-            assert!(Route::is_spared(path), "{path}");
+            assert!(Route::is_served_on_spare_slot(path), "{path}");
         }
         for path in ["/v1/kv/a", "/v1/kv", "/v1/txn", "/v1/snapshot", "/healthz/", "/"] {
-            assert!(!Route::is_spared(path), "{path}");
+            assert!(!Route::is_served_on_spare_slot(path), "{path}");
         }
     }
 

@@ -8,8 +8,8 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
-use super::problem::{Failure, NotTaken};
+use super::context::Api;
+use super::problem::{BodyErrorResponses, Failure};
 use crate::node::SourceSeen;
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
 use crate::state::{Mirror, MirrorChange};
@@ -110,7 +110,7 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     ("paused" = Option<bool>, Query, description = "only keep others from writing, until it is resumed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SyncDeclaration), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "the dry run passed; nothing was changed", body = SyncDeclaration),
     (status = 201, description = "it is declared, and begins", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),

@@ -10,9 +10,9 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, DURABILITY, json, json_bytes};
 use super::config::TXN_BODY_BYTES_MAX;
-use super::edge::Api;
+use super::context::Api;
 use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
-use super::problem::{EdgeError, Failure, NotTaken};
+use super::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::state::{OpReply, REPLY_OVERHEAD_BYTES, Record, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
 use crate::types::Selector;
 use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};
@@ -42,7 +42,7 @@ const RANGE_ANSWER_BYTES: usize = 2 * 1024 * 1024;
         answer 409 rather than raise the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = TxnRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "done; `succeeded` tells which branch", body = TxnReply),
     (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
     (status = 400, description = "bad_request, invalid_key, invalid_range",
@@ -72,7 +72,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
     } else {
         let bytes = held.bytes.clone();
         let parsing = crate::host::spawn_blocking(move || parse(&bytes, value_bytes_max));
-        parsing.await.map_err(|error| EdgeError::Internal(error.to_string()))??
+        parsing.await.map_err(|error| HttpError::Internal(error.to_string()))??
     };
     let expected = match expected_answer_bytes(&txn) {
         0 => None,
@@ -90,7 +90,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
     } else {
         encode()
     };
-    Ok(json_bytes(StatusCode::OK, expected.answer(body.map_err(EdgeError::InternalInWrite)?)))
+    Ok(json_bytes(StatusCode::OK, expected.answer(body.map_err(HttpError::InternalInWrite)?)))
 }
 
 /// The size of the records in a response.

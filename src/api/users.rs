@@ -9,8 +9,8 @@ use http::{HeaderValue, StatusCode, header};
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
-use super::problem::{Failure, NotTaken};
+use super::context::Api;
+use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
 use crate::state::{Grant, Token, User};
 use crate::wire::{
@@ -56,7 +56,7 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
 /// Makes the first administrator in the same step, and answers with the token by which that one is known: so nobody is locked out, and
 /// of two who try at the same time one is refused. Takes format level 5; a cluster below it is raised to it.
 #[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 201, description = "it is so; the token is shown this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: it is so already, or a member does not know users or does not answer",
@@ -88,7 +88,7 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
 
 /// Get a token by a password
 #[utoipa::path(post, path = "/v1/auth/sign-in", tag = "users", request_body(content = SignInRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 401, description = "unauthenticated: there is no such user, or the password is another one",
@@ -139,7 +139,7 @@ pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "who: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetUserRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "as it stands now", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
@@ -210,7 +210,7 @@ pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "which: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetRoleRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "as it stands now", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
@@ -266,7 +266,7 @@ pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Fail
 ///
 /// For yourself, and then for no longer than the token that you ask with; an administrator makes them for all.
 #[utoipa::path(post, path = "/v1/auth/tokens", tag = "users", request_body(content = NewTokenRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),

@@ -15,14 +15,14 @@ use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
 
 use self::encode::Messages;
-use super::accept::{VARY, welcome};
+use super::accept::{VARY, preference};
 use super::call::Call;
-use super::edge::Api;
+use super::context::Api;
 use super::problem::Failure;
 use super::query::Query;
 use crate::clock;
 use crate::node::Found;
-use crate::service::{News, ServiceError, Sign, Watch, Watcher};
+use crate::service::{ServiceError, Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
@@ -81,13 +81,13 @@ pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
 }
 
 /// Somebody who is told piece by piece.
-pub(super) trait Told: Send + 'static {
+pub(super) trait MessageSource: Send + 'static {
     /// The next piece, and whether it is the last.
     fn next(&mut self) -> impl Future<Output = Result<(Bytes, bool), String>> + Send;
 }
 
 /// The answer that goes on as messages come.
-pub(super) fn response(form: Form, told: impl Told) -> Response {
+pub(super) fn response(form: Form, told: impl MessageSource) -> Response {
     let pieces = stream::unfold(Some(told), |told| async move {
         let mut told = told?;
         Some(match told.next().await {
@@ -137,8 +137,8 @@ impl Form {
 }
 
 pub(super) fn form_of(headers: &HeaderMap) -> Form {
-    let lines = welcome(headers, LINES_TYPE);
-    let wants_lines = lines.named && lines.weight > 0 && lines.weight >= welcome(headers, EVENTS_TYPE).weight;
+    let lines = preference(headers, LINES_TYPE);
+    let wants_lines = lines.named && lines.weight > 0 && lines.weight >= preference(headers, EVENTS_TYPE).weight;
     if wants_lines { Form::Lines } else { Form::Events }
 }
 
@@ -167,7 +167,7 @@ fn parse(query: &Query<'_>, headers: &HeaderMap, idle_timeout: Duration) -> Resu
     Ok(Watch {
         selector: selector.unwrap_or_else(|| types::Selector::Range(KeyRange::all())),
         rights: &[Right::Watch],
-        behind: last.or(from),
+        after_revision: last.or(from),
         previous: query.flag("prev")?.unwrap_or(false),
         deletes,
         // A connection on which nothing goes for too long is ended.
@@ -183,14 +183,14 @@ fn last_event_id(value: &HeaderValue) -> Result<Revision, Invalid> {
     })
 }
 
-impl From<Sign> for WatchMessage {
-    fn from(sign: Sign) -> Self {
+impl From<WatchStatus> for WatchMessage {
+    fn from(sign: WatchStatus) -> Self {
         match sign {
-            Sign::Progress { revision, leader } => {
+            WatchStatus::Progress { revision, leader } => {
                 Self::Progress { revision: revision.get(), leader, at_unix_ms: clock::wall().get() }
             }
-            Sign::Compacted { oldest } => Self::Compacted { revision: oldest.get() },
-            Sign::End { revision, why } => Self::End { revision: revision.get(), reason: why },
+            WatchStatus::Compacted { oldest } => Self::Compacted { revision: oldest.get() },
+            WatchStatus::End { revision, why } => Self::End { revision: revision.get(), reason: why },
         }
     }
 }
@@ -203,7 +203,7 @@ struct Streaming {
     is_first: bool,
 }
 
-impl Told for Streaming {
+impl MessageSource for Streaming {
     async fn next(&mut self) -> Result<(Bytes, bool), String> {
         let mut out = Vec::new();
         if std::mem::take(&mut self.is_first) && self.form == Form::Events {
@@ -211,11 +211,13 @@ impl Told for Streaming {
         }
         let sign = match self.watcher.next().await.map_err(|error| error.to_string())? {
             // Boxed, so that an idle watch stays small.
-            News::Changes(found) => match Box::pin(self.encode(found)).await.map_err(|error| error.to_string())? {
-                Ok(messages) => return Ok((messages, false)),
-                Err(end) => end,
-            },
-            News::Sign(sign) => sign,
+            WatchUpdate::Changes(found) => {
+                match Box::pin(self.encode(found)).await.map_err(|error| error.to_string())? {
+                    Ok(messages) => return Ok((messages, false)),
+                    Err(end) => end,
+                }
+            }
+            WatchUpdate::Status(sign) => sign,
         };
         let is_last = self.form.write(&sign.into(), &mut out)?;
         Ok((out.into(), is_last))
@@ -224,7 +226,7 @@ impl Told for Streaming {
 
 impl Streaming {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
-    async fn encode(&mut self, found: Found) -> Result<Result<Bytes, Sign>, ServiceError> {
+    async fn encode(&mut self, found: Found) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
         let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
         let measure = move || Ok::<_, ServiceError>(Messages::new(found));
         let messages = if is_large { service.scan(None, measure).await } else { measure() }?;
@@ -253,11 +255,11 @@ mod tests {
 
     #[test]
     fn a_watch_goes_on_behind_the_last_event_and_begins_now_without_any() {
-        let behind = |raw, last| watch(raw, last).unwrap().behind;
-        assert_eq!(behind("key=a", None), None);
-        assert_eq!(behind("from_revision=7", None), Some(Revision::new(6)));
-        assert_eq!(behind("from_revision=7", Some("6")), Some(Revision::new(6)));
-        assert_eq!(behind("from_revision=7", Some("9")), Some(Revision::new(9)));
+        let after_revision = |raw, last| watch(raw, last).unwrap().after_revision;
+        assert_eq!(after_revision("key=a", None), None);
+        assert_eq!(after_revision("from_revision=7", None), Some(Revision::new(6)));
+        assert_eq!(after_revision("from_revision=7", Some("6")), Some(Revision::new(6)));
+        assert_eq!(after_revision("from_revision=7", Some("9")), Some(Revision::new(9)));
         assert!(watch("from_revision=7", Some("5")).unwrap_err().contains("lies before from_revision"));
     }
 

@@ -24,14 +24,14 @@ use hyper::service::service_fn;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{TrackedBody, Watched};
+use super::connection::{MonitoredStream, TrackedBody};
 use super::http2;
-use super::slots::{Room, Seat};
-use super::unread::Unread;
+use super::slots::{SlotKind, SlotPool};
+use super::unread::UnreadBody;
 use crate::api::{
-    ApiConfig, ApiMetrics, Certified, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
+    ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
 };
-use crate::net::{self, Full, Gate, Open, Pulse, Sweeper, Watch, Work};
+use crate::net::{self, Activity, ExceededLimit, Limiter, Open, Sweeper, Watch, Work};
 use crate::tls::{NodeTls, Stream};
 
 /// The longest that one request on a spare seat may take, in coming and in being answered.
@@ -50,14 +50,14 @@ pub(super) async fn run<H, F>(
     is_memory_short: impl Fn() -> bool + Send + 'static,
     shutdown: CancellationToken,
 ) where
-    H: Fn(Request, Seat, IpAddr) -> F + Clone + Send + Sync + 'static,
+    H: Fn(Request, SlotKind, IpAddr) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let room = Room::new(config);
-    let connections = room.tasks.clone();
+    let slots = SlotPool::new(config);
+    let connections = slots.tasks.clone();
     let refusal = too_many_connections();
     let sweeper = Sweeper::new(config.header_timeout, config.idle_timeout);
-    let service = Arc::new(Service::new(handler, tls, room, config, shutdown.clone()));
+    let service = Arc::new(Shared::new(handler, tls, slots, config, shutdown.clone()));
     // Outlives `shutdown`: connections that drain are still looked after.
     let ended = CancellationToken::new();
     #[expect(clippy::disallowed_methods, reason = "awaited below, behind the connections it looks after")]
@@ -66,12 +66,12 @@ pub(super) async fn run<H, F>(
         async move { sweeper.run(ended, is_memory_short, dropped).await }
     });
     while let Some((stream, peer)) = net::accept(&listener, &shutdown).await {
-        let (taken, seat, full) = service.room.take(peer.ip());
+        let (taken, slot, full) = service.slots.take(peer.ip());
         if let Some(full) = full {
             match full {
-                Full::Total => metrics.rejected_total.inc(),
-                Full::Address => metrics.rejected_per_ip.inc(),
-                Full::Files => metrics.rejected_files.inc(),
+                ExceededLimit::Total => metrics.rejected_total.inc(),
+                ExceededLimit::Address => metrics.rejected_per_ip.inc(),
+                ExceededLimit::Files => metrics.rejected_files.inc(),
             };
             tracing::debug!(%peer, ?full, "a client connection is over the limit");
         }
@@ -87,10 +87,10 @@ pub(super) async fn run<H, F>(
         net::limit_unsent(&stream);
         let guards = (taken, Open::new(metrics.connections.clone()));
         let overdue = metrics.timed_out.clone();
-        let connection = connection(stream, peer.ip(), seat, sweeper.watch(), Arc::clone(&service), ended.clone());
+        let connection = connection(stream, peer.ip(), slot, sweeper.watch(), Arc::clone(&service), ended.clone());
         connections.spawn(async move {
             let _guards = guards;
-            if let Ended::Overdue = connection.await {
+            if let CloseReason::Overdue = connection.await {
                 overdue.inc();
             }
         });
@@ -106,7 +106,7 @@ pub(super) async fn run<H, F>(
 }
 
 /// How a connection ended.
-enum Ended {
+enum CloseReason {
     /// By itself, by the client, by an error of the protocol, or to free the memory of a stalled response.
     Closed,
     /// A limit of time was passed.
@@ -116,28 +116,32 @@ enum Ended {
 }
 
 /// What all connections of a listener are served with.
-struct Service<H> {
+struct Shared<H> {
     handler: H,
     tls: Option<NodeTls>,
-    room: Room,
+    slots: SlotPool,
     /// How many rests of bodies are dropped at a time.
-    rests: Gate,
+    rests: Limiter,
     body_timeout: Duration,
     shutdown: CancellationToken,
 }
 
-impl<H> Service<H> {
-    fn new(handler: H, tls: Option<NodeTls>, room: Room, config: &ApiConfig, shutdown: CancellationToken) -> Self {
-        let rests = Gate::new(config.in_flight_max, ());
-        Self { handler, tls, room, rests, body_timeout: config.body_timeout, shutdown }
+impl<H> Shared<H> {
+    fn new(handler: H, tls: Option<NodeTls>, slots: SlotPool, config: &ApiConfig, shutdown: CancellationToken) -> Self {
+        let rests = Limiter::new(config.in_flight_max, ());
+        Self { handler, tls, slots, rests, body_timeout: config.body_timeout, shutdown }
     }
 
     /// Takes a connection as it begins, encrypted or not, with the seat that is left to it and the user in its certificate.
-    async fn meet(&self, stream: TcpStream, seat: Seat) -> io::Result<(Stream, Seat, Option<Certified>)> {
-        let Some(tls) = &self.tls else { return Ok((stream.into(), seat, None)) };
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        slot: SlotKind,
+    ) -> io::Result<(Stream, SlotKind, Option<CertificateUser>)> {
+        let Some(tls) = &self.tls else { return Ok((stream.into(), slot, None)) };
         let (stream, user) = tls.accept_client(stream).await?;
         let is_welcome = stream.is_encrypted() || tls.allows_clear();
-        Ok((stream, if is_welcome { seat } else { Seat::Clear }, user.map(Certified)))
+        Ok((stream, if is_welcome { slot } else { SlotKind::Plaintext }, user.map(CertificateUser)))
     }
 
     /// Waits until nobody is waited for any more who asks nothing.
@@ -151,47 +155,47 @@ impl<H> Service<H> {
 async fn connection<H, F>(
     stream: TcpStream,
     ip: IpAddr,
-    seat: Seat,
+    slot: SlotKind,
     watch: Watch,
-    service: Arc<Service<H>>,
+    service: Arc<Shared<H>>,
     ended: CancellationToken,
-) -> Ended
+) -> CloseReason
 where
-    H: Fn(Request, Seat, IpAddr) -> F + Send + Sync + 'static,
+    H: Fn(Request, SlotKind, IpAddr) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let pulse = &watch.pulse;
+    let activity = &watch.activity;
     let serving = async {
         let opening = async {
-            let (mut stream, seat, user) = service.meet(stream, seat).await?;
-            let (first, is_http2) = http2::opening(&mut stream, pulse).await?;
-            io::Result::Ok((stream, (seat, user), first, is_http2))
+            let (mut stream, slot, user) = service.handshake(stream, slot).await?;
+            let (first, is_http2) = http2::opening(&mut stream, activity).await?;
+            io::Result::Ok((stream, (slot, user), first, is_http2))
         };
-        let (stream, (seat, user), first, is_http2) = tokio::select! {
+        let (stream, (slot, user), first, is_http2) = tokio::select! {
             biased;
             opening = opening => opening?,
             // Nothing was asked for yet.
             () = service.hangs_up() => return Ok(()),
         };
-        let io = Watched::new(stream, Arc::clone(pulse), first, is_http2);
-        let handler = |mut request: Request, seat| {
+        let io = MonitoredStream::new(stream, Arc::clone(activity), first, is_http2);
+        let handler = |mut request: Request, slot| {
             if let Some(user) = &user {
                 request.extensions_mut().insert(user.clone());
             }
-            (service.handler)(request, seat, ip)
+            (service.handler)(request, slot, ip)
         };
         match is_http2 {
             true => {
-                Box::pin(http2::serve(io, (ip, seat), pulse, &service.room, &handler, &service.shutdown)).await?;
+                Box::pin(http2::serve(io, (ip, slot), activity, &service.slots, &handler, &service.shutdown)).await?;
             }
-            false => http1(io, seat, pulse, &service, &handler).await?,
+            false => http1(io, slot, activity, &service, &handler).await?,
         }
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())
     };
     let out_of_time = async {
-        match seat {
-            Seat::Regular => std::future::pending().await,
-            Seat::Spare | Seat::None | Seat::Clear => tokio::time::sleep(SPARE_TIME).await,
+        match slot {
+            SlotKind::Regular => std::future::pending().await,
+            SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_TIME).await,
         }
     };
     tokio::select! {
@@ -201,33 +205,33 @@ where
             if let Err(error) = result {
                 tracing::debug!(%error, "a client connection broke");
             }
-            Ended::Closed
+            CloseReason::Closed
         }
-        () = pulse.overdue.cancelled() => Ended::Overdue,
-        () = pulse.stalled.cancelled() => Ended::Closed,
-        () = out_of_time => Ended::Overdue,
-        () = ended.cancelled() => Ended::CutOff,
+        () = activity.overdue.cancelled() => CloseReason::Overdue,
+        () = activity.stalled.cancelled() => CloseReason::Closed,
+        () = out_of_time => CloseReason::Overdue,
+        () = ended.cancelled() => CloseReason::CutOff,
     }
 }
 
 /// Serves HTTP/1.1 to the end of the connection; on shutdown until the request at work is answered.
 async fn http1<S, H, F>(
-    io: Watched,
-    seat: Seat,
-    pulse: &Arc<Pulse>,
-    service: &Service<S>,
+    io: MonitoredStream,
+    slot: SlotKind,
+    activity: &Arc<Activity>,
+    service: &Shared<S>,
     handler: &H,
 ) -> hyper::Result<()>
 where
-    H: Fn(Request, Seat) -> F,
+    H: Fn(Request, SlotKind) -> F,
     F: Future<Output = Response>,
 {
-    let unread = Unread::default();
+    let unread = UnreadBody::default();
     let answering = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let work = Work::begin(pulse);
+        let work = Work::begin(activity);
         let waits = request.headers().contains_key(header::EXPECT);
         // Boxed, or it would be copied into each future that is put around it.
-        let answer = Box::pin(handler(request.map(|body| unread.lend(body)), seat));
+        let answer = Box::pin(handler(request.map(|body| unread.lend(body)), slot));
         let unread = &unread;
         async move {
             let mut response = answer.await;
@@ -236,20 +240,20 @@ where
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(work);
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, Arc::clone(pulse), None)))
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, Arc::clone(activity), None)))
         }
     });
     let http = http1::Builder::new()
         // The sweep does what this timer does, without one per request.
         .header_read_timeout(None)
-        .keep_alive(seat == Seat::Regular)
+        .keep_alive(slot == SlotKind::Regular)
         .max_headers(HEADERS_MAX * PARSER_FACTOR)
         .max_header_size(HEAD_BYTES_HARD_MAX)
         .max_buf_size(HEAD_BYTES_HARD_MAX)
         // A client that has sent all it wants to send may close its side and still read the answer.
         .half_close(true)
         .serve_connection(io, answering);
-    let discarding = unread.discard(pulse, service.body_timeout, &service.rests);
+    let discarding = unread.discard(activity, service.body_timeout, &service.rests);
     let hanging_up = service.hangs_up();
     tokio::pin!(http, discarding, hanging_up);
     let mut draining = false;

@@ -1,6 +1,6 @@
 //! The stream of a client's connection: it notes its progress, and puts problem documents in the place of bare answers.
 //!
-//! Guarantees: whatever is read or sent counts for the connection's [`Pulse`], except for what only keeps it going. Leaves out:
+//! Guarantees: whatever is read or sent counts for the connection's [`Activity`], except for what only keeps it going. Leaves out:
 //! when a connection has to end (`net`), and which answers are replaced (`refusal`).
 
 mod tracked;
@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 
 pub(super) use self::tracked::TrackedBody;
 use crate::api;
-use crate::net::Pulse;
+use crate::net::Activity;
 use crate::tls::Stream;
 
 /// What HTTP/2 sends to keep a connection going, such as the answer to a ping, has at most this many bytes. It is no progress:
@@ -23,7 +23,7 @@ use crate::tls::Stream;
 const CONTROL_BYTES_MAX: usize = 64;
 
 /// An answer in place of another one.
-struct Instead {
+struct Replacement {
     bytes: Vec<u8>,
     sent: usize,
     /// Size of the answer that is not sent: what the writer must believe was taken.
@@ -31,57 +31,57 @@ struct Instead {
 }
 
 /// A stream that notes its progress.
-pub(super) struct Watched {
+pub(super) struct MonitoredStream {
     io: TokioIo<Stream>,
-    pulse: Arc<Pulse>,
+    activity: Arc<Activity>,
     /// What was read of the connection before, to find out its protocol.
     first: Bytes,
     /// On HTTP/2 there is no telling a head from other frames as they come, so it has the time of an idle connection.
     is_http2: bool,
-    instead: Option<Instead>,
+    replacement: Option<Replacement>,
 }
 
-impl Watched {
-    pub(super) fn new(stream: Stream, pulse: Arc<Pulse>, first: Bytes, is_http2: bool) -> Self {
+impl MonitoredStream {
+    pub(super) fn new(stream: Stream, activity: Arc<Activity>, first: Bytes, is_http2: bool) -> Self {
         if is_http2 {
-            pulse.idles();
+            activity.idles();
         }
-        Self { io: TokioIo::new(stream), pulse, first, is_http2, instead: None }
+        Self { io: TokioIo::new(stream), activity, first, is_http2, replacement: None }
     }
 
     /// Takes note if these bytes are an answer that another one stands in for.
     fn consider(&mut self, bytes: &[u8]) {
-        if self.instead.is_none() && !self.is_http2 && !self.pulse.is_busy() {
+        if self.replacement.is_none() && !self.is_http2 && !self.activity.is_busy() {
             let claimed = bytes.len();
-            self.instead = api::instead_of(bytes).map(|bytes| Instead { bytes, sent: 0, claimed });
+            self.replacement = api::replace_bare_response(bytes).map(|bytes| Replacement { bytes, sent: 0, claimed });
         }
     }
 
     /// Sends what stands in for another answer; ready once all of it is sent.
-    fn poll_instead(&mut self, cx: &mut Context<'_>) -> Option<Poll<std::io::Result<usize>>> {
-        let instead = self.instead.as_mut()?;
-        while instead.sent < instead.bytes.len() {
-            match Pin::new(&mut self.io).poll_write(cx, &instead.bytes[instead.sent..]) {
+    fn poll_replacement(&mut self, cx: &mut Context<'_>) -> Option<Poll<std::io::Result<usize>>> {
+        let replacement = self.replacement.as_mut()?;
+        while replacement.sent < replacement.bytes.len() {
+            match Pin::new(&mut self.io).poll_write(cx, &replacement.bytes[replacement.sent..]) {
                 Poll::Ready(Ok(0)) => return Some(Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()))),
-                Poll::Ready(Ok(sent)) => instead.sent += sent,
+                Poll::Ready(Ok(sent)) => replacement.sent += sent,
                 other => return Some(other),
             }
         }
-        let claimed = instead.claimed;
-        self.instead = None;
+        let claimed = replacement.claimed;
+        self.replacement = None;
         Some(Poll::Ready(Ok(claimed)))
     }
 
     fn wrote(&self, result: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
         let least = if self.is_http2 { CONTROL_BYTES_MAX + 1 } else { 1 };
         if matches!(result, Poll::Ready(Ok(went)) if went >= least) {
-            self.pulse.bytes_went();
+            self.activity.bytes_went();
         }
         result
     }
 }
 
-impl hyper::rt::Read for Watched {
+impl hyper::rt::Read for MonitoredStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,16 +94,16 @@ impl hyper::rt::Read for Watched {
         }
         let result = Pin::new(&mut self.io).poll_read(cx, buffer);
         if matches!(result, Poll::Ready(Ok(()))) && !self.is_http2 {
-            self.pulse.bytes_came();
+            self.activity.bytes_came();
         }
         result
     }
 }
 
-impl hyper::rt::Write for Watched {
+impl hyper::rt::Write for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
         self.consider(bytes);
-        let result = self.poll_instead(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write(cx, bytes));
+        let result = self.poll_replacement(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write(cx, bytes));
         self.wrote(result)
     }
 
@@ -115,7 +115,8 @@ impl hyper::rt::Write for Watched {
         if let Some(first) = slices.first() {
             self.consider(first);
         }
-        let result = self.poll_instead(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write_vectored(cx, slices));
+        let result =
+            self.poll_replacement(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write_vectored(cx, slices));
         self.wrote(result)
     }
 

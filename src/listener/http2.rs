@@ -20,10 +20,10 @@ use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::connection::{TrackedBody, Watched};
-use super::slots::{Room, Seat, Taken};
+use super::connection::{MonitoredStream, TrackedBody};
+use super::slots::{SlotGuard, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
-use crate::net::{Pulse, Work};
+use crate::net::{Activity, Work};
 use crate::tls::Stream;
 
 /// What every client begins with that speaks HTTP/2.
@@ -41,7 +41,7 @@ tokio::task_local! {
 }
 
 /// Reads as much of a connection as tells whether it speaks HTTP/2, and gives it back with the answer.
-pub(super) async fn opening(stream: &mut Stream, pulse: &Pulse) -> std::io::Result<(Bytes, bool)> {
+pub(super) async fn opening(stream: &mut Stream, activity: &Activity) -> std::io::Result<(Bytes, bool)> {
     let mut first = [0; PREFACE.len()];
     let mut came = 0;
     while came < first.len() && first[..came] == PREFACE[..came] {
@@ -49,7 +49,7 @@ pub(super) async fn opening(stream: &mut Stream, pulse: &Pulse) -> std::io::Resu
             0 => break,
             more => came += more,
         }
-        pulse.bytes_came();
+        activity.bytes_came();
     }
     Ok((Bytes::copy_from_slice(&first[..came]), first == PREFACE))
 }
@@ -57,22 +57,22 @@ pub(super) async fn opening(stream: &mut Stream, pulse: &Pulse) -> std::io::Resu
 /// Serves a connection to its end; on `shutdown` until its requests are answered. Each takes a seat of its own, unless the
 /// connection came in the clear where it must not.
 pub(super) async fn serve<H, F>(
-    io: Watched,
-    (ip, of_connection): (IpAddr, Seat),
-    pulse: &Arc<Pulse>,
-    room: &Room,
+    io: MonitoredStream,
+    (ip, of_connection): (IpAddr, SlotKind),
+    activity: &Arc<Activity>,
+    slots: &SlotPool,
     handler: &H,
     shutdown: &CancellationToken,
 ) -> hyper::Result<()>
 where
-    H: Fn(Request, Seat) -> F,
+    H: Fn(Request, SlotKind) -> F,
     F: Future<Output = Response> + Send + 'static,
 {
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let (work, pulse) = (Work::begin(pulse), Arc::clone(pulse));
-        let (taken, seat, _) = room.take(ip);
-        let seat = if of_connection == Seat::Clear { of_connection } else { seat };
-        let answer = handler(request.map(Body::new), seat);
+        let (work, activity) = (Work::begin(activity), Arc::clone(activity));
+        let (taken, slot, _) = slots.take(ip);
+        let slot = if of_connection == SlotKind::Plaintext { of_connection } else { slot };
+        let answer = handler(request.map(Body::new), slot);
         async move {
             let response = answer.await;
             drop(work);
@@ -80,12 +80,12 @@ where
             let held = move |data| Bytes::from_owner(Sending { data, _taken: Arc::clone(&taken) });
             let response = response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&held))));
             let reset = RESET.try_with(CancellationToken::clone).ok();
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, pulse, reset)))
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, activity, reset)))
         }
     });
     let end = CancellationToken::new();
     let _ends_with_the_connection = end.clone().drop_guard();
-    let http = http2::Builder::new(Streams { tasks: room.tasks.clone(), end })
+    let http = http2::Builder::new(Streams { tasks: slots.tasks.clone(), end })
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
@@ -117,7 +117,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
 /// Bytes of an answer that hold the place of their request until they are sent.
 struct Sending {
     data: Bytes,
-    _taken: Arc<Option<Taken>>,
+    _taken: Arc<Option<SlotGuard>>,
 }
 
 impl AsRef<[u8]> for Sending {

@@ -14,7 +14,7 @@ use axum::extract::Request;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use self::slots::Seat;
+use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
 use crate::tls::NodeTls;
 
@@ -27,14 +27,14 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
     api.ends_with(&shutdown);
     let front_end = FrontEnd::new(api.clone());
-    let handler = move |request: Request, seat: Seat, ip: IpAddr| {
+    let handler = move |request: Request, slot: SlotKind, ip: IpAddr| {
         let front_end = front_end.clone();
         async move {
-            match seat {
-                Seat::Regular => {}
-                Seat::Spare if FrontEnd::is_served_on_spare_slot(&request) => {}
-                Seat::Spare | Seat::None => return front_end.reject_over_limit(request),
-                Seat::Clear => return front_end.reject_plaintext(request),
+            match slot {
+                SlotKind::Regular => {}
+                SlotKind::Spare if FrontEnd::is_served_on_spare_slot(&request) => {}
+                SlotKind::Spare | SlotKind::None => return front_end.reject_over_limit(request),
+                SlotKind::Plaintext => return front_end.reject_plaintext(request),
             }
             front_end.serve(request, ip).await
         }

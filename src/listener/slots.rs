@@ -9,54 +9,54 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::ApiConfig;
 use crate::host::files::{Connection, Guest};
-use crate::net::{Full, Gate, Pass, Place, Places};
+use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
 
 /// What may be asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Seat {
+pub(super) enum SlotKind {
     Regular,
     /// One request, and only about the node.
     Spare,
     /// Nothing: the listener is full.
     None,
     /// Nothing: it came in the clear, and all must be encrypted.
-    Clear,
+    Plaintext,
 }
 
 /// What a seat takes up; given back on drop.
-pub(super) enum Taken {
-    Place(#[expect(dead_code, reason = "held for its drop")] Place),
-    Spare(#[expect(dead_code, reason = "held for its drop")] (Pass, Connection)),
+pub(super) enum SlotGuard {
+    Regular(#[expect(dead_code, reason = "held for its drop")] ConnectionSlot),
+    Spare(#[expect(dead_code, reason = "held for its drop")] (Permit, Connection)),
 }
 
 /// Where all connections of a listener find room, and their requests.
 #[derive(Clone)]
-pub(super) struct Room {
-    places: Arc<Places>,
-    spare: Gate,
+pub(super) struct SlotPool {
+    regular: Arc<ConnectionSlots>,
+    spare: Limiter,
     /// What is waited for at the end.
     pub(super) tasks: TaskTracker,
 }
 
-impl Room {
+impl SlotPool {
     pub(super) fn new(config: &ApiConfig) -> Self {
         Self {
-            places: Places::new(Guest::Client, config.connections_max, config.connections_per_ip_max),
-            spare: Gate::new(config.spare_connections, ()),
+            regular: ConnectionSlots::new(Guest::Client, config.connections_max, config.connections_per_ip_max),
+            spare: Limiter::new(config.spare_connections, ()),
             tasks: TaskTracker::new(),
         }
     }
 
     /// A seat for whoever comes from this address, and the limit that it is over if it is no regular one.
-    pub(super) fn take(&self, ip: IpAddr) -> (Option<Taken>, Seat, Option<Full>) {
-        let full = match self.places.take(ip) {
-            Ok(place) => return (Some(Taken::Place(place)), Seat::Regular, None),
+    pub(super) fn take(&self, ip: IpAddr) -> (Option<SlotGuard>, SlotKind, Option<ExceededLimit>) {
+        let full = match self.regular.take(ip) {
+            Ok(place) => return (Some(SlotGuard::Regular(place)), SlotKind::Regular, None),
             Err(full) => full,
         };
         let pass = self.spare.enter(1).ok();
         match pass.and_then(|pass| Some((pass, Connection::admit(Guest::Spare)?))) {
-            Some(spare) => (Some(Taken::Spare(spare)), Seat::Spare, Some(full)),
-            None => (None, Seat::None, Some(full)),
+            Some(spare) => (Some(SlotGuard::Spare(spare)), SlotKind::Spare, Some(full)),
+            None => (None, SlotKind::None, Some(full)),
         }
     }
 }

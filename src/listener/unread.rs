@@ -21,16 +21,16 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 
-use crate::net::{Gate, Pulse, Work};
+use crate::net::{Activity, Limiter, Work};
 
 /// The most bytes of one body that are read on and dropped; the connection is closed on more.
 const DISCARD_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The rest of a connection's last body, if its handler left any.
 #[derive(Debug, Default)]
-pub(super) struct Unread(Arc<Mutex<Option<Incoming>>>);
+pub(super) struct UnreadBody(Arc<Mutex<Option<Incoming>>>);
 
-impl Unread {
+impl UnreadBody {
     /// A body for a handler. What it leaves comes back here.
     pub(super) fn lend(&self, body: Incoming) -> Body {
         if body.is_end_stream() {
@@ -44,13 +44,13 @@ impl Unread {
         self.0.lock().is_some()
     }
 
-    /// Drops what is left of each body, for at most `time` and among as many as `gate` lets in. Must be polled by the task
+    /// Drops what is left of each body, for at most `time` and among as many as `limiter` lets in. Must be polled by the task
     /// that serves the connection, behind the connection itself: nothing else wakes it.
-    pub(super) async fn discard(&self, pulse: &Arc<Pulse>, time: Duration, gate: &Gate) -> Infallible {
+    pub(super) async fn discard(&self, activity: &Arc<Activity>, time: Duration, limiter: &Limiter) -> Infallible {
         loop {
             let mut body = poll_fn(|_| self.0.lock().take().map_or(Poll::Pending, Poll::Ready)).await;
-            let Ok(_pass) = gate.enter(1) else { continue };
-            let _work = Work::begin(pulse);
+            let Ok(_permit) = limiter.enter(1) else { continue };
+            let _work = Work::begin(activity);
             let reading = async {
                 let mut dropped = 0;
                 while let Some(Ok(frame)) = body.frame().await {

@@ -1,7 +1,7 @@
 //! Ports: listening, and taking what comes.
 //!
 //! Guarantees: a connection that breaks off before it is taken disturbs nobody, and a system that is short of something is not
-//! asked again at once. Leaves out: whether there is room for a connection (`places`).
+//! asked again at once. Leaves out: whether there is room for a connection (`slots`).
 
 use std::io;
 use std::net::SocketAddr;

@@ -3,14 +3,15 @@
 //! Guarantees: connections are bounded in total, by address and by what this process may have open; what they take in memory is
 //! counted where it is taken. Leaves out: protocols (`transport`, `api`), and who may ask for what.
 
-mod gate;
+mod activity;
+mod limiter;
 mod listener;
-mod places;
-mod pulse;
+mod slots;
 mod stalls;
 
-pub(crate) use gate::{Gate, Pass};
+pub(crate) use activity::{Activity, Sweeper, Watch, Work};
+pub(crate) use limiter::{Limiter, Permit};
 pub(crate) use listener::{accept, limit_unsent, listen};
-pub(crate) use places::{Full, Open, Place, Places};
-pub(crate) use pulse::{Pulse, Sweeper, Watch, Work};
+pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, Open};
 pub(crate) use stalls::Unsent;
+pub(crate) use {ConnectionSlots as Places, Limiter as Gate, Permit as Pass};

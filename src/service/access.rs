@@ -24,11 +24,11 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
-use super::audit::Trail;
-use super::{Freshness, Scarce, Service, ServiceError};
+use super::audit::AuditTrail;
+use super::{Freshness, OverloadReason, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::net::Gate;
+use crate::net::Limiter;
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Credential, Denial, Keys, Principal, Right, Token, Users};
 use crate::types::{Name, WallTime};
@@ -85,7 +85,7 @@ pub(crate) struct Caller {
     /// The address that the request came from.
     client: Option<IpAddr>,
     /// Collects what the audit log may have to record.
-    pub(super) trail: Option<Arc<Trail>>,
+    pub(super) trail: Option<Arc<AuditTrail>>,
 }
 
 impl Caller {
@@ -93,7 +93,7 @@ impl Caller {
     pub(super) const SYSTEM: Self = Self { principal: Principal::System, client: None, trail: None };
 
     /// A caller that is not authenticated yet.
-    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<Trail>>) -> Self {
+    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
         Self { principal: Principal::Anonymous, client, trail }
     }
 
@@ -129,7 +129,7 @@ impl Caller {
 /// What is remembered of passwords.
 pub(super) struct Passwords {
     turns: Arc<Semaphore>,
-    places: Gate<Scarce>,
+    places: Limiter<OverloadReason>,
     known: Mutex<HashMap<[u8; 32], Instant>>,
     failures: Mutex<HashMap<String, (u32, Instant)>>,
     wrong: KeyedRateLimiter<IpAddr>,
@@ -138,7 +138,7 @@ pub(super) struct Passwords {
 impl Default for Passwords {
     fn default() -> Self {
         let turns = Arc::new(Semaphore::new(HASHED_AT_ONCE));
-        let places = Gate::new(HASHED_AT_ONCE + WAITING_MAX, Scarce::SignIns);
+        let places = Limiter::new(HASHED_AT_ONCE + WAITING_MAX, OverloadReason::SignIns);
         let wrong = KeyedRateLimiter::new(WRONG_EVERY, WRONG_FROM_ADDRESS);
         Self { turns, places, known: Mutex::default(), failures: Mutex::default(), wrong }
     }
@@ -243,7 +243,7 @@ impl Passwords {
         let client = client.map(client_network);
         let must_wait = self.failures.lock().get(user).is_some_and(|(_, until)| now < *until);
         if must_wait || client.is_some_and(|client| !self.wrong.allows(&client)) {
-            return Err(Scarce::SignIns.into());
+            return Err(OverloadReason::SignIns.into());
         }
         let has_one = kept.is_some();
         let hash = kept.unwrap_or_else(|| NOBODY.clone());
@@ -366,7 +366,7 @@ mod tests {
             assert!(!passwords.check(None, &users, "ada", "wrong".into()).await.unwrap());
         }
         let busy = passwords.check(None, &users, "ada", "right".into()).await;
-        assert!(matches!(busy, Err(ServiceError::Busy(Scarce::SignIns))));
+        assert!(matches!(busy, Err(ServiceError::Busy(OverloadReason::SignIns))));
         assert!(!passwords.check(None, &users, "bob", "wrong".into()).await.unwrap(), "others are served");
         tokio::time::sleep(PAUSE_MAX).await;
         assert!(!passwords.check(None, &users, "ada", "wrong".into()).await.unwrap());
@@ -378,7 +378,7 @@ mod tests {
         let tried = async |client: [u8; 4], user: u32| {
             let (client, user) = (Some(client.into()), format!("user-{user}"));
             let tried = passwords.check(client, &users, &user, "12345678".into()).await;
-            tried.map_err(|error| matches!(error, ServiceError::Busy(Scarce::SignIns)))
+            tried.map_err(|error| matches!(error, ServiceError::Busy(OverloadReason::SignIns)))
         };
         for user in 0..WRONG_FROM_ADDRESS {
             assert_eq!(tried([10, 0, 0, 1], user).await, Ok(false));

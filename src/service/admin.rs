@@ -7,8 +7,8 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::{Caller, Pass, Request, Service, ServiceError};
-use crate::audit::{AuditLog, Place};
+use super::{Caller, Permit, Request, Service, ServiceError};
+use crate::audit::{AuditLog, ConnectionSlot};
 use crate::clock::{self, Instant};
 use crate::node::{
     BackupChange, BackupChangeOptions, BackupChanged, BackupError, Change, ChangeOptions, Changed, Moved, Node,
@@ -31,8 +31,8 @@ pub(crate) struct AuditReader {
     node: Node,
     caller: Caller,
     log: AuditLog,
-    next: Place,
-    _pass: Pass,
+    next: ConnectionSlot,
+    _pass: Permit,
 }
 
 impl AuditReader {
@@ -164,7 +164,7 @@ impl Service {
     }
 
     /// A snapshot file of this moment, and the permit to hold while it is sent.
-    pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Pass), ServiceError> {
+    pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Permit), ServiceError> {
         let pass = self.admission.streams.enter(1)?;
         self.authorize_export(&request.caller, request.deadline).await?;
         let snapshot = self.node.snapshot(request.deadline).await?;

@@ -1,6 +1,6 @@
 //! How much is worked on at a time.
 //!
-//! Guarantees: what is over a limit is refused at once, never queued, but for large writes (`pace`); a place is given back when its
+//! Guarantees: what is over a limit is refused at once, never queued, but for large writes (`write_limit`); a place is given back when its
 //! guard is dropped, also by a cancelled request. Leaves out: connections and the node's own queues.
 
 use std::fmt;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::limits::{Limits, WATCHES_MAX};
-use super::pace::{Pace, WORK_BYTES};
+use super::write_limit::{WORK_BYTES, WriteLimiter};
 use crate::net;
 
 /// An answer's body up to this many bytes is not counted: connections are bounded in number, and each sends one answer.
@@ -23,7 +23,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(50);
 
 /// What there is not enough of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scarce {
+pub(crate) enum OverloadReason {
     Connections,
     Requests,
     BodyBytes,
@@ -35,7 +35,7 @@ pub(crate) enum Scarce {
     Rate,
 }
 
-impl Scarce {
+impl OverloadReason {
     pub(crate) const ALL: [Self; 9] = [
         Self::Connections,
         Self::Requests,
@@ -64,7 +64,7 @@ impl Scarce {
     }
 }
 
-impl fmt::Display for Scarce {
+impl fmt::Display for OverloadReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Connections => "there are too many connections",
@@ -81,33 +81,33 @@ impl fmt::Display for Scarce {
 }
 
 /// A share of what is bounded, given back on drop.
-pub(crate) type Pass = net::Pass<Scarce>;
+pub(crate) type Permit = net::Permit<OverloadReason>;
 
-type Gate = net::Gate<Scarce>;
+type Limiter = net::Limiter<OverloadReason>;
 
 /// The limits of one node.
 #[derive(Debug)]
 pub(crate) struct Admission {
     /// Requests at work.
-    pub(crate) requests: Gate,
+    pub(crate) requests: Limiter,
     /// Bytes of bodies.
-    pub(crate) bytes: Gate,
+    pub(crate) bytes: Limiter,
     /// Bytes of answers that are built and not sent yet.
-    answers: Gate,
+    answers: Limiter,
     /// Those of these bytes that belong to watches and streamed listings.
-    streamed: Gate,
+    streamed: Limiter,
     /// Half of the memory for responses. Streams wait for memory and would otherwise take all of it from reads, which are refused.
     streamed_bytes_max: usize,
     /// Whether a response lacked memory since [`Self::is_memory_short`] was last called.
     lacked_memory: AtomicBool,
     /// Answers that are streamed.
-    pub(crate) streams: Gate,
+    pub(crate) streams: Limiter,
     /// Watches that are open.
-    pub(crate) watches: Gate,
+    pub(crate) watches: Limiter,
     /// Those who wait for a lock.
-    pub(crate) waits: Gate,
+    pub(crate) waits: Limiter,
     /// Writes on their way through the log.
-    pub(crate) writes: Pace,
+    pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
 }
 
@@ -115,27 +115,27 @@ impl Admission {
     pub(crate) fn new(limits: &Limits) -> Self {
         let writes_max = limits.in_flight_bytes_max.saturating_add(limits.in_flight_max.saturating_mul(WORK_BYTES));
         Self {
-            requests: Gate::new(limits.in_flight_max, Scarce::Requests),
-            bytes: Gate::new(limits.in_flight_bytes_max, Scarce::BodyBytes),
-            answers: Gate::new(limits.answer_bytes_max, Scarce::AnswerBytes),
-            streamed: Gate::new(limits.answer_bytes_max / 2, Scarce::AnswerBytes),
+            requests: Limiter::new(limits.in_flight_max, OverloadReason::Requests),
+            bytes: Limiter::new(limits.in_flight_bytes_max, OverloadReason::BodyBytes),
+            answers: Limiter::new(limits.answer_bytes_max, OverloadReason::AnswerBytes),
+            streamed: Limiter::new(limits.answer_bytes_max / 2, OverloadReason::AnswerBytes),
             streamed_bytes_max: limits.answer_bytes_max / 2,
             lacked_memory: AtomicBool::new(false),
-            streams: Gate::new(limits.streams_max, Scarce::Streams),
-            watches: Gate::new(WATCHES_MAX, Scarce::Watches),
-            waits: Gate::new(WATCHES_MAX, Scarce::Watches),
-            writes: Pace::new(writes_max, limits.write_time_target),
+            streams: Limiter::new(limits.streams_max, OverloadReason::Streams),
+            watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
+            waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
+            writes: WriteLimiter::new(writes_max, limits.write_time_target),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
         }
     }
 
     /// Waits for a place among those that read ranges; requests at work are bounded, so this queue is too.
-    pub(crate) async fn scan(&self) -> Result<OwnedSemaphorePermit, Scarce> {
-        Arc::clone(&self.scans).acquire_owned().await.map_err(|_| Scarce::Streams)
+    pub(crate) async fn scan(&self) -> Result<OwnedSemaphorePermit, OverloadReason> {
+        Arc::clone(&self.scans).acquire_owned().await.map_err(|_| OverloadReason::Streams)
     }
 
     /// Counts the bytes of an answer until the last of them is sent.
-    pub(crate) fn answer(&self, bytes: impl Into<Bytes>) -> Result<Bytes, Scarce> {
+    pub(crate) fn answer(&self, bytes: impl Into<Bytes>) -> Result<Bytes, OverloadReason> {
         let bytes = bytes.into();
         if bytes.len() <= UNCOUNTED_BYTES_MAX {
             return Ok(bytes);
@@ -145,7 +145,7 @@ impl Admission {
 
     /// Sets room aside for an answer that can't be refused once it is there. Too little may be set aside; what is over the
     /// limit then counts against those that come after it.
-    pub(crate) fn expect_answer(&self, bytes: usize) -> Result<Expected, Scarce> {
+    pub(crate) fn expect_answer(&self, bytes: usize) -> Result<Expected, OverloadReason> {
         let pass = self.answers.enter_or_alone(bytes);
         let pass = pass.inspect_err(|_| self.lacked_memory.store(true, Ordering::Relaxed))?;
         Ok(Expected { pass: Some(pass), streamed: None })
@@ -181,9 +181,9 @@ impl Admission {
 
 /// Room for an answer to come.
 pub(crate) struct Expected {
-    pass: Option<Pass>,
+    pass: Option<Permit>,
     /// Its part of the memory for streams.
-    streamed: Option<Pass>,
+    streamed: Option<Permit>,
 }
 
 impl Expected {
@@ -204,7 +204,7 @@ impl Expected {
 /// after it has dropped the body.
 struct Counted {
     bytes: Bytes,
-    _passes: [Option<Pass>; 2],
+    _passes: [Option<Permit>; 2],
 }
 
 impl AsRef<[u8]> for Counted {

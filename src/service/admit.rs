@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Caller, Credentials, Pass, Scarce, Service, ServiceError};
+use super::{Caller, Credentials, OverloadReason, Permit, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::Principal;
@@ -79,7 +79,7 @@ impl Service {
         caller: &mut Caller,
         shown: Credentials,
         deadline: Instant,
-    ) -> Result<Option<Pass>, ServiceError> {
+    ) -> Result<Option<Permit>, ServiceError> {
         let pass = kind.is_limited().then(|| self.admission.requests.enter(1)).transpose()?;
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
@@ -118,10 +118,10 @@ impl Service {
     }
 
     /// Counts a request against the rate limit of its client.
-    fn count(&self, caller: &Caller) -> Result<(), Scarce> {
+    fn count(&self, caller: &Caller) -> Result<(), OverloadReason> {
         let Some(rates) = self.rates.get() else { return Ok(()) };
         let address = || caller.client().map(|client| Client::Address(client_network(client)));
         let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);
-        if client.is_none_or(|client| rates.take(client)) { Ok(()) } else { Err(Scarce::Rate) }
+        if client.is_none_or(|client| rates.take(client)) { Ok(()) } else { Err(OverloadReason::Rate) }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Caller, Credentials, RequestKind, Service, Sparing};
+use super::{Caller, Credentials, EventThrottle, RequestKind, Service};
 use crate::audit::{Access, AuditLog, Record};
 use crate::state::{Grant, Keys, Right, Users};
 
@@ -20,46 +20,46 @@ pub(super) struct Auditor {
     log: AuditLog,
     /// What is recorded of keys.
     rules: Arc<[Grant]>,
-    refusals: Sparing,
+    refusals: EventThrottle,
 }
 
 /// What is found out about a request while it is worked on.
 #[derive(Debug)]
-pub(crate) struct Trail {
+pub(crate) struct AuditTrail {
     rules: Arc<[Grant]>,
-    seen: Mutex<Seen>,
+    seen: Mutex<Observed>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
-    who: Who,
+struct Observed {
+    who: Identity,
     keys: Vec<Access>,
 }
 
 /// Who somebody says to be.
 #[derive(Debug, Default)]
-struct Who {
+struct Identity {
     user: Option<String>,
     token: Option<String>,
 }
 
 /// A request of which something is to be recorded.
-pub(crate) struct Deed {
+pub(crate) struct AuditEvent {
     auditor: Arc<Auditor>,
-    trail: Arc<Trail>,
+    trail: Arc<AuditTrail>,
     /// Gone once it is told, or there is nothing to tell.
     record: Option<Record>,
     is_order: bool,
 }
 
 /// A record on its way.
-pub(crate) struct Telling {
+pub(crate) struct PendingAuditWrite {
     log: AuditLog,
     record: Record,
     surely: bool,
 }
 
-impl Telling {
+impl PendingAuditWrite {
     /// Returns once the request may be answered.
     pub(crate) async fn finish(self) {
         self.log.tell(self.record, self.surely).await;
@@ -67,7 +67,7 @@ impl Telling {
 }
 
 /// How a request ended.
-pub(crate) struct Ended {
+pub(crate) struct RequestOutcome {
     /// What was asked for, as far as it may be told now.
     pub(crate) request: String,
     pub(crate) request_id: Option<String>,
@@ -77,7 +77,7 @@ pub(crate) struct Ended {
     pub(crate) order: Option<serde_json::Value>,
 }
 
-impl Trail {
+impl AuditTrail {
     /// Takes note of something that is done with keys, for which one of these rights is enough, if that is the rule.
     pub(super) fn note(&self, rights: &[Right], keys: Keys<'_>) {
         let is_told = |right: &&Right| self.rules.iter().any(|rule| rule.meets(**right, keys));
@@ -94,7 +94,7 @@ impl Trail {
     }
 }
 
-impl Who {
+impl Identity {
     /// Names that are none are left out: people type their password there.
     fn of(shown: &Credentials, users: &Users) -> Self {
         match shown {
@@ -118,7 +118,7 @@ impl Who {
     }
 }
 
-impl Deed {
+impl AuditEvent {
     /// The record with what was found out; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
         let (mut record, seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
@@ -129,7 +129,7 @@ impl Deed {
     }
 }
 
-impl Drop for Deed {
+impl Drop for AuditEvent {
     fn drop(&mut self) {
         let Some(record) = self.take(false) else { return };
         // Strangers can begin as many as they like.
@@ -143,7 +143,7 @@ impl Drop for Deed {
 impl Service {
     /// From now on requests are recorded: what is done with keys as far as one of these rules says so.
     pub(crate) fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
-        let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: Sparing::default() }));
+        let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: EventThrottle::default() }));
     }
 
     /// The log to which this node records.
@@ -157,20 +157,20 @@ impl Service {
         kind: Option<RequestKind>,
         client: Option<IpAddr>,
         request: impl FnOnce() -> Record,
-    ) -> (Caller, Option<Deed>) {
+    ) -> (Caller, Option<AuditEvent>) {
         let is_order = kind.is_some_and(RequestKind::is_audited);
         let Some(auditor) = self.auditor.get().filter(|auditor| is_order || !auditor.rules.is_empty()) else {
             return (Caller::new(client, None), None);
         };
-        let trail = Arc::new(Trail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
+        let trail = Arc::new(AuditTrail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
         let caller = Caller::new(client, Some(Arc::clone(&trail)));
-        (caller, Some(Deed { auditor: Arc::clone(auditor), trail, record: Some(request()), is_order }))
+        (caller, Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_order }))
     }
 
     /// Takes note of who somebody says to be.
     pub(super) fn note_who(&self, caller: &Caller, shown: &Credentials) {
         if let Some(trail) = &caller.trail {
-            trail.seen.lock().who = Who::of(shown, &self.node.users());
+            trail.seen.lock().who = Identity::of(shown, &self.node.users());
         }
     }
 
@@ -178,41 +178,42 @@ impl Service {
     pub(super) fn note_user(&self, known: &Caller) {
         if let (Some(trail), Some(user)) = (&known.trail, known.user()) {
             let token = known.token().map(str::to_owned);
-            trail.seen.lock().who = Who { user: Some(user.to_owned()), token };
+            trail.seen.lock().who = Identity { user: Some(user.to_owned()), token };
         }
     }
 
     /// Records how a request ended, if that is the rule. Of one that was not begun only a refusal is.
     pub(crate) fn end(
         &self,
-        deed: Option<Deed>,
+        audit_event: Option<AuditEvent>,
         status: u16,
-        ended: impl FnOnce() -> Ended,
+        ended: impl FnOnce() -> RequestOutcome,
         request: impl FnOnce() -> (Record, Credentials),
-    ) -> Option<Telling> {
+    ) -> Option<PendingAuditWrite> {
         let auditor = self.auditor.get()?;
         let is_denied = matches!(status, 401 | 403);
-        if deed.is_none() && !is_denied {
+        if audit_event.is_none() && !is_denied {
             return None;
         }
         // Orders that make no sense can come from anybody, too.
-        let is_refused = is_denied || (400..500).contains(&status) && deed.as_ref().is_some_and(|deed| deed.is_order);
+        let is_refused = is_denied
+            || (400..500).contains(&status) && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_order);
         let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.left_out()) };
-        let (is_order, record) = match deed {
-            Some(mut deed) => (deed.is_order, deed.take(is_refused)?),
+        let (is_order, record) = match audit_event {
+            Some(mut audit_event) => (audit_event.is_order, audit_event.take(is_refused)?),
             None => {
                 admitted?;
                 let (mut record, shown) = request();
-                Who::of(&shown, &self.node.users()).fill(&mut record);
+                Identity::of(&shown, &self.node.users()).fill(&mut record);
                 (false, record)
             }
         };
         let left_out = admitted?;
-        let Ended { request, request_id, code, revision, order } = ended();
+        let RequestOutcome { request, request_id, code, revision, order } = ended();
         let (status, revision) = (Some(status), Some(revision));
         let order = order.filter(|_| is_order);
         let record = Record { request, request_id, status, code, revision, order, left_out, ..record };
-        Some(Telling { log: auditor.log.clone(), record, surely: is_order && !is_refused })
+        Some(PendingAuditWrite { log: auditor.log.clone(), record, surely: is_order && !is_refused })
     }
 }
 
@@ -226,11 +227,11 @@ mod tests {
     async fn an_order_whose_client_went_away_is_recorded_without_an_outcome() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
-        let auditor = Arc::new(Auditor { log: log.clone(), rules: [].into(), refusals: Sparing::default() });
+        let auditor = Arc::new(Auditor { log: log.clone(), rules: [].into(), refusals: EventThrottle::default() });
         let begin = |request: &str, is_order| {
-            let trail = Arc::new(Trail { rules: [].into(), seen: Mutex::default() });
+            let trail = Arc::new(AuditTrail { rules: [].into(), seen: Mutex::default() });
             let record = Some(Record { request: request.to_owned(), ..Record::default() });
-            Deed { auditor: Arc::clone(&auditor), trail, record, is_order }
+            AuditEvent { auditor: Arc::clone(&auditor), trail, record, is_order }
         };
         drop(begin("PUT /v1/quotas", true));
         drop(begin("GET /v1/kv/a", false));
@@ -243,7 +244,7 @@ mod tests {
     #[test]
     fn of_keys_only_what_a_rule_names_is_noted_and_never_too_much() {
         let rule = Grant { right: Right::Write, prefix: Bytes::from_static(b"a/") };
-        let trail = Trail { rules: [rule].into(), seen: Mutex::default() };
+        let trail = AuditTrail { rules: [rule].into(), seen: Mutex::default() };
         trail.note(&[Right::Read], Keys::one(b"a/1"));
         trail.note(&[Right::Write], Keys::one(b"b/1"));
         assert_eq!(trail.seen.lock().keys, []);

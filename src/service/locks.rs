@@ -46,7 +46,7 @@ pub(crate) struct Claim {
 
 /// A lock that is held.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct HeldLock {
     pub(crate) key: Key,
     pub(crate) lease: LeaseId,
     pub(crate) value: Bytes,
@@ -93,9 +93,9 @@ fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
     lease == LeaseId::ZERO && key.get(name.len() + 1..).is_some_and(is_id)
 }
 
-fn held(record: Record) -> Held {
+fn held(record: Record) -> HeldLock {
     let Record { key, value, meta } = record;
-    Held { key, lease: meta.lease, value, token: meta.create_revision }
+    HeldLock { key, lease: meta.lease, value, token: meta.create_revision }
 }
 
 /// Who of those who want a lock came last before a revision.
@@ -120,7 +120,7 @@ impl Service {
     }
 
     /// Takes a lock, once it is free and all who came before have had it.
-    pub(crate) async fn lock(&self, claim: Claim) -> Result<Held, LockError> {
+    pub(crate) async fn lock(&self, claim: Claim) -> Result<HeldLock, LockError> {
         let _place = self.admission.waits.enter(1).map_err(ServiceError::from)?;
         let until = clock::now() + claim.wait;
         let outcome = self.wait_for_lock(&claim, until).await;
@@ -131,7 +131,7 @@ impl Service {
         outcome
     }
 
-    async fn wait_for_lock(&self, claim: &Claim, until: Instant) -> Result<Held, LockError> {
+    async fn wait_for_lock(&self, claim: &Claim, until: Instant) -> Result<HeldLock, LockError> {
         let Claim { caller, name, value, lease, ttl, wait, closing } = claim;
         let (lease, key, deadline) = (*lease, key_of(name, *lease)?, until + STEP_TIMEOUT);
         let absent = Compare {
@@ -236,7 +236,7 @@ impl Service {
         name: &[u8],
         freshness: Freshness,
         deadline: Instant,
-    ) -> Result<(Option<Held>, Revision), LockError> {
+    ) -> Result<(Option<HeldLock>, Revision), LockError> {
         let range = KeyRange::prefix(prefix_of(name)).map_err(|error| LockError::Name(error.to_string()))?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
         let view = self.read(request, Some((&[Right::Lock, Right::Read], (&range).into()))).await?.view;
@@ -253,7 +253,7 @@ impl Service {
 }
 
 /// The place of whoever asks, which is the last answer; it may have lost its lease.
-fn own(mut reply: TxnReply, lease: LeaseId) -> Result<Held, LockError> {
+fn own(mut reply: TxnReply, lease: LeaseId) -> Result<HeldLock, LockError> {
     match reply.responses.pop() {
         Some(OpReply::Get { mut records, .. }) => {
             let gone = || WriteError::Rejected(Rejection::NoSuchLease { lease }).into();

@@ -12,37 +12,37 @@ mod admin;
 mod admission;
 mod admit;
 mod audit;
+mod event_throttle;
 mod jwt;
 mod leases;
 mod limits;
 mod locks;
 mod monitoring;
-mod pace;
 mod read_only;
 mod request;
 mod setup;
-mod sparing;
 mod syncs;
 mod users;
 mod watch;
+mod write_limit;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub(crate) use access::{Caller, Credentials, NewToken};
 pub(crate) use admin::SetQuota;
-pub(crate) use admission::{Admission, Pass, Scarce};
+pub(crate) use admission::{Admission, OverloadReason, Permit};
 pub(crate) use admit::RequestKind;
-pub(crate) use audit::{Deed, Ended, Telling};
+pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
+pub(crate) use event_throttle::EventThrottle;
 pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
-pub(crate) use locks::{Claim, Held, LockError};
+pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use request::{Freshness, Request, Write};
 pub use setup::SetupSecret;
-pub(crate) use sparing::Sparing;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
 pub(crate) use users::{CreateToken, EnableAuth, SetUser, SignIn};
-pub(crate) use watch::{News, Sign, Watch, Watcher};
+pub(crate) use watch::{Watch, WatchStatus, WatchUpdate, Watcher};
 
 use self::admit::Client;
 use crate::clock::{self, Instant};
@@ -55,7 +55,7 @@ use crate::state::{Denial, Keys, Level, RequestId, Right, TxnReply};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServiceError {
     #[error("{0}; nothing was changed, try again later")]
-    Busy(Scarce),
+    Busy(OverloadReason),
     #[error("the answer was not complete within the deadline")]
     DeadlinePassed,
     #[error("this node failed: {0}")]
@@ -78,8 +78,8 @@ pub(crate) enum ServiceError {
     Read(#[from] ReadError),
 }
 
-impl From<Scarce> for ServiceError {
-    fn from(what: Scarce) -> Self {
+impl From<OverloadReason> for ServiceError {
+    fn from(what: OverloadReason) -> Self {
         Self::Busy(what)
     }
 }
@@ -113,7 +113,7 @@ impl Service {
     }
 
     /// From now on users are also known by the web tokens that these keys have signed.
-    pub(crate) fn sign_in_by(&self, keys: JwtKeys) {
+    pub(crate) fn set_jwt_keys(&self, keys: JwtKeys) {
         let _ = self.jwts.set(keys);
     }
 

@@ -42,7 +42,7 @@ impl SetupSecret {
 
 impl Service {
     /// From now on administration takes this secret, for as long as users are not asked for.
-    pub(crate) fn set_up_by(&self, secret: SetupSecret) {
+    pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
         let _ = self.setup.set(secret);
     }
 

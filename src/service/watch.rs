@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::access::StreamAccess;
-use super::admission::Pass;
+use super::admission::Permit;
 use super::{Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{Consistency, Follower, Found, Lost, ReadError, ReadOptions, Wanted};
@@ -28,7 +28,7 @@ pub(crate) struct Watch {
     /// One of these rights is enough for it.
     pub(crate) rights: &'static [Right],
     /// Everything behind this revision; only what comes if it is not given.
-    pub(crate) behind: Option<Revision>,
+    pub(crate) after_revision: Option<Revision>,
     /// Whether each change comes with what was there before.
     pub(crate) previous: bool,
     /// Only deletes, or only puts.
@@ -38,14 +38,14 @@ pub(crate) struct Watch {
 }
 
 /// What a watcher is given.
-pub(crate) enum News {
+pub(crate) enum WatchUpdate {
     /// Whole revisions, in order.
     Changes(Found),
-    Sign(Sign),
+    Status(WatchStatus),
 }
 
 /// What a watcher is given that is no change.
-pub(crate) enum Sign {
+pub(crate) enum WatchStatus {
     /// Everything up to this revision was given. Tells who leads, if anybody does: without a leader nothing new can come.
     Progress { revision: Revision, leader: Option<String> },
     /// History up to this revision was given up before it was read. Nothing follows.
@@ -66,7 +66,7 @@ pub(crate) struct Watcher {
     access: StreamAccess,
     /// The first revision of the changes that were read last, until they are known to be sent.
     unsent: Option<Revision>,
-    _pass: Pass,
+    _pass: Permit,
 }
 
 impl Service {
@@ -76,14 +76,14 @@ impl Service {
         request: super::Request<Watch>,
         closing: CancellationToken,
     ) -> Result<Watcher, ServiceError> {
-        let Watch { selector, rights, behind, previous, deletes, progress } = request.operation;
+        let Watch { selector, rights, after_revision, previous, deletes, progress } = request.operation;
         let pass = self.admission.watches.enter(1)?;
         // Whoever goes on may do so while there is no leader; but a revision that nobody has written is a mistake.
-        let behind = match behind.filter(|behind| *behind <= self.node.revision()) {
-            Some(behind) => behind,
+        let after_revision = match after_revision.filter(|after_revision| *after_revision <= self.node.revision()) {
+            Some(after_revision) => after_revision,
             None => {
                 let consistency = Consistency::Linearizable;
-                let (min_revision, at_revision, deadline) = (None, behind, request.deadline);
+                let (min_revision, at_revision, deadline) = (None, after_revision, request.deadline);
                 let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
                 self.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
             }
@@ -91,7 +91,8 @@ impl Service {
         self.node.confirm_permissions(request.deadline).await?;
         self.check(&request.caller, rights, (&selector).into())?;
         let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
-        let follower = self.node.follow(Wanted { selector, behind, previous, deletes }).map_err(ServiceError::Read)?;
+        let follower =
+            self.node.follow(Wanted { selector, after_revision, previous, deletes }).map_err(ServiceError::Read)?;
         Ok(Watcher {
             node: self.node.clone(),
             follower,
@@ -108,16 +109,16 @@ impl Service {
 
 impl Watcher {
     /// The next message. The first is a progress notification with the revision after which the watch starts.
-    pub(crate) async fn next(&mut self) -> Result<News, ReadError> {
+    pub(crate) async fn next(&mut self) -> Result<WatchUpdate, ReadError> {
         self.unsent = None;
         if std::mem::take(&mut self.is_first) {
-            return Ok(News::Sign(self.progress()));
+            return Ok(WatchUpdate::Status(self.progress()));
         }
         let read = tokio::select! {
             biased;
-            () = self.closing.cancelled() => return Ok(News::Sign(self.end(STOPPING.to_owned()))),
+            () = self.closing.cancelled() => return Ok(WatchUpdate::Status(self.end(STOPPING.to_owned()))),
             read = self.follower.next() => Some(read),
-            error = self.access.lost() => return Ok(News::Sign(self.end(error.to_string()))),
+            error = self.access.lost() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
             () = tokio::time::sleep_until(self.last + self.pause) => None,
         };
         self.last = clock::now();
@@ -126,13 +127,13 @@ impl Watcher {
         }
         // After the read: a revocation that was committed before these changes is applied by now.
         if let Err(error) = self.access.check() {
-            return Ok(News::Sign(self.end(error.to_string())));
+            return Ok(WatchUpdate::Status(self.end(error.to_string())));
         }
         match read {
-            Some(Ok(found)) => Ok(News::Changes(found)),
-            Some(Err(Lost::Compacted { oldest })) => Ok(News::Sign(Sign::Compacted { oldest })),
+            Some(Ok(found)) => Ok(WatchUpdate::Changes(found)),
+            Some(Err(Lost::Compacted { oldest })) => Ok(WatchUpdate::Status(WatchStatus::Compacted { oldest })),
             Some(Err(Lost::Failed(error))) => Err(error),
-            None => Ok(News::Sign(match self.node.follows_no_more() {
+            None => Ok(WatchUpdate::Status(match self.node.follows_no_more() {
                 Some(why) => self.end(why),
                 None => self.progress(),
             })),
@@ -141,7 +142,7 @@ impl Watcher {
 
     /// Returns the last message once the watch must end. For a front end that can't send the changes of [`Self::next`] yet: the
     /// message counts them as not delivered.
-    pub(crate) async fn interrupted(&mut self) -> Sign {
+    pub(crate) async fn interrupted(&mut self) -> WatchStatus {
         let why = tokio::select! {
             biased;
             () = self.closing.cancelled() => STOPPING.to_owned(),
@@ -150,17 +151,17 @@ impl Watcher {
         self.end(why)
     }
 
-    fn progress(&mut self) -> Sign {
+    fn progress(&mut self) -> WatchStatus {
         self.last = clock::now();
         let leader = self.node.leader().map(|(_, member)| member.name);
-        Sign::Progress { revision: self.follower.given(), leader }
+        WatchStatus::Progress { revision: self.follower.given(), leader }
     }
 
-    fn end(&mut self, why: String) -> Sign {
+    fn end(&mut self, why: String) -> WatchStatus {
         let revision = match self.unsent {
             Some(first) => Revision::new(first.get() - 1),
             None => self.follower.given(),
         };
-        Sign::End { revision, why }
+        WatchStatus::End { revision, why }
     }
 }

@@ -139,25 +139,25 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ),
         ("a place for backups does not go with the others", BackupError::Conflict("why".into()).into()),
         ("the store of a place for backups can't be used", BackupError::Unusable("why".into()).into()),
-        ("the path is unknown", EdgeError::UnknownEndpoint.into()),
+        ("the path is unknown", HttpError::UnknownEndpoint.into()),
         (
             "the path is known, the method is not",
-            EdgeError::MethodNotAllowed { method: Method::PUT, allowed: "GET" }.into(),
+            HttpError::MethodNotAllowed { method: Method::PUT, allowed: "GET" }.into(),
         ),
-        ("too many headers, or too long ones", EdgeError::HeadersTooLarge { headers: 1, bytes: 1 }.into()),
-        ("a web page asks", EdgeError::FromBrowser { origin: "null".into() }.into()),
-        ("a development cluster is called by a foreign name", EdgeError::ForeignHost { host: "x".into() }.into()),
-        ("what comes is not HTTP/1.1", EdgeError::NotHttp.into()),
+        ("too many headers, or too long ones", HttpError::HeadersTooLarge { headers: 1, bytes: 1 }.into()),
+        ("a web page asks", HttpError::FromBrowser { origin: "null".into() }.into()),
+        ("a development cluster is called by a foreign name", HttpError::ForeignHost { host: "x".into() }.into()),
+        ("what comes is not HTTP/1.1", HttpError::NotHttp.into()),
         ("the setup secret is missing", ServiceError::SetupSecretRequired.into()),
         ("nobody is signed in", ServiceError::from(Denial::NotSignedIn).into()),
-        ("http:// is asked where only https:// is served", EdgeError::NotEncrypted.into()),
-        ("the path and query are too long", EdgeError::UriTooLong { bytes: 1 }.into()),
-        ("the key is absent", EdgeError::KeyNotFound.into()),
-        ("a lock is not held", EdgeError::LockNotHeld { by_lease: true }.into()),
+        ("http:// is asked where only https:// is served", HttpError::NotEncrypted.into()),
+        ("the path and query are too long", HttpError::UriTooLong { bytes: 1 }.into()),
+        ("the key is absent", HttpError::KeyNotFound.into()),
+        ("a lock is not held", HttpError::LockNotHeld { by_lease: true }.into()),
         ("somebody else holds a lock", LockError::Taken(bound).into()),
         ("other keys stand where a lock has its own", LockError::Mixed { key: Key::new("k").unwrap() }.into()),
         ("the name of a lock is too long", LockError::Name("x".into()).into()),
-        ("no request of this name was done", EdgeError::OutcomeNotFound.into()),
+        ("no request of this name was done", HttpError::OutcomeNotFound.into()),
         (
             "a lease has ended, or never was",
             WriteError::Rejected(Rejection::NoSuchLease { lease: LeaseId::new(1) }).into(),
@@ -178,15 +178,18 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("too many answers would be kept", WriteError::Rejected(Rejection::TooManyAnswers { limit: 1 }).into()),
         (
             "`If-Match` or `If-None-Match` does not hold",
-            EdgeError::PreconditionFailed { current: Some(one), had_weak_tag: true }.into(),
+            HttpError::PreconditionFailed { current: Some(one), had_weak_tag: true }.into(),
         ),
-        ("a body is too large", EdgeError::BodyTooLarge { limit: 1 }.into()),
-        ("a body arrives too slowly", EdgeError::BodyTooSlow { limit: bound }.into()),
-        ("a body breaks off", EdgeError::BodyBroken.into()),
-        ("more requests, bytes or streams are in flight than are taken", ServiceError::Busy(Scarce::Requests).into()),
+        ("a body is too large", HttpError::BodyTooLarge { limit: 1 }.into()),
+        ("a body arrives too slowly", HttpError::BodyTooSlow { limit: bound }.into()),
+        ("a body breaks off", HttpError::BodyBroken.into()),
+        (
+            "more requests, bytes or streams are in flight than are taken",
+            ServiceError::Busy(OverloadReason::Requests).into(),
+        ),
         ("a listing takes longer than its deadline", ServiceError::DeadlinePassed.into()),
-        ("this node failed in a read", EdgeError::Internal("x".into()).into()),
-        ("this node failed in a write", EdgeError::InternalInWrite("x".into()).into()),
+        ("this node failed in a read", HttpError::Internal("x".into()).into()),
+        ("this node failed in a write", HttpError::InternalInWrite("x".into()).into()),
     ]
 }
 
@@ -199,7 +202,7 @@ fn every_failure_has_a_message_in_house_style() {
         assert!(!message.ends_with('.'), "{when}: {message}");
         assert!(
             !message.starts_with(char::is_uppercase)
-                || matches!(failure, Failure::Edge(EdgeError::MethodNotAllowed { .. }))
+                || matches!(failure, Failure::Http(HttpError::MethodNotAllowed { .. }))
         );
         assert!(class.status.is_client_error() || class.status.is_server_error());
     }

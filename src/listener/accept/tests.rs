@@ -66,12 +66,12 @@ where
     H: Fn(Request) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    start_seated(config, move |request, _| handler(request)).await
+    start_with_slots(config, move |request, _| handler(request)).await
 }
 
-async fn start_seated<H, F>(config: ApiConfig, handler: H) -> Server
+async fn start_with_slots<H, F>(config: ApiConfig, handler: H) -> Server
 where
-    H: Fn(Request, Seat) -> F + Clone + Send + Sync + 'static,
+    H: Fn(Request, SlotKind) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -80,7 +80,7 @@ where
     let metrics = Arc::new(ApiMetrics::register(&mut Registry::default()));
     let running = tokio::spawn({
         let (shutdown, metrics) = (shutdown.clone(), Arc::clone(&metrics));
-        let handler = move |request: Request, seat: Seat, _| handler(request, seat);
+        let handler = move |request: Request, slot: SlotKind, _| handler(request, slot);
         async move { run((listener, None), handler, &config, &metrics, || false, shutdown).await }
     });
     Server { address, shutdown, running, metrics }

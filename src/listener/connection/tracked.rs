@@ -12,14 +12,14 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::net::{Pulse, Unsent};
+use crate::net::{Activity, Unsent};
 
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
 const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
 
 pub(in crate::listener) struct TrackedBody {
     body: Body,
-    pulse: Arc<Pulse>,
+    activity: Arc<Activity>,
     /// On HTTP/2, resets the stream of this response.
     reset: Option<CancellationToken>,
     /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task has ended
@@ -28,8 +28,8 @@ pub(in crate::listener) struct TrackedBody {
 }
 
 impl TrackedBody {
-    pub(in crate::listener) fn new(body: Body, pulse: Arc<Pulse>, reset: Option<CancellationToken>) -> Self {
-        Self { body, pulse, reset, sending: None }
+    pub(in crate::listener) fn new(body: Body, activity: Arc<Activity>, reset: Option<CancellationToken>) -> Self {
+        Self { body, activity, reset, sending: None }
     }
 
     fn track(&mut self, data: Bytes) -> TrackedData {
@@ -38,7 +38,7 @@ impl TrackedBody {
         }
         let (sender, receiver) = self.reset.is_some().then(oneshot::channel).unzip();
         self.sending = receiver;
-        TrackedData { data, unsent: Some(self.pulse.track(self.reset.clone())), _sending: sender }
+        TrackedData { data, unsent: Some(self.activity.track(self.reset.clone())), _sending: sender }
     }
 }
 

@@ -54,10 +54,10 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
     let release = Arc::new(Semaphore::new(0));
     let handler = {
         let release = Arc::clone(&release);
-        move |request: Request, seat: Seat| {
+        move |request: Request, slot: SlotKind| {
             let release = Arc::clone(&release);
             async move {
-                if request.uri().path() == "/wait" && seat == Seat::Regular {
+                if request.uri().path() == "/wait" && slot == SlotKind::Regular {
                     release.acquire().await.unwrap().forget();
                 }
                 Response::new(Body::from(format!("{seat:?}")))
@@ -65,7 +65,7 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
         }
     };
     let config = ApiConfig { connections_per_ip_max: 3, spare_connections: 1, ..ApiConfig::default() };
-    let server = start_seated(config, handler).await;
+    let server = start_with_slots(config, handler).await;
     let (mut sender, connection) = client(&server).await;
     let mut ask = |path| sender.send_request(request("GET", path, String::new()));
     let waiting = [tokio::spawn(ask("/wait")), tokio::spawn(ask("/wait"))];
@@ -93,13 +93,13 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
 
 #[tokio::test]
 async fn a_request_that_its_client_gives_up_gives_its_place_back() {
-    let handler = |request: Request, seat: Seat| async move {
+    let handler = |request: Request, slot: SlotKind| async move {
         if request.uri().path() == "/hang" {
             std::future::pending::<()>().await;
         }
         Response::new(Body::from(format!("{seat:?}")))
     };
-    let server = start_seated(ApiConfig { connections_per_ip_max: 2, ..ApiConfig::default() }, handler).await;
+    let server = start_with_slots(ApiConfig { connections_per_ip_max: 2, ..ApiConfig::default() }, handler).await;
     let (mut sender, connection) = client(&server).await;
     let hanging = sender.send_request(request("GET", "/hang", String::new()));
     assert_eq!(text(sender.send_request(request("GET", "/", String::new())).await.unwrap()).await, "Spare");

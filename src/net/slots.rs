@@ -13,7 +13,7 @@ use crate::host::files::{Connection, Guest};
 
 /// Which limit a connection is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Full {
+pub(crate) enum ExceededLimit {
     Total,
     Address,
     /// Of those that this process may have for all that it serves.
@@ -22,51 +22,51 @@ pub(crate) enum Full {
 
 /// Counts connections, in total and by address.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct ConnectionSlots {
     guest: Guest,
-    taken: Mutex<Taken>,
+    taken: Mutex<Counts>,
     total_max: usize,
     per_ip_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct Counts {
     total: usize,
     by_ip: HashMap<IpAddr, usize>,
 }
 
 /// A connection's place, left on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
-    places: Arc<Places>,
+pub(crate) struct ConnectionSlot {
+    places: Arc<ConnectionSlots>,
     ip: IpAddr,
     _counted: Connection,
 }
 
-impl Places {
+impl ConnectionSlots {
     pub(crate) fn new(guest: Guest, total_max: usize, per_ip_max: usize) -> Arc<Self> {
         Arc::new(Self { guest, taken: Mutex::default(), total_max, per_ip_max })
     }
 
-    pub(crate) fn take(self: &Arc<Self>, ip: IpAddr) -> Result<Place, Full> {
+    pub(crate) fn take(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionSlot, ExceededLimit> {
         // An IPv4 address is one address, however the listening socket writes it.
         let ip = ip.to_canonical();
         let mut taken = self.taken.lock();
         if taken.total >= self.total_max {
-            return Err(Full::Total);
+            return Err(ExceededLimit::Total);
         }
         let of_ip = taken.by_ip.get(&ip).copied().unwrap_or_default();
         if of_ip >= self.per_ip_max {
-            return Err(Full::Address);
+            return Err(ExceededLimit::Address);
         }
-        let counted = Connection::admit(self.guest).ok_or(Full::Files)?;
+        let counted = Connection::admit(self.guest).ok_or(ExceededLimit::Files)?;
         taken.by_ip.insert(ip, of_ip + 1);
         taken.total += 1;
-        Ok(Place { places: Arc::clone(self), ip, _counted: counted })
+        Ok(ConnectionSlot { places: Arc::clone(self), ip, _counted: counted })
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut taken = self.places.taken.lock();
         taken.total -= 1;

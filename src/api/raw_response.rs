@@ -1,6 +1,6 @@
 //! Whole answers for connections that never got as far as a request: over the limit, or not HTTP as we take it.
 //!
-//! The parser answers what it can't read by itself, with a bare status. [`instead_of`] recognises that answer on its way
+//! The parser answers what it can't read by itself, with a bare status. [`replace_bare_response`] recognises that answer on its way
 //! out and gives the problem document to send in its place.
 //!
 //! Guarantees: also these refusals are problem documents. Leaves out: `Quorate-Revision`; nothing was read.
@@ -8,17 +8,17 @@
 use http::StatusCode;
 
 use super::config::{HEAD_BYTES_MAX, HEADERS_MAX};
-use super::problem::{EdgeError, Failure};
-use crate::service::Scarce;
+use super::problem::{Failure, HttpError};
+use crate::service::OverloadReason;
 use crate::wire::Problem;
 
 /// What a connection over the limit is told before it is closed.
 pub(crate) fn too_many_connections() -> Vec<u8> {
-    whole(StatusCode::SERVICE_UNAVAILABLE, &Scarce::Connections.into())
+    whole(StatusCode::SERVICE_UNAVAILABLE, &OverloadReason::Connections.into())
 }
 
 /// The answer to send in place of a bare one of the parser; `None` for every other answer.
-pub(crate) fn instead_of(answer: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn replace_bare_response(answer: &[u8]) -> Option<Vec<u8>> {
     // Nearly all answers end here.
     if !answer.starts_with(b"HTTP/1.1 4") {
         return None;
@@ -32,9 +32,9 @@ pub(crate) fn instead_of(answer: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let error = match line.split(' ').nth(1)? {
-        "400" => EdgeError::NotHttp,
-        "414" => EdgeError::UriTooLong { bytes: HEAD_BYTES_MAX },
-        "431" => EdgeError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX },
+        "400" => HttpError::NotHttp,
+        "414" => HttpError::UriTooLong { bytes: HEAD_BYTES_MAX },
+        "431" => HttpError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX },
         _ => return None,
     };
     let failure = Failure::from(error);
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn only_bare_answers_are_replaced() {
         let bare = "HTTP/1.1 414 URI Too Long\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
-        let document = String::from_utf8(instead_of(bare.as_bytes()).unwrap()).unwrap();
+        let document = String::from_utf8(replace_bare_response(bare.as_bytes()).unwrap()).unwrap();
         assert!(document.starts_with("HTTP/1.1 414 URI Too Long\r\n"), "{document}");
         let (head, body) = document.split_once("\r\n\r\n").unwrap();
         assert!(head.contains(&format!("content-length: {}", body.len())));
@@ -86,7 +86,7 @@ mod tests {
             "HTTP/1.1 4",
             "",
         ] {
-            assert_eq!(instead_of(other.as_bytes()), None, "{other}");
+            assert_eq!(replace_bare_response(other.as_bytes()), None, "{other}");
         }
     }
 }

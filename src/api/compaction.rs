@@ -8,8 +8,8 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json};
-use super::edge::Api;
-use super::problem::{Failure, NotTaken};
+use super::context::Api;
+use super::problem::{BodyErrorResponses, Failure};
 use crate::types::Revision;
 use crate::wire::{CompactReply, CompactRequest, Problem};
 
@@ -21,7 +21,7 @@ use crate::wire::{CompactReply, CompactRequest, Problem};
 #[utoipa::path(post, path = "/v1/compact", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = CompactRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 200, description = "history begins there, or later", body = CompactReply),
     (status = 400, description = "bad_request: also for a revision that does not exist yet",
         body = Problem, content_type = "application/problem+json"),

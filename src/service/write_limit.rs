@@ -23,9 +23,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{timeout, timeout_at};
 
-use super::admission::Scarce;
+use super::admission::OverloadReason;
 use crate::clock::{self, Instant};
-use crate::net::Gate;
+use crate::net::Limiter;
 
 /// What a piece of work counts for beside its bytes, in bytes: what a small write costs compared with a large one.
 pub(crate) const WORK_BYTES: usize = 2 * 1024;
@@ -72,7 +72,7 @@ const BACKLOG_FULL: usize = 72;
 
 /// The limit and what is under way.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct WriteLimiter {
     taken: AtomicUsize,
     limit: AtomicUsize,
     most: usize,
@@ -84,7 +84,7 @@ pub(crate) struct Pace {
     /// Held by the first of the large work that waits.
     turn: Mutex<()>,
     /// The bytes of all that waits.
-    queue: Gate,
+    queue: Limiter,
     given_back: Notify,
 }
 
@@ -103,12 +103,12 @@ struct Window {
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Work<'a> {
-    pace: &'a Pace,
+    limiter: &'a WriteLimiter,
     bytes: usize,
     began: Instant,
 }
 
-impl Pace {
+impl WriteLimiter {
     /// A limit of at most `most` bytes that keeps the time of work below `target`.
     pub(crate) fn new(most: usize, target: Duration) -> Self {
         Self {
@@ -120,14 +120,14 @@ impl Pace {
             judged: AtomicU64::new(0),
             window: Window::default(),
             turn: Mutex::default(),
-            queue: Gate::new(usize::MAX, ()),
+            queue: Limiter::new(usize::MAX, ()),
             given_back: Notify::new(),
         }
     }
 
     /// Begins work on this many bytes, or says that it would take too long. `backlog` is how far the disk is behind, in
     /// percent of what stops all work.
-    pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<Work<'_>, Scarce> {
+    pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<Work<'_>, OverloadReason> {
         let bytes = bytes.saturating_add(WORK_BYTES);
         let limit = self.limit.load(Relaxed);
         let span = BACKLOG_FULL - BACKLOG_NOTED;
@@ -137,7 +137,7 @@ impl Pace {
         match self.taken.fetch_update(Relaxed, Relaxed, fits) {
             Ok(others) => {
                 self.window.peak.fetch_max(others + bytes, Relaxed);
-                Ok(Work { pace: self, bytes, began: clock::now() })
+                Ok(Work { limiter: self, bytes, began: clock::now() })
             }
             Err(_) => Err(self.refuse(limit)),
         }
@@ -150,7 +150,7 @@ impl Pace {
         bytes: usize,
         backlog: impl Fn() -> usize,
         deadline: Instant,
-    ) -> Result<Work<'_>, Scarce> {
+    ) -> Result<Work<'_>, OverloadReason> {
         if bytes < LARGE_BYTES {
             return self.begin(bytes, backlog());
         }
@@ -168,11 +168,11 @@ impl Pace {
                 let _ = timeout(BACKLOG_LOOK, self.given_back.notified()).await;
             }
         };
-        timeout_at(deadline.min(now + patience), waiting).await.map_err(|_| Scarce::WriteTime)
+        timeout_at(deadline.min(now + patience), waiting).await.map_err(|_| OverloadReason::WriteTime)
     }
 
     /// Whether work on this many bytes could begin soon. Nothing is set aside for it.
-    pub(crate) fn has_room(&self, bytes: usize) -> Result<(), Scarce> {
+    pub(crate) fn check_capacity(&self, bytes: usize) -> Result<(), OverloadReason> {
         let (taken, limit) = (self.taken.load(Relaxed), self.limit.load(Relaxed));
         let fits =
             taken == 0 || bytes >= LARGE_BYTES || taken.saturating_add(bytes).saturating_add(WORK_BYTES) <= limit;
@@ -189,10 +189,10 @@ impl Pace {
         self.limit.load(Relaxed)
     }
 
-    fn refuse(&self, limit: usize) -> Scarce {
+    fn refuse(&self, limit: usize) -> OverloadReason {
         // Who is refused would have used what there is, and more.
         self.window.peak.fetch_max(limit, Relaxed);
-        Scarce::WriteTime
+        OverloadReason::WriteTime
     }
 
     fn micros(&self, at: Instant) -> u64 {
@@ -243,14 +243,14 @@ impl Pace {
 impl Work<'_> {
     /// The work has ended, well or not, in the time that it took this node.
     pub(crate) fn end(self) {
-        self.pace.ended(self.began, clock::now());
+        self.limiter.ended(self.began, clock::now());
     }
 }
 
 impl Drop for Work<'_> {
     fn drop(&mut self) {
-        self.pace.taken.fetch_sub(self.bytes, Relaxed);
-        self.pace.given_back.notify_one();
+        self.limiter.taken.fetch_sub(self.bytes, Relaxed);
+        self.limiter.given_back.notify_one();
     }
 }
 
@@ -263,12 +263,17 @@ mod tests {
 
     /// A server that works through `bytes_per_second`, one piece behind the other, and clients that always want more. Gives
     /// the limits over `seconds`, and the times of all work begun in the second half of them.
-    fn saturate(pace: &Pace, bytes_per_second: usize, piece: usize, seconds: u64) -> (Vec<usize>, Vec<Duration>) {
-        let (mut now, mut limits, mut times) = (pace.epoch, Vec::new(), Vec::new());
+    fn saturate(
+        limiter: &WriteLimiter,
+        bytes_per_second: usize,
+        piece: usize,
+        seconds: u64,
+    ) -> (Vec<usize>, Vec<Duration>) {
+        let (mut now, mut limits, mut times) = (limiter.epoch, Vec::new(), Vec::new());
         let mut queue = std::collections::VecDeque::new();
         let settled = now + Duration::from_secs(seconds) / 2;
-        while now < pace.epoch + Duration::from_secs(seconds) {
-            while let Ok(mut work) = pace.begin(piece, 0) {
+        while now < limiter.epoch + Duration::from_secs(seconds) {
+            while let Ok(mut work) = limiter.begin(piece, 0) {
                 work.began = now;
                 queue.push_back(work);
             }
@@ -277,9 +282,9 @@ mod tests {
             if work.began >= settled {
                 times.push(now - work.began);
             }
-            pace.ended(work.began, now);
+            limiter.ended(work.began, now);
             drop(work);
-            limits.push(pace.limit());
+            limits.push(limiter.limit());
         }
         (limits, times)
     }
@@ -287,8 +292,8 @@ mod tests {
     #[test]
     fn work_ends_in_time_whatever_the_rate_and_the_size() {
         for (rate, piece) in [(100 * MIB, 256), (100 * MIB, MIB), (20 * MIB, MIB), (8 * MIB, 4 * MIB), (MIB, 256)] {
-            let pace = Pace::new(128 * MIB, TARGET);
-            let (limits, mut times) = saturate(&pace, rate, piece, 40);
+            let limiter = WriteLimiter::new(128 * MIB, TARGET);
+            let (limits, mut times) = saturate(&limiter, rate, piece, 40);
             times.sort();
             let p99 = times[times.len() * 99 / 100];
             assert!(p99 < 2 * TARGET, "{rate} bytes/s in pieces of {piece}: p99 {p99:?}, {:?}", limits.last());
@@ -300,30 +305,30 @@ mod tests {
 
     #[test]
     fn what_is_not_used_does_not_grow_and_what_is_quick_recovers() {
-        let pace = Pace::new(128 * MIB, TARGET);
-        let work = |at: Instant, took: Duration| pace.ended(at, at + took);
-        let mut now = pace.epoch;
+        let limiter = WriteLimiter::new(128 * MIB, TARGET);
+        let work = |at: Instant, took: Duration| limiter.ended(at, at + took);
+        let mut now = limiter.epoch;
         let mut run = |times: usize, took: Duration| {
             for _ in 0..times {
                 now += Duration::from_millis(10);
                 work(now, took);
                 now += took;
             }
-            pace.limit()
+            limiter.limit()
         };
         assert_eq!(run(1_000, Duration::from_millis(1)), FIRST_LIMIT, "nobody asked for more");
         let shrunk = run(40, TARGET * 3);
         assert_eq!(shrunk, LEAST_LIMIT);
         assert!(run(1_000, Duration::from_millis(1)) >= FIRST_LIMIT, "quick again");
-        assert!(pace.limit() < 2 * FIRST_LIMIT);
+        assert!(limiter.limit() < 2 * FIRST_LIMIT);
     }
 
     #[test]
     fn the_further_the_disk_is_behind_the_less_is_taken() {
         let most = |backlog| {
-            let pace = Pace::new(128 * MIB, TARGET);
+            let limiter = WriteLimiter::new(128 * MIB, TARGET);
             let mut work = Vec::new();
-            while let Ok(more) = pace.begin(0, backlog) {
+            while let Ok(more) = limiter.begin(0, backlog) {
                 work.push(more);
             }
             work.len() * WORK_BYTES
@@ -332,18 +337,18 @@ mod tests {
         let half = most((BACKLOG_NOTED + BACKLOG_FULL) / 2);
         assert!((FIRST_LIMIT * 4 / 10..=FIRST_LIMIT * 6 / 10).contains(&half), "{half}");
         assert_eq!((most(BACKLOG_FULL), most(150)), (LEAST_LIMIT, LEAST_LIMIT), "small writes go on");
-        let pace = Pace::new(128 * MIB, TARGET);
-        assert!(pace.begin(MIB, BACKLOG_FULL - 1).is_ok());
-        assert!(pace.begin(MIB, BACKLOG_FULL).is_err(), "a large one would not end");
+        let limiter = WriteLimiter::new(128 * MIB, TARGET);
+        assert!(limiter.begin(MIB, BACKLOG_FULL - 1).is_ok());
+        assert!(limiter.begin(MIB, BACKLOG_FULL).is_err(), "a large one would not end");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_few_clients_with_large_values_wait_for_their_turn_from_the_first_moment_on() {
-        let (pace, disk) = (Pace::new(128 * MIB, TARGET), Mutex::new(()));
+        let (limiter, disk) = (WriteLimiter::new(128 * MIB, TARGET), Mutex::new(()));
         let client = async || {
             for _ in 0..50 {
                 let deadline = clock::now() + Duration::from_secs(10);
-                let work = pace.begin_in_turn(MIB, || 0, deadline).await.expect("it fits the disk");
+                let work = limiter.begin_in_turn(MIB, || 0, deadline).await.expect("it fits the disk");
                 let _busy = disk.lock().await;
                 // 40 MiB a second.
                 tokio::time::sleep(Duration::from_millis(25)).await;
@@ -351,46 +356,47 @@ mod tests {
             }
         };
         futures::future::join_all((0..8).map(|_| client())).await;
-        assert_eq!(pace.taken(), 0);
+        assert_eq!(limiter.taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_work_waits_long_in_a_short_queue_briefly_in_a_long_one_and_small_work_not_at_all() {
-        let pace = Pace::new(128 * MIB, TARGET);
-        let stuck = pace.begin(4 * MIB, 0).unwrap();
+        let limiter = WriteLimiter::new(128 * MIB, TARGET);
+        let stuck = limiter.begin(4 * MIB, 0).unwrap();
         let began = clock::now();
         let deadline = began + Duration::from_secs(10);
-        assert!(pace.begin_in_turn(1, || 0, deadline).await.is_err());
+        assert!(limiter.begin_in_turn(1, || 0, deadline).await.is_err());
         assert_eq!(clock::now(), began);
-        let refused_after = async || pace.begin_in_turn(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
+        let refused_after =
+            async || limiter.begin_in_turn(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
         let waited = futures::future::join_all((0..9).map(|_| refused_after())).await;
         assert_eq!(waited[..8], [Some(5 * TARGET); 8]);
         assert_eq!(waited[8], Some(TARGET));
         let soon = clock::now() + TARGET / 5;
-        assert!(pace.begin_in_turn(MIB, || 0, soon).await.is_err());
+        assert!(limiter.begin_in_turn(MIB, || 0, soon).await.is_err());
         assert_eq!(clock::now(), soon);
         drop(stuck);
-        assert!(pace.begin_in_turn(MIB, || 0, deadline).await.is_ok());
+        assert!(limiter.begin_in_turn(MIB, || 0, deadline).await.is_ok());
         // The disk is far behind, and catches up meanwhile.
         let behind = AtomicUsize::new(BACKLOG_FULL);
         let catches_up = async {
             tokio::time::sleep(TARGET / 2).await;
             behind.store(0, Relaxed);
         };
-        let (work, ()) = tokio::join!(pace.begin_in_turn(MIB, || behind.load(Relaxed), deadline), catches_up);
+        let (work, ()) = tokio::join!(limiter.begin_in_turn(MIB, || behind.load(Relaxed), deadline), catches_up);
         assert!(work.is_ok());
     }
 
     #[test]
     fn one_piece_is_taken_however_large_and_no_second_one() {
-        let pace = Pace::new(4 * MIB, TARGET);
-        assert!(pace.has_room(16 * MIB).is_ok());
-        let large = pace.begin(16 * MIB, 0).unwrap();
-        assert!(pace.has_room(1).is_err() && pace.begin(1, 0).is_err());
-        assert!(pace.has_room(LARGE_BYTES).is_ok(), "it may wait");
-        assert_eq!(pace.taken(), 16 * MIB + WORK_BYTES);
+        let limiter = WriteLimiter::new(4 * MIB, TARGET);
+        assert!(limiter.check_capacity(16 * MIB).is_ok());
+        let large = limiter.begin(16 * MIB, 0).unwrap();
+        assert!(limiter.check_capacity(1).is_err() && limiter.begin(1, 0).is_err());
+        assert!(limiter.check_capacity(LARGE_BYTES).is_ok(), "it may wait");
+        assert_eq!(limiter.taken(), 16 * MIB + WORK_BYTES);
         large.end();
-        assert_eq!(pace.taken(), 0);
-        assert!(pace.begin(1, 0).is_ok());
+        assert_eq!(limiter.taken(), 0);
+        assert!(limiter.begin(1, 0).is_ok());
     }
 }

@@ -13,17 +13,17 @@ const PER_SECOND: u32 = 5;
 
 /// What was told lately.
 #[derive(Debug, Default)]
-pub(crate) struct Sparing(Mutex<Told>);
+pub(crate) struct EventThrottle(Mutex<ThrottleWindow>);
 
 /// What was told since a moment.
 #[derive(Debug, Default)]
-struct Told {
+struct ThrottleWindow {
     since: Option<Instant>,
     count: u32,
     left_out: u64,
 }
 
-impl Sparing {
+impl EventThrottle {
     /// Whether one more may be told now, and then how many were left out before it.
     pub(crate) fn admit(&self) -> Option<u64> {
         self.0.lock().admit(clock::now())
@@ -35,7 +35,7 @@ impl Sparing {
     }
 }
 
-impl Told {
+impl ThrottleWindow {
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now.saturating_duration_since(since) >= Duration::from_secs(1)) {
             (self.since, self.count) = (Some(now), 0);
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_flood_is_told_in_part_and_counted() {
-        let (mut told, start) = (Told::default(), clock::now());
+        let (mut told, start) = (ThrottleWindow::default(), clock::now());
         let at = |ms| start + Duration::from_millis(ms);
         for _ in 0..PER_SECOND {
             assert_eq!(told.admit(at(0)), Some(0));

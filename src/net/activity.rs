@@ -32,7 +32,7 @@ const BUSY: u8 = 3;
 
 /// What a connection is at, and since when.
 #[derive(Debug)]
-pub(crate) struct Pulse {
+pub(crate) struct Activity {
     phase: AtomicU8,
     /// In ticks of the [`Sweeper`].
     since: AtomicU64,
@@ -46,7 +46,7 @@ pub(crate) struct Pulse {
     stalls: Arc<Stalls>,
 }
 
-impl Pulse {
+impl Activity {
     /// Tracks a large part of a response. `reset` ends that response alone; without it the connection is closed.
     pub(crate) fn track(&self, reset: Option<CancellationToken>) -> Unsent {
         self.stalls.track(reset.unwrap_or_else(|| self.stalled.clone()), self.stalled.clone())
@@ -95,12 +95,12 @@ impl Pulse {
 }
 
 /// A request of a connection, for as long as it is worked on.
-pub(crate) struct Work(Arc<Pulse>);
+pub(crate) struct Work(Arc<Activity>);
 
 impl Work {
-    pub(crate) fn begin(pulse: &Arc<Pulse>) -> Self {
-        pulse.request_begins();
-        Self(Arc::clone(pulse))
+    pub(crate) fn begin(activity: &Arc<Activity>) -> Self {
+        activity.request_begins();
+        Self(Arc::clone(activity))
     }
 }
 
@@ -114,7 +114,7 @@ impl Drop for Work {
 #[derive(Debug)]
 pub(crate) struct Sweeper {
     ticks: Arc<AtomicU64>,
-    pulses: Mutex<HashMap<u64, Arc<Pulse>>>,
+    pulses: Mutex<HashMap<u64, Arc<Activity>>>,
     next: AtomicU64,
     head_ticks: u64,
     idle_ticks: u64,
@@ -125,7 +125,7 @@ pub(crate) struct Sweeper {
 pub(crate) struct Watch {
     sweeper: Arc<Sweeper>,
     number: u64,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Drop for Watch {
@@ -150,7 +150,7 @@ impl Sweeper {
 
     pub(crate) fn watch(self: &Arc<Self>) -> Watch {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let pulse = Arc::new(Pulse {
+        let activity = Arc::new(Activity {
             phase: AtomicU8::new(FRESH),
             since: AtomicU64::new(self.ticks.load(Ordering::Relaxed)),
             at_work: AtomicUsize::new(0),
@@ -159,8 +159,8 @@ impl Sweeper {
             stalled: CancellationToken::new(),
             stalls: Arc::clone(&self.stalls),
         });
-        self.pulses.lock().insert(number, Arc::clone(&pulse));
-        Watch { sweeper: Arc::clone(self), number, pulse }
+        self.pulses.lock().insert(number, Arc::clone(&activity));
+        Watch { sweeper: Arc::clone(self), number, activity }
     }
 
     /// Sweeps until `stop`. While memory is short it drops stalled responses, and counts them in `dropped`.
@@ -177,14 +177,14 @@ impl Sweeper {
 
     fn sweep(&self) {
         let now = self.ticks.fetch_add(1, Ordering::Relaxed) + 1;
-        for pulse in self.pulses.lock().values() {
-            let limit = match pulse.phase.load(Ordering::Relaxed) {
+        for activity in self.pulses.lock().values() {
+            let limit = match activity.phase.load(Ordering::Relaxed) {
                 FRESH | HEAD => self.head_ticks,
                 IDLE => self.idle_ticks,
                 _ => continue,
             };
-            if now.saturating_sub(pulse.since.load(Ordering::Relaxed)) > limit {
-                pulse.overdue.cancel();
+            if now.saturating_sub(activity.since.load(Ordering::Relaxed)) > limit {
+                activity.overdue.cancel();
             }
         }
     }
@@ -195,32 +195,32 @@ mod tests {
     use super::*;
 
     /// Sweeps `ticks` times and tells whether the connection is overdue.
-    fn overdue_after(sweeper: &Sweeper, pulse: &Pulse, ticks: u64) -> bool {
+    fn overdue_after(sweeper: &Sweeper, activity: &Activity, ticks: u64) -> bool {
         (0..ticks).for_each(|_| sweeper.sweep());
-        pulse.overdue.is_cancelled()
+        activity.overdue.is_cancelled()
     }
 
     #[test]
     fn each_phase_has_its_own_limit() {
         let sweeper = Sweeper::new(TICK * 2, TICK * 5);
         let silent = sweeper.watch();
-        assert!(!overdue_after(&sweeper, &silent.pulse, 2) && overdue_after(&sweeper, &silent.pulse, 1));
+        assert!(!overdue_after(&sweeper, &silent.activity, 2) && overdue_after(&sweeper, &silent.activity, 1));
 
         let dribbling = sweeper.watch();
-        dribbling.pulse.bytes_came();
-        assert!(!overdue_after(&sweeper, &dribbling.pulse, 2));
-        dribbling.pulse.bytes_came();
-        assert!(overdue_after(&sweeper, &dribbling.pulse, 1), "more bytes of one head gain no time");
+        dribbling.activity.bytes_came();
+        assert!(!overdue_after(&sweeper, &dribbling.activity, 2));
+        dribbling.activity.bytes_came();
+        assert!(overdue_after(&sweeper, &dribbling.activity, 1), "more bytes of one head gain no time");
 
         let working = sweeper.watch();
-        working.pulse.bytes_came();
-        working.pulse.request_begins();
-        assert!(!overdue_after(&sweeper, &working.pulse, 50), "a handler has a deadline of its own");
-        working.pulse.request_ends();
-        assert!(!overdue_after(&sweeper, &working.pulse, 4));
-        working.pulse.bytes_went();
-        assert!(!overdue_after(&sweeper, &working.pulse, 5), "an answer that is taken gains time");
-        assert!(overdue_after(&sweeper, &working.pulse, 1));
+        working.activity.bytes_came();
+        working.activity.request_begins();
+        assert!(!overdue_after(&sweeper, &working.activity, 50), "a handler has a deadline of its own");
+        working.activity.request_ends();
+        assert!(!overdue_after(&sweeper, &working.activity, 4));
+        working.activity.bytes_went();
+        assert!(!overdue_after(&sweeper, &working.activity, 5), "an answer that is taken gains time");
+        assert!(overdue_after(&sweeper, &working.activity, 1));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, Notify};
 
 /// The count. A clone shares it. `W` says what there is not enough of, to whoever is refused.
 #[derive(Debug, Clone)]
-pub(crate) struct Gate<W = ()>(Arc<Count<W>>);
+pub(crate) struct Limiter<W = ()>(Arc<Count<W>>);
 
 #[derive(Debug)]
 struct Count<W> {
@@ -24,9 +24,9 @@ struct Count<W> {
     given_back: Notify,
 }
 
-/// A share of a [`Gate`], given back on drop.
+/// A share of a [`Limiter`], given back on drop.
 #[derive(Debug)]
-pub(crate) struct Pass<W = ()> {
+pub(crate) struct Permit<W = ()> {
     count: Arc<Count<W>>,
     share: usize,
 }
@@ -52,7 +52,7 @@ impl<W: Copy> Count<W> {
     }
 }
 
-impl<W: Copy> Gate<W> {
+impl<W: Copy> Limiter<W> {
     pub(crate) fn new(limit: usize, what: W) -> Self {
         Self::shown(limit, what, Gauge::default())
     }
@@ -62,22 +62,22 @@ impl<W: Copy> Gate<W> {
         Self(Arc::new(Count { taken, limit, what, turn: Mutex::new(()), given_back: Notify::new() }))
     }
 
-    fn pass(&self, share: usize) -> Pass<W> {
-        Pass { count: Arc::clone(&self.0), share }
+    fn pass(&self, share: usize) -> Permit<W> {
+        Permit { count: Arc::clone(&self.0), share }
     }
 
     /// Takes a share of the limit, or says that there is none.
-    pub(crate) fn enter(&self, share: usize) -> Result<Pass<W>, W> {
+    pub(crate) fn enter(&self, share: usize) -> Result<Permit<W>, W> {
         self.0.take(share).map(|()| self.pass(share))
     }
 
     /// As [`Self::enter`], but whoever comes alone gets in, however large.
-    pub(crate) fn enter_or_alone(&self, share: usize) -> Result<Pass<W>, W> {
+    pub(crate) fn enter_or_alone(&self, share: usize) -> Result<Permit<W>, W> {
         self.0.take_if(share, |taken, sum| taken == 0 || sum <= signed(self.0.limit)).map(|()| self.pass(share))
     }
 
     /// Takes a share once there is one, behind those that wait already.
-    pub(crate) async fn wait(&self, share: usize) -> Pass<W> {
+    pub(crate) async fn wait(&self, share: usize) -> Permit<W> {
         let _turn = self.0.turn.lock().await;
         loop {
             if let Ok(pass) = self.enter(share) {
@@ -94,7 +94,7 @@ impl<W: Copy> Gate<W> {
     }
 
     /// Whether a share could be taken now.
-    pub(crate) fn has_room(&self, share: usize) -> Result<(), W> {
+    pub(crate) fn check_capacity(&self, share: usize) -> Result<(), W> {
         let fits = self.taken().checked_add(share).is_some_and(|sum| sum <= self.0.limit);
         if fits { Ok(()) } else { Err(self.0.what) }
     }
@@ -105,14 +105,14 @@ impl<W: Copy> Gate<W> {
     }
 }
 
-impl<W> Pass<W> {
+impl<W> Permit<W> {
     /// How much is held.
     pub(crate) fn size(&self) -> usize {
         self.share
     }
 }
 
-impl<W: Copy> Pass<W> {
+impl<W: Copy> Permit<W> {
     /// Takes more; on refusal what was held stays held.
     pub(crate) fn grow(&mut self, more: usize) -> Result<(), W> {
         self.count.take(more)?;
@@ -127,7 +127,7 @@ impl<W: Copy> Pass<W> {
     }
 }
 
-impl<W> Drop for Pass<W> {
+impl<W> Drop for Permit<W> {
     fn drop(&mut self) {
         self.count.taken.dec_by(signed(self.share));
         self.count.given_back.notify_one();
@@ -140,28 +140,28 @@ mod tests {
 
     #[test]
     fn a_gate_takes_up_to_its_limit_and_forgets_nothing() {
-        let gate = Gate::new(10, ());
-        let first = gate.enter(7).unwrap();
-        assert!(gate.enter(4).is_err());
-        let mut second = gate.enter(1).unwrap();
+        let limiter = Limiter::new(10, ());
+        let first = limiter.enter(7).unwrap();
+        assert!(limiter.enter(4).is_err());
+        let mut second = limiter.enter(1).unwrap();
         assert!(second.grow(3).is_err() && second.grow(2).is_ok());
         drop(first);
-        assert!(gate.enter(8).is_err());
+        assert!(limiter.enter(8).is_err());
         drop(second);
-        assert!(gate.enter(10).is_ok() && gate.enter(usize::MAX).is_err());
+        assert!(limiter.enter(10).is_ok() && limiter.enter(usize::MAX).is_err());
     }
 
     #[tokio::test]
     async fn who_waits_gets_in_by_turns() {
-        let gate = Gate::new(10, ());
-        let held = gate.enter(6).unwrap();
-        let (mut large, mut small) = (Box::pin(gate.wait(8)), Box::pin(gate.wait(1)));
+        let limiter = Limiter::new(10, ());
+        let held = limiter.enter(6).unwrap();
+        let (mut large, mut small) = (Box::pin(limiter.wait(8)), Box::pin(limiter.wait(1)));
         assert!(futures::poll!(&mut large).is_pending());
         assert!(futures::poll!(&mut small).is_pending(), "there is room for it, but others were first");
         drop(held);
         let (large, small) = tokio::join!(large, small);
-        assert_eq!((large.size(), small.size(), gate.taken()), (8, 1, 9));
+        assert_eq!((large.size(), small.size(), limiter.taken()), (8, 1, 9));
         drop((large, small));
-        assert_eq!(gate.taken(), 0);
+        assert_eq!(limiter.taken(), 0);
     }
 }

@@ -7,10 +7,10 @@ use tokio_util::sync::CancellationToken;
 use super::config::ApiConfig;
 use super::metrics::ApiMetrics;
 use crate::audit::AuditLog;
-use crate::service::{Admission, JwtKeys, Service, SetupSecret, Sparing};
+use crate::service::{Admission, EventThrottle, JwtKeys, Service, SetupSecret};
 use crate::state::Grant;
 
-/// The HTTP edge of one node: a cheap handle.
+/// The HTTP front end of one node. Cloning it is cheap.
 #[derive(Clone)]
 pub struct Api(Arc<Shared>);
 
@@ -19,7 +19,7 @@ struct Shared {
     config: ApiConfig,
     metrics: ApiMetrics,
     metrics_text: Box<dyn Fn() -> String + Send + Sync>,
-    log_throttle: Sparing,
+    log_throttle: EventThrottle,
     /// Cancelled once the listener is to stop.
     closing: OnceLock<CancellationToken>,
 }
@@ -37,7 +37,7 @@ impl Api {
             config,
             metrics,
             metrics_text: Box::new(metrics_text),
-            log_throttle: Sparing::default(),
+            log_throttle: EventThrottle::default(),
             closing: OnceLock::new(),
         }))
     }
@@ -46,27 +46,45 @@ impl Api {
         &self.0.service
     }
 
-    /// Has what is asked for recorded in the node's audit log: of keys what one of these rules names.
+    /// Records requests in the node's audit log. Access to keys is recorded if it matches one of `rules`.
     pub fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
         self.service().audit_to(log, rules);
     }
 
-    /// Has users known by web tokens as well, which these keys have signed.
-    pub fn sign_in_by(&self, keys: JwtKeys) {
-        self.service().sign_in_by(keys);
+    /// Also authenticates users by JWTs signed with these keys.
+    pub fn set_jwt_keys(&self, keys: JwtKeys) {
+        self.service().set_jwt_keys(keys);
     }
 
-    /// Has orders to the cluster take this secret until users are asked for.
-    pub fn set_up_by(&self, secret: SetupSecret) {
-        self.service().set_up_by(secret);
+    /// Requires this secret for admin requests until authentication is enabled.
+    pub fn set_setup_secret(&self, secret: SetupSecret) {
+        self.service().set_setup_secret(secret);
     }
 
-    /// Lets each client ask so often in a second: a user, or an address without one.
-    pub fn bound_rates(&self, per_second: u32) {
+    /// Limits requests per second for each user, or for each IP address without a user.
+    pub fn set_rate_limit(&self, per_second: u32) {
         self.service().set_rate_limit(per_second);
     }
 
-    /// From now on what goes on for ever ends with this.
+    /// The earlier name of [`Self::set_jwt_keys`].
+    #[doc(hidden)]
+    pub fn sign_in_by(&self, keys: JwtKeys) {
+        self.set_jwt_keys(keys);
+    }
+
+    /// The earlier name of [`Self::set_setup_secret`].
+    #[doc(hidden)]
+    pub fn set_up_by(&self, secret: SetupSecret) {
+        self.set_setup_secret(secret);
+    }
+
+    /// The earlier name of [`Self::set_rate_limit`].
+    #[doc(hidden)]
+    pub fn bound_rates(&self, per_second: u32) {
+        self.set_rate_limit(per_second);
+    }
+
+    /// Sets the token that ends watches and other endless responses.
     pub(crate) fn ends_with(&self, shutdown: &CancellationToken) {
         let _ = self.0.closing.set(shutdown.clone());
     }
@@ -83,12 +101,12 @@ impl Api {
         &self.0.metrics
     }
 
-    pub(super) fn log_throttle(&self) -> &Sparing {
+    pub(super) fn log_throttle(&self) -> &EventThrottle {
         &self.0.log_throttle
     }
 
     pub(super) fn metrics_text(&self) -> String {
-        self.0.metrics.tell_admission(self.admission());
+        self.0.metrics.update_from_admission(self.admission());
         (self.0.metrics_text)()
     }
 

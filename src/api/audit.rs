@@ -105,9 +105,9 @@ fn redact_strings(value: &mut serde_json::Value, is_sink: bool) {
 /// Who did what, a record a line, the oldest first: orders to the cluster, sign-ins and refusals; with `--audit` also what is done with
 /// keys. Each node records what it is asked itself.
 #[utoipa::path(get, path = "/v1/audit", tag = "operations", params(
-    ("after" = Option<u64>, Query, description = "only what stands behind the record of this number"),
+    ("after" = Option<u64>, Query, description = "only records after this record number"),
 ), responses(
-    (status = 200, description = "the records; a log that ends without its last chunk is not complete",
+    (status = 200, description = "the records; a response that ends without its last chunk is incomplete",
         body = String, content_type = "application/x-ndjson"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),

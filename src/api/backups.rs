@@ -63,16 +63,18 @@ pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failu
 /// given. The node that is asked tries the store first, as an archiver would; an empty place becomes a repository by that, also
 /// with `dry_run`. A cluster that is restored from a backup does not archive there by itself.
 #[utoipa::path(post, path = "/v1/backups", tag = "operations", params(
-    ("dry_run" = Option<bool>, Query, description = "only try the store, and tell"),
-    ("force" = Option<bool>, Query, description = "also where the store can't be used at present, or a member does not answer"),
+    ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
+    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
+        respond"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = BackupDeclaration), responses(
     BodyErrorResponses,
-    (status = 200, description = "with dry_run: what was found", body = BackupChangeReply),
-    (status = 201, description = "it is declared, and all members archive to it or are ready to", body = BackupChangeReply),
+    (status = 200, description = "with dry_run: the result of the test", body = BackupChangeReply),
+    (status = 201, description = "the target was added; all members archive to it or are ready to", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or the store is taken, the store can't be used, or a member does not answer", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; the same order again finds out", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, or a \
+        member does not respond", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
@@ -88,16 +90,18 @@ pub(super) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Resul
 /// archive there again, into a folder of this cluster.
 #[utoipa::path(patch, path = "/v1/backups/{name}", tag = "operations", params(
     ("name" = String, Path, description = "its name"),
-    ("dry_run" = Option<bool>, Query, description = "only try the store, and tell"),
-    ("force" = Option<bool>, Query, description = "also where the store can't be used at present, or a member does not answer"),
+    ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
+    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
+        respond"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = BackupDeclaration), responses(
     BodyErrorResponses,
-    (status = 200, description = "it is changed; or, with dry_run, what was found", body = BackupChangeReply),
+    (status = 200, description = "the target was changed; with dry_run, the result of the test", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: as for POST; or it stands in the configuration, or was changed meanwhile", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; the same order again finds out", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: as for POST; or the target is defined in the configuration, or was \
+        changed concurrently", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
@@ -111,16 +115,17 @@ pub(super) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Resu
 /// One that was declared here. Nothing is archived there any more; what is there stays.
 #[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
     ("name" = String, Path, description = "its name"),
-    ("force" = Option<bool>, Query, description = "also where a member does not answer"),
+    ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it is forgotten", body = BackupChangeReply),
+    (status = 200, description = "the target was removed", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it stands in the configuration, or a member does not answer", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the target is defined in the configuration, or a member does not respond", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; the same order again finds out; 404 then means that it is forgotten", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
+        removal succeeded", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn delete_backup(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let options = options(call, false)?;
@@ -161,11 +166,11 @@ async fn change(
     ("name" = String, Path, description = "its name in the configuration"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 202, description = "it will be sent", body = BackupRunReply),
+    (status = 202, description = "the full backup was requested", body = BackupRunReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 408, description = "bad_request: the body came too slowly", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: nobody can archive there at present", body = Problem, content_type = "application/problem+json"),
+    (status = 408, description = "bad_request: the body arrived too slowly", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no node can currently archive to this target", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "value_too_large", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -184,7 +189,7 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
 ///
 /// The alarms of all members, each with what to do.
 #[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
-    (status = 200, description = "all alarms that stand", body = AlarmsReply),
+    (status = 200, description = "all active alarms", body = AlarmsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]

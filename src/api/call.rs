@@ -152,7 +152,7 @@ impl Call {
     pub(super) fn refuse_name(&self) -> Result<(), Invalid> {
         match self.headers().contains_key(&IDEMPOTENCY_KEY) {
             true => Err(Invalid::request(
-                "the header idempotency-key goes with writes of keys, transactions and leases; leave it out here",
+                "the header idempotency-key is supported only for writes of keys, transactions and leases; remove it",
             )),
             false => Ok(()),
         }
@@ -380,7 +380,10 @@ pub(super) fn only(reply: TxnReply) -> Result<OpReply, Failure> {
     let mut responses = reply.responses.into_iter();
     match (responses.next(), responses.next()) {
         (Some(only), None) => Ok(only),
-        _ => Err(HttpError::InternalInWrite("the transaction of one operation had not one answer".to_owned()).into()),
+        _ => Err(HttpError::InternalInWrite(
+            "a transaction with one operation did not return exactly one response".to_owned(),
+        )
+        .into()),
     }
 }
 

@@ -34,9 +34,9 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
 /// As its leader sees it, whichever node is asked; `view` is `local` where no leader answers and the node tells what it
 /// found out itself.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
-    (status = 200, description = "the members and how they stand", body = ClusterReply),
+    (status = 200, description = "the members and their status", body = ClusterReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready: the cluster is not formed yet, or the node is starting",
+    (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
@@ -52,12 +52,12 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LeaderRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "that member leads", body = LeaderReply),
+    (status = 200, description = "the member is the leader", body = LeaderReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: a learner, out of reach or too far behind, or another was elected; \
-        membership_busy: another transfer is under way", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown: the voters were told, but no leader is known yet",
+    (status = 409, description = "conflict: the member is a learner, is unreachable or lags too much, or another \
+        member was elected; membership_busy: another transfer is in progress", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown: the transfer began, but no leader is known yet",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
@@ -78,7 +78,7 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
     BodyErrorResponses,
     (status = 200, description = "the cluster is at this level", body = LevelReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: a member does not know the level, or does not answer",
+    (status = 409, description = "conflict: a member does not support the level, or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]

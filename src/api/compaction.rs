@@ -22,10 +22,10 @@ use crate::wire::{CompactReply, CompactRequest, Problem};
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = CompactRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "history begins there, or later", body = CompactReply),
+    (status = 200, description = "history is compacted at least up to this revision", body = CompactReply),
     (status = 400, description = "bad_request: also for a revision that does not exist yet",
         body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: a member runs a program that knows no compaction, or does not answer",
+    (status = 409, description = "conflict: a member does not support compaction, or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]

@@ -47,7 +47,7 @@ impl Cursor {
     }
 
     pub(super) fn decode(text: &str) -> Result<Self, Invalid> {
-        let refused = || Invalid::request("the cursor is not one this server gave; begin the listing anew without it");
+        let refused = || Invalid::request("the cursor was not issued by this server; restart the listing without it");
         if text.len() > CHARS_MAX {
             return Err(refused());
         }

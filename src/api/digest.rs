@@ -33,16 +33,18 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
     ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
-    ("skip" = Option<u64>, Query, description = "so many bytes at the beginning of each key don't count: of keys that begin otherwise elsewhere"),
-    ("limit" = Option<u64>, Query, description = "the most keys, 1 to 100,000; 10,000 by default. It may be fewer where values are long"),
+    ("skip" = Option<u64>, Query, description = "ignore this many leading bytes of each key, to compare keys under \
+        different prefixes"),
+    ("limit" = Option<u64>, Query, description = "maximum number of keys, 1 to 100,000; 10,000 by default. Fewer may \
+        be read if values are large"),
     ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
     ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
     ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
     ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("Prefer" = Option<String>, Header, description = "local: answer 503 rather than ask the leader"),
+    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "what they come to", body = DigestReply),
+    (status = 200, description = "the digest", body = DigestReply),
     (status = 400, description = "bad_request, invalid_range",
         body = Problem, content_type = "application/problem+json"),
     (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),

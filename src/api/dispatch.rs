@@ -107,7 +107,7 @@ impl Api {
         // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
         let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
-            let what = "the request met a defect; see the log of this node".to_owned();
+            let what = "the request handler panicked; see the log of this node".to_owned();
             Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
         });
         call.permit = None;

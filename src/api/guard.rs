@@ -73,18 +73,20 @@ fn check_codings(method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
         return Ok(());
     }
     if let Some(coding) = other_than(header::CONTENT_ENCODING, b"identity") {
-        let detail = format!("the content coding \"{coding}\" is not undone here; send the body as it is, without it");
+        let detail = format!(
+            "the content coding \"{coding}\" is not supported; send the body unencoded, without content-encoding"
+        );
         return Err(Invalid::request(detail).into());
     }
     let form = b"multipart/form-data";
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.as_bytes().get(..form.len()));
     if kind.is_some_and(|kind| kind.eq_ignore_ascii_case(form)) {
-        let detail = "the body is a form (multipart/form-data), which is not taken apart here; send the value itself as the \
-                      body: with curl --data-binary @FILE, or -T FILE, in place of -F";
+        let detail = "the body is a form (multipart/form-data), which is not supported; send the value itself as the \
+            body: with curl --data-binary @FILE, or -T FILE, in place of -F";
         return Err(Invalid::request(detail).into());
     }
     if headers.contains_key(header::CONTENT_RANGE) {
-        return Err(Invalid::request("a value is written whole; leave content-range out").into());
+        return Err(Invalid::request("partial writes are not supported; remove the header content-range").into());
     }
     Ok(())
 }

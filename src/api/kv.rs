@@ -52,14 +52,14 @@ const DELETE: &[&str] = &[DURABILITY];
 /// The raw value, or the record where `Accept` likes `application/json` better. The entity tag is the key's mod revision,
 /// for the record with a zero in front; `If-Match` takes both.
 #[utoipa::path(get, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` may stand as it is"),
+    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
     ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
     ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
     ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
     ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("If-None-Match" = Option<String>, Header, description = "304 if the client has what the answer would be"),
+    ("If-None-Match" = Option<String>, Header, description = "304 if the key still has this entity tag"),
     ("If-Match" = Option<String>, Header, description = "412 if the key is not at this mod revision"),
-    ("Prefer" = Option<String>, Header, description = "local: answer 503 rather than ask the leader"),
+    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200,
@@ -108,8 +108,8 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
 ///
 /// As `GET`, with the headers alone.
 #[utoipa::path(head, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` may stand as it is"),
-), responses((status = 200, description = "the key exists"), (status = 404, description = "it does not")))]
+    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
+), responses((status = 200, description = "the key exists"), (status = 404, description = "the key does not exist")))]
 #[expect(dead_code, reason = "the document needs an operation of its own; get_key does the work")]
 pub(super) fn head_key() {}
 
@@ -154,7 +154,7 @@ fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
     let lease = query.number("lease", 1..=JSON_INTEGER_MAX)?;
     match (query.duration("ttl", Duration::MAX)?, lease) {
         (Some(_), Some(_)) => Err(Invalid::request(
-            "lease and ttl exclude each other: a key has the lease that is named, or one of its own",
+            "lease and ttl are mutually exclusive; give lease for an existing lease, or ttl for a new one",
         )),
         (Some(ttl), None) => Ok(Attached::For { ttl_ms: leases::ttl_ms(ttl)? }),
         (None, lease) => Ok(Attached::To(LeaseId::new(lease.unwrap_or_default()))),
@@ -166,17 +166,18 @@ fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
 /// The body is the value, byte by byte. With `ttl` the key goes by itself unless it is put again, or its lease is kept alive, in
 /// time. Without `lease` and `ttl` it stays, whatever it was attached to before.
 #[utoipa::path(put, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` may stand as it is"),
-    ("lease" = Option<u64>, Query, description = "attach the key to this lease: they end together"),
-    ("ttl" = Option<String>, Query, description = "how long it lasts, such as 30s; 1s to 90days"),
+    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
+    ("lease" = Option<u64>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),
+    ("ttl" = Option<String>, Query, description = "time to live, such as 30s; 1s to 90days"),
     ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: answer only once an archive off-site has it"),
+        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
     ("If-Match" = Option<String>, Header,
         description = "write only if the key is at this mod revision; * if it exists"),
     ("If-None-Match" = Option<String>, Header, description = "* writes only if the key does not exist"),
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: answer 307 to the leader rather than forward; keep-level: \
-        answer 409 rather than raise the format level"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
+    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
+        forwarding; keep-level: respond with 409 instead of raising the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = RawBytes, content_type = "application/octet-stream"), responses(
     BodyErrorResponses,
@@ -186,11 +187,11 @@ fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 412, description = "precondition_failed", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it can't be off-site, or the lease is that of another key",
+    (status = 409, description = "conflict: off-site durability is unavailable, or the lease belongs to another key",
         body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: a quota is full, or no majority has room",
+    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
@@ -224,13 +225,14 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
 
 /// Delete one key
 #[utoipa::path(delete, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` may stand as it is"),
+    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
     ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: answer only once an archive off-site has it"),
+        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
     ("If-Match" = Option<String>, Header, description = "delete only if the key is at this mod revision"),
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: answer 307 to the leader rather than forward; keep-level: \
-        answer 409 rather than raise the format level"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
+    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
+        forwarding; keep-level: respond with 409 instead of raising the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "deleted", body = DeleteReply),
@@ -238,7 +240,7 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "key_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 412, description = "precondition_failed", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it can't be off-site", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: off-site durability is unavailable", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
@@ -272,17 +274,18 @@ pub(super) async fn delete_key(api: &Api, call: &mut Call) -> Result<Response, F
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
     ("end" = Option<String>, Query, description = "the exclusive upper bound"),
     ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: answer only once an archive off-site has it"),
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: answer 307 to the leader rather than forward; keep-level: \
-        answer 409 rather than raise the format level"),
+        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
+    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
+        forwarding; keep-level: respond with 409 instead of raising the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "deleted", body = DeleteReply),
     (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
     (status = 400, description = "bad_request, invalid_range",
         body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it can't be off-site", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: off-site durability is unavailable", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
@@ -352,7 +355,7 @@ fn unexpected(reply: &OpReply) -> Failure {
         OpReply::Txn { .. } => "transaction",
         OpReply::Granted { .. } | OpReply::Revoked { .. } => "lease",
     };
-    HttpError::InternalInWrite(format!("the answer was that of another operation, a {kind}")).into()
+    HttpError::InternalInWrite(format!("the response belongs to another operation: {kind}")).into()
 }
 
 #[cfg(test)]

@@ -107,7 +107,9 @@ impl Plan {
         keys_only: Option<bool>,
     ) -> Result<Self, Invalid> {
         let contradicts = |name: &str| {
-            Invalid::request(format!("{name} is not what the cursor was made with; leave it out or begin anew"))
+            Invalid::request(format!(
+                "{name} differs from the listing that the cursor belongs to; omit it or restart the listing"
+            ))
         };
         if range.is_some_and(|range| range != cursor.range) {
             return Err(contradicts("the range (prefix, start, end)"));
@@ -122,7 +124,9 @@ impl Plan {
             return Err(contradicts("revision"));
         }
         if self.count_only {
-            return Err(Invalid::request("count_only and cursor exclude each other: every page tells the whole count"));
+            return Err(Invalid::request(
+                "count_only and cursor are mutually exclusive; every page already has the total count",
+            ));
         }
         Ok(Self {
             range: cursor.range.clone(),
@@ -155,9 +159,9 @@ impl Plan {
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
     ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
     ("limit" = Option<u64>, Query,
-        description = "the most records of a page, 1 to 10,000; 1,000 by default. A large page may end earlier"),
+        description = "maximum records per page, 1 to 10,000; 1,000 by default. A page of large records may have fewer"),
     ("cursor" = Option<String>, Query,
-        description = "next_cursor of the page before; keeps range, order, keys_only and revision"),
+        description = "next_cursor of the previous page; keeps range, order, keys_only and revision"),
     ("keys_only" = Option<bool>, Query, description = "leave the values out"),
     ("count_only" = Option<bool>, Query, description = "only count"),
     ("order" = Option<String>, Query, description = "asc (default) or desc"),
@@ -165,11 +169,11 @@ impl Plan {
     ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
     ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
     ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("Prefer" = Option<String>, Header, description = "local: answer 503 rather than ask the leader"),
+    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200,
-        description = "a page, or all records one a line",
+        description = "a page, or all records, one per line",
         content((Listing = "application/json"), (Record = "application/x-ndjson"))),
     (status = 400, description = "bad_request, invalid_range",
         body = Problem, content_type = "application/problem+json"),
@@ -185,8 +189,10 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
     if streamed {
         for name in ["limit", "cursor", "count_only"] {
             if query.bytes(name).is_some() {
-                let detail =
-                    format!("the query parameter \"{name}\" is not allowed with {NDJSON_TYPE}: it streams all");
+                let detail = format!(
+                    "the query parameter \"{name}\" is not allowed with {NDJSON_TYPE}, which streams the \
+                        whole range"
+                );
                 return Err(Invalid::request(detail).into());
             }
         }

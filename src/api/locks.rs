@@ -47,7 +47,7 @@ impl From<HeldLock> for LockReply {
 
 /// Who holds a lock
 #[utoipa::path(get, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` may stand as it is"),
+    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "the holder", body = LockReply),
@@ -69,13 +69,13 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
 /// while its holder stands still and does not know; so let those who take orders from it compare the fencing token. Takes format
 /// level 4.
 #[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` may stand as it is"),
+    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
 ), request_body(content = LockRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "it is held", body = LockReply),
+    (status = 200, description = "the lock is held", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held; conflict: a member does not know leases or does not answer",
+    (status = 409, description = "lock_held; conflict: a member does not support leases or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
@@ -87,7 +87,7 @@ pub(super) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<
 
 /// Release a lock
 #[utoipa::path(delete, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` may stand as it is"),
+    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
     ("lease" = u64, Query, description = "the lease that it is held with"),
 ), responses(
     (status = 200, description = "released", body = DeleteReply),
@@ -106,14 +106,14 @@ pub(super) async fn delete_lock(api: &Api, call: &Call) -> Result<Response, Fail
 ///
 /// With `watch=true` the answer goes on, as that of `GET /v1/watch`: a message `leader` first, and whenever another one leads.
 #[utoipa::path(get, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` may stand as it is"),
-    ("watch" = Option<bool>, Query, description = "follow who leads"),
+    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
+    ("watch" = Option<bool>, Query, description = "watch for changes of the leader"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "the leader",
         content((LockReply = "application/json"), (WatchMessage = "text/event-stream"), (WatchMessage = "application/x-ndjson"))),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lock_not_held: nobody leads", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "lock_not_held: the election has no leader", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
@@ -180,13 +180,14 @@ impl ElectionWatch {
 ///
 /// Answers once this candidate leads. Otherwise as a lock.
 #[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` may stand as it is"),
+    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
 ), request_body(content = CampaignRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "it leads", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held: another one leads; conflict: a member does not know leases or does not answer",
+    (status = 409, description = "lock_held: another candidate is the leader; conflict: a member does not support \
+        leases or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
@@ -199,10 +200,10 @@ pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Res
 
 /// Resign, or give up a candidacy
 #[utoipa::path(delete, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` may stand as it is"),
+    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
     ("lease" = u64, Query, description = "the lease of the candidate"),
 ), responses(
-    (status = 200, description = "it does not lead any more", body = DeleteReply),
+    (status = 200, description = "the candidate has resigned", body = DeleteReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lock_not_held", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
@@ -241,8 +242,7 @@ async fn take(
             (leases::new_id(), Some(ttl))
         }
         _ => {
-            let detail =
-                "a lock ends with a lease: give `ttl_seconds` for one of its own, or `lease` for one that there is";
+            let detail = "a lock needs a lease: give `ttl_seconds` for a new one, or `lease` for an existing one";
             return Err(Invalid::request(detail).into());
         }
     };
@@ -251,7 +251,7 @@ async fn take(
         return Err(Invalid::request(format!("`wait_seconds` is {wait}; up to {WAIT_MAX} are allowed")).into());
     }
     // Whoever waits does no work: others must get through, also to release the lock.
-    call.pass = None;
+    call.permit = None;
     let caller = call.caller.clone();
     let claim = Claim { caller, name, value, lease, ttl, wait: Duration::from_secs(wait), closing: api.closing() };
     json(StatusCode::OK, &LockReply::from(api.service().lock(claim).await?))
@@ -260,7 +260,7 @@ async fn take(
 async fn release(api: &Api, call: &Call, folder: &str) -> Result<Response, Failure> {
     let lease = call.query(&["lease"])?.number("lease", 1..=JSON_INTEGER_MAX)?;
     let lease =
-        lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing: that of the holder"))?;
+        lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing; give the holder's lease"))?;
     let released = api.service().unlock(&call.caller, &name(call, folder)?, LeaseId::new(lease)).await?;
     let revision = released.ok_or(HttpError::LockNotHeld { by_lease: true })?.get();
     json(StatusCode::OK, &DeleteReply { deleted: 1, revision })

@@ -28,18 +28,19 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
 /// The node must run already, with an empty directory and `--join`. The leader dials it before anything is changed, and
 /// takes it in as a learner; one that shall vote does so by itself once it has caught up.
 #[utoipa::path(post, path = "/v1/cluster/members", tag = "cluster", params(
-    ("dry_run" = Option<bool>, Query, description = "only tell what would happen"),
-    ("force" = Option<bool>, Query, description = "also where too few voters would be reachable"),
+    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
+    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = AddMemberRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "with dry_run: what would happen", body = MemberChangeReply),
-    (status = 202, description = "it is a member; whether it votes already, done tells", body = MemberChangeReply),
+    (status = 202, description = "the node is a member; `done` says whether it already votes", body = MemberChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "member_not_found: nobody to replace", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the node can't be reached, is another one, or not an empty one, or its name or \
-        address is taken; membership_busy: another change is under way; would_lose_quorum", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown: it may be a member or not; the same order again finds out",
+    (status = 404, description = "member_not_found: the member to replace does not exist", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the node is unreachable, is not the expected node or is not empty, or its \
+        name or address is in use; membership_busy: another change is in progress; would_lose_quorum", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown: the node may have been added; repeat the request to learn the \
+        outcome",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
@@ -55,16 +56,16 @@ pub(super) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Resul
 /// peer address must answer there already.
 #[utoipa::path(patch, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
-    ("dry_run" = Option<bool>, Query, description = "only tell what would happen"),
-    ("force" = Option<bool>, Query, description = "also where too few voters would be reachable"),
+    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
+    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = UpdateMemberRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "it is changed; or, if done is false, will vote once it has caught up", body = MemberChangeReply),
+    (status = 200, description = "the member was changed; if done is false, it will vote once it has caught up", body = MemberChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict, membership_busy, would_lose_quorum", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; the same order again finds out",
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
@@ -78,16 +79,17 @@ pub(super) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Resu
 /// It loses its vote, hears so, and is taken out. Its id is never given again; to come back it needs an empty directory.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
-    ("dry_run" = Option<bool>, Query, description = "only tell what would happen"),
-    ("force" = Option<bool>, Query, description = "also where too few voters would be reachable"),
+    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
+    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it has no vote any more; if done is true, it is no member any more", body = MemberChangeReply),
+    (status = 200, description = "the member no longer votes; if done is true, it has been removed", body = MemberChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict, membership_busy, would_lose_quorum", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; the same order again finds out; 404 then means that it is out",
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
+        removal succeeded",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn delete_member(api: &Api, call: &mut Call) -> Result<Response, Failure> {
@@ -108,7 +110,7 @@ fn id(call: &Call) -> Result<NodeId, Invalid> {
     let id = text.parse().ok().filter(|id| *id <= JSON_INTEGER_MAX && text.bytes().all(|byte| byte.is_ascii_digit()));
     id.map(NodeId::new).ok_or_else(|| {
         Invalid::request(format!(
-            "\"{text}\" is no id of a member; it must be a whole number, as GET /v1/cluster lists them"
+            "\"{text}\" is not a member id; it must be a whole number, as GET /v1/cluster lists them"
         ))
     })
 }

@@ -79,22 +79,26 @@ impl ApiMetrics {
         let route_count = routes.len() + 1;
         let registry = registry.sub_registry_with_prefix("http");
         let requests = Family::default();
-        registry.register("requests", "requests answered, by route, method and status", requests.clone());
+        registry.register("requests", "completed requests, by route, method and status", requests.clone());
         let durations: Family<RouteLabels, Histogram> = Family::new_with_constructor(|| Histogram::new(SECONDS));
-        registry.register("request_duration_seconds", "from the head of a request to its answer", durations.clone());
+        registry.register(
+            "request_duration_seconds",
+            "time from receiving the request headers to the response",
+            durations.clone(),
+        );
         let rejected: Family<RejectedLabels, Counter> = Family::default();
         registry.register("connections_rejected", "connections closed by a limit, by reason", rejected.clone());
         let in_flight = Gauge::default();
-        registry.register("requests_in_flight", "requests that are worked on", in_flight.clone());
+        registry.register("requests_in_flight", "requests in flight", in_flight.clone());
         let connections = Gauge::default();
         registry.register("connections", "client connections that are open", connections.clone());
         let refused: Family<RejectedLabels, Counter> = Family::default();
-        registry.register("requests_refused", "requests refused for lack of room, by reason", refused.clone());
+        registry.register("requests_refused", "requests rejected because of overload, by reason", refused.clone());
         let bytes: Family<KindLabels, Gauge> = Family::default();
-        registry.register("in_flight_bytes", "bytes of requests and answers in memory, by kind", bytes.clone());
+        registry.register("in_flight_bytes", "bytes of requests and responses in memory, by kind", bytes.clone());
         let of_kind = |kind| bytes.get_or_create_owned(&KindLabels { kind });
         let write_bytes_limit = Gauge::default();
-        let help = "bytes of writes that are taken at a time, as learnt from how long they take";
+        let help = "adaptive limit on the bytes of in-flight writes";
         registry.register("write_bytes_limit", help, write_bytes_limit.clone());
         let watches = Gauge::default();
         registry.register("watches", "watches that are open", watches.clone());

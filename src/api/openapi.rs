@@ -23,9 +23,9 @@ use crate::wire;
 #[openapi(
     info(
         title = "Quorate",
-        description = "A strongly consistent key-value store. Every answer to a request that could be read carries \
-                       `Quorate-Revision`; bounded and stale reads also `Quorate-Staleness-Ms`. Byte strings in JSON \
-                       stand under their name where they are UTF-8, and in base64 under `<name>_base64` otherwise.",
+        description = "A strongly consistent key-value store. Every response to a parsable request carries \
+            `Quorate-Revision`; bounded and stale reads also carry `Quorate-Staleness-Ms`. In JSON, a byte string is \
+            a plain string if it is UTF-8, and base64 in `<name>_base64` otherwise.",
     ),
     paths(
         kv::get_key,
@@ -107,8 +107,8 @@ use crate::wire;
     )),
     tags(
         (name = "keys", description = "keys, values and transactions"),
-        (name = "leases", description = "keys that end together, and locks"),
-        (name = "cluster", description = "the node and its group"),
+        (name = "leases", description = "leases, locks and elections"),
+        (name = "cluster", description = "the node and its cluster"),
         (name = "users", description = "users, their roles and tokens"),
         (name = "operations", description = "health, metrics and snapshots"),
     )

@@ -58,7 +58,7 @@ pub(super) fn key_in(raw: &str) -> Result<Key, Invalid> {
         Ok(Cow::Owned(bytes)) => Bytes::from(bytes),
         Err(BadEscape(at)) => {
             let detail =
-                format!("the key is badly percent-encoded at byte {at}: % needs two hexadecimal digits behind it");
+                format!("the key is badly percent-encoded at byte {at}: % needs two hexadecimal digits after it");
             return Err(Invalid::key(detail));
         }
     };

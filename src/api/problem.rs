@@ -53,22 +53,24 @@ impl From<OverloadReason> for Failure {
 /// What the edge itself refuses or fails at.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpError {
-    #[error("there is no endpoint at this path; GET /openapi.json lists all")]
+    #[error("there is no endpoint at this path; GET /openapi.json lists all endpoints")]
     UnknownEndpoint,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
     MethodNotAllowed { method: Method, allowed: &'static str },
     #[error("the request has too many headers or too long ones; {headers} headers and {bytes} bytes are allowed")]
     HeadersTooLarge { headers: usize, bytes: usize },
     #[error(
-        "requests of web pages are not served (origin {origin}); use a client of your own, or a proxy that removes Origin"
+        "requests from web pages are not allowed (origin {origin}); use a client other than a browser, or a proxy \
+            that removes Origin"
     )]
     FromBrowser { origin: String },
-    #[error("this port takes encrypted connections only: ask https:// instead of http://")]
+    #[error("this port requires TLS: use https:// instead of http://")]
     NotEncrypted,
-    #[error("a development cluster does not answer to the name {host}; use 127.0.0.1 or localhost")]
+    #[error("a development cluster does not accept the host name {host}; use 127.0.0.1 or localhost")]
     ForeignHost { host: String },
     #[error(
-        "this is no HTTP/1.1 request: its first line or a header is malformed; encode bytes other than plain ASCII as %XX"
+        "this is not an HTTP/1.1 request: its first line or a header is malformed; encode bytes other than plain \
+            ASCII as %XX"
     )]
     NotHttp,
     #[error("the path and query have more than {bytes} bytes, the most that is allowed")]
@@ -77,7 +79,7 @@ pub(crate) enum HttpError {
     KeyNotFound,
     #[error("the lock is not held{}", if *.by_lease { " with this lease" } else { "" })]
     LockNotHeld { by_lease: bool },
-    #[error("no request with this idempotency key was done, or it is longer than ten minutes ago")]
+    #[error("no request with this idempotency key was applied in the last ten minutes")]
     OutcomeNotFound,
     #[error("the precondition does not hold: the key {}{}", match .current {
         Some(current) => format!("is at mod revision {current}"),
@@ -88,11 +90,11 @@ pub(crate) enum HttpError {
     BodyTooLarge { limit: usize },
     #[error("the body did not arrive within {} s; nothing was changed", .limit.as_secs_f32())]
     BodyTooSlow { limit: Duration },
-    #[error("the body broke off; nothing was changed")]
+    #[error("the request body was interrupted; nothing was changed")]
     BodyBroken,
     #[error("this node failed: {0}")]
     Internal(String),
-    #[error("this node failed while it worked on the write; it may have been done or not: {0}")]
+    #[error("this node failed while processing the write; it may or may not have been applied: {0}")]
     InternalInWrite(String),
 }
 
@@ -102,7 +104,7 @@ pub(super) struct BodyErrorResponses;
 impl IntoResponses for BodyErrorResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
         let told = [
-            ("408", "bad_request: the body came too slowly"),
+            ("408", "bad_request: the body arrived too slowly"),
             ("413", "value_too_large"),
             ("429", "too_many_requests"),
             ("503", "no_leader, no_quorum, not_ready"),

@@ -33,7 +33,7 @@ impl<'a> Query<'a> {
             let decoded = |part: &'a str| {
                 decode(part.as_bytes(), true).map_err(|_| {
                     Invalid::request(format!(
-                        "the query parameter \"{}\" is badly percent-encoded: % needs two hexadecimal digits behind it",
+                        "the query parameter \"{}\" is badly percent-encoded: % needs two hexadecimal digits after it",
                         shown(name.as_bytes())
                     ))
                 })

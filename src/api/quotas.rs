@@ -29,7 +29,7 @@ const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 #[utoipa::path(get, path = "/v1/quotas", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "the whole store, and what is declared", body = QuotasReply),
+    (status = 200, description = "the usage of the whole store, and all quotas", body = QuotasReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready: also where counting takes longer than the deadline",
         body = Problem, content_type = "application/problem+json"),
@@ -46,14 +46,15 @@ pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Fail
 ///
 /// As for a prefix.
 #[utoipa::path(put, path = "/v1/quotas", tag = "keys", params(
-    ("force" = Option<bool>, Query, description = "also if more is stored"),
+    ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "it holds", body = QuotaInfo),
-    (status = 202, description = "it is declared, and holds once all is counted", body = QuotaInfo),
+    (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: more is stored, or a member does not know quotas or does not answer",
+    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
+        respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -65,7 +66,7 @@ pub(super) async fn put_total_quota(api: &Api, call: &mut Call, body: Body) -> R
 #[utoipa::path(delete, path = "/v1/quotas", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it is gone; this is how it stood", body = QuotaInfo),
+    (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
@@ -78,10 +79,10 @@ pub(super) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Res
 
 /// How a quota stands
 #[utoipa::path(get, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "what the keys begin with, percent-encoded; / may stand as it is"),
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "what it allows, and what is used", body = QuotaInfo),
+    (status = 200, description = "the limit and the usage", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
@@ -101,15 +102,16 @@ pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failur
 /// deadline is taken back, unless it is forced. If the cluster is below format level 3, it is raised: from then on no member can go
 /// back to a program that does not know it.
 #[utoipa::path(put, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "what the keys begin with, percent-encoded; / may stand as it is"),
-    ("force" = Option<bool>, Query, description = "also if more is stored"),
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
+    ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "it holds", body = QuotaInfo),
-    (status = 202, description = "it is declared, and holds once all is counted", body = QuotaInfo),
+    (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: more is stored, or a member does not know quotas or does not answer",
+    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
+        respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -120,10 +122,10 @@ pub(super) async fn put_quota(api: &Api, call: &mut Call, body: Body) -> Result<
 
 /// Remove a quota
 #[utoipa::path(delete, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "what the keys begin with, percent-encoded; / may stand as it is"),
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it is gone; this is how it stood", body = QuotaInfo),
+    (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",

@@ -72,7 +72,7 @@ fn name(call: &Call) -> &str {
 ///
 /// How far each has come. How far its source is ahead, and what hinders it, only the leader knows.
 #[utoipa::path(get, path = "/v1/syncs", tag = "operations", responses(
-    (status = 200, description = "by name, as it stands here", body = SyncsReply),
+    (status = 200, description = "all syncs by name, from this node's state", body = SyncsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -86,7 +86,7 @@ pub(super) fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
 #[utoipa::path(get, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
 ), responses(
-    (status = 200, description = "as it stands here", body = SyncInfo),
+    (status = 200, description = "the current state on this node", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -104,18 +104,20 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
 /// least once and in order by key. With `overwrite` a sync of this name can also be declared anew, if it writes the same keys. Takes
 /// format level 6, or 7 for a sink; a cluster below it is raised to it.
 #[utoipa::path(put, path = "/v1/syncs/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "what to call it: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
-    ("overwrite" = Option<bool>, Query, description = "also if there are keys already: what the source has not goes"),
+    ("name" = String, Path, description = "the name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
+    ("overwrite" = Option<bool>, Query, description = "proceed even if keys exist; keys that the source lacks are \
+        deleted"),
     ("dry_run" = Option<bool>, Query, description = "only check that this node has the files, and can read and watch the source"),
-    ("paused" = Option<bool>, Query, description = "only keep others from writing, until it is resumed"),
+    ("paused" = Option<bool>, Query, description = "create the sync paused: it only blocks other writers until it is \
+        resumed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SyncDeclaration), responses(
     BodyErrorResponses,
     (status = 200, description = "the dry run passed; nothing was changed", body = SyncDeclaration),
-    (status = 201, description = "it is declared, and begins", body = SyncInfo),
+    (status = 201, description = "the sync was created", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or a prefix is taken, there are keys, or a member does not know syncs or does not \
-        answer", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or a prefix is in use, keys exist, or a member does not support \
+        syncs or does not respond", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
@@ -147,7 +149,7 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     ("if_paused" = Option<bool>, Query, description = "only if the sync is paused; this is how a switchover is rolled back"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "how it stood", body = SyncInfo),
+    (status = 200, description = "the last status of the sync", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: it is not paused", body = Problem, content_type = "application/problem+json"),
@@ -180,8 +182,8 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
     ("force" = Option<bool>, Query, description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it is so; how the sync stands, or stood when it was promoted", body = SyncInfo),
-    (status = 202, description = "the switch is under way; it is done once there is no such sync here", body = SyncInfo),
+    (status = 200, description = "the status of the sync; after promote, its last status", body = SyncInfo),
+    (status = 202, description = "the switchover is in progress; it is complete once the sync no longer exists here", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the checks before a switchover failed",
@@ -201,7 +203,7 @@ pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failu
         "switch" => SyncAction::Switch { force },
         "promote" => SyncAction::Promote,
         other => {
-            let detail = format!("'{other}' is no order for a sync; pause, resume, verify, switch and promote are");
+            let detail = format!("'{other}' is not a sync action; use pause, resume, verify, switch or promote");
             return Err(Invalid::request(detail).into());
         }
     };

@@ -36,26 +36,28 @@ const RANGE_ANSWER_BYTES: usize = 2 * 1024 * 1024;
 /// that does not know it.
 #[utoipa::path(post, path = "/v1/txn", tag = "keys", params(
     ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: answer only once an archive off-site has it"),
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: answer 307 to the leader rather than forward; keep-level: \
-        answer 409 rather than raise the format level"),
+        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
+    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
+        forwarding; keep-level: respond with 409 instead of raising the format level"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = TxnRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "done; `succeeded` tells which branch", body = TxnReply),
+    (status = 200, description = "applied; `succeeded` says which branch ran", body = TxnReply),
     (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
     (status = 400, description = "bad_request, invalid_key, invalid_range",
         body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "key_not_found: a put was to keep what is not there",
+    (status = 404, description = "key_not_found: keep_value or keep_lease on a key that does not exist",
         body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it can't be off-site, or takes a format level that a member does not know",
+    (status = 409, description = "conflict: off-site durability is unavailable, or a member does not support the \
+        required format level",
         body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted: a get asks for what was given up",
+    (status = 410, description = "revision_compacted: a get reads a compacted revision",
         body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: a quota is full, or no majority has room",
+    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {

@@ -41,7 +41,7 @@ fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) 
 
 /// Whether users are asked for, and who asks
 #[utoipa::path(get, path = "/v1/auth", tag = "users", responses(
-    (status = 200, description = "as it stands here", body = AuthReply),
+    (status = 200, description = "the current state on this node", body = AuthReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -57,9 +57,10 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
 /// of two who try at the same time one is refused. Takes format level 5; a cluster below it is raised to it.
 #[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
     BodyErrorResponses,
-    (status = 201, description = "it is so; the token is shown this once", body = NewTokenReply),
+    (status = 201, description = "authentication is enabled; the token is shown only this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it is so already, or a member does not know users or does not answer",
+    (status = 409, description = "conflict: authentication is already enabled, or a member does not support it or \
+        does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -73,7 +74,7 @@ pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Re
 ///
 /// Users, roles and tokens stay, and count again once users are asked for.
 #[utoipa::path(post, path = "/v1/auth/disable", tag = "users", responses(
-    (status = 200, description = "it is so", body = AuthReply),
+    (status = 200, description = "authentication is disabled", body = AuthReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
@@ -91,9 +92,9 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
     BodyErrorResponses,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 401, description = "unauthenticated: there is no such user, or the password is another one",
+    (status = 401, description = "unauthenticated: unknown user or wrong password",
         body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: users are not asked for",
+    (status = 409, description = "conflict: authentication is disabled",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -124,7 +125,7 @@ pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failu
 #[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "who"),
 ), responses(
-    (status = 200, description = "as it stands here", body = UserInfo),
+    (status = 200, description = "the current state on this node", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -137,10 +138,10 @@ pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure
 
 /// Make or change a user
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "who: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
+    ("name" = String, Path, description = "the user name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetUserRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "as it stands now", body = UserInfo),
+    (status = 200, description = "the state after the change", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found: a role", body = Problem, content_type = "application/problem+json"),
@@ -159,7 +160,7 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
 #[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "who"),
 ), responses(
-    (status = 200, description = "gone; this is how it stood", body = UserInfo),
+    (status = 200, description = "deleted; its last state", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -193,7 +194,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 #[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "which"),
 ), responses(
-    (status = 200, description = "as it stands here", body = RoleInfo),
+    (status = 200, description = "the current state on this node", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -208,10 +209,10 @@ pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure
 ///
 /// It counts at once for all who have it, also for watches that are open.
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "which: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
+    ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetRoleRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "as it stands now", body = RoleInfo),
+    (status = 200, description = "the state after the change", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict", body = Problem, content_type = "application/problem+json"),
@@ -231,7 +232,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 #[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "which"),
 ), responses(
-    (status = 200, description = "gone; this is how it stood", body = RoleInfo),
+    (status = 200, description = "deleted; its last state", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -283,9 +284,9 @@ pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Res
 ///
 /// Your own; an administrator takes back any.
 #[utoipa::path(delete, path = "/v1/auth/tokens/{id}", tag = "users", params(
-    ("id" = String, Path, description = "its id, which stands in the token as well"),
+    ("id" = String, Path, description = "the token id, which is also part of the token"),
 ), responses(
-    (status = 200, description = "it is good no more", body = TokenInfo),
+    (status = 200, description = "the token was revoked", body = TokenInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: no administrator would be left who can sign in",

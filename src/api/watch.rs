@@ -54,16 +54,17 @@ const RECONNECT_MS: u64 = 1_000;
 /// messages as lines. Begins with what comes from now on, or at `from_revision`, as far back as history goes; any node goes on where
 /// another has ended. Signs of life tell up to which revision everything was told.
 #[utoipa::path(get, path = "/v1/watch", tag = "keys", params(
-    ("key" = Option<String>, Query, description = "one key; without it and the following every key"),
+    ("key" = Option<String>, Query, description = "one key; without key, prefix, start and end, every key"),
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
     ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
-    ("from_revision" = Option<u64>, Query, description = "the first revision that is told"),
+    ("from_revision" = Option<u64>, Query, description = "the first revision to deliver"),
     ("prev" = Option<bool>, Query, description = "add the previous record to each event, or `prev_missing`"),
     ("type" = Option<String>, Query, description = "put or delete: only these"),
-    ("progress" = Option<String>, Query, description = "how often a sign of life comes; 100ms to 1m, 10s by default"),
-    ("Last-Event-ID" = Option<u64>, Header, description = "go on behind this revision; sent by `EventSource`"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait for the beginning; at most 60s"),
+    ("progress" = Option<String>, Query, description = "interval of progress notifications; 100ms to 1m, 10s by \
+        default"),
+    ("Last-Event-ID" = Option<u64>, Header, description = "resume after this revision; sent by `EventSource`"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait for the watch to start; at most 60s"),
 ), responses(
     (status = 200, description = "messages, until the client or the node ends it",
         content((WatchMessage = "text/event-stream"), (WatchMessage = "application/x-ndjson"))),
@@ -94,7 +95,7 @@ pub(super) fn response(form: Form, told: impl MessageSource) -> Response {
             Ok((piece, is_last)) => (Ok(piece), (!is_last).then_some(told)),
             // Breaks the connection off, which tells that there would be more.
             Err(why) => {
-                tracing::debug!(why, "a watch is broken off");
+                tracing::debug!(why, "watch aborted");
                 (Err(std::io::Error::other(why)), None)
             }
         })

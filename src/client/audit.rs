@@ -26,7 +26,7 @@ impl Client {
         Ok(stream::try_unfold(answer, move |mut answer| async move {
             match tokio::time::timeout(CHUNK_TIMEOUT, answer.chunk()).await {
                 Ok(Ok(chunk)) => Ok(chunk.map(|chunk| (chunk, answer))),
-                Ok(Err(error)) => Err(broken(format!("broke off: {error}"))),
+                Ok(Err(error)) => Err(broken(format!("download was interrupted: {error}"))),
                 Err(_) => Err(broken("stood still".to_owned())),
             }
         }))

@@ -147,7 +147,7 @@ impl fmt::Display for Miss {
             Self::Unsent(why) | Self::Lost(why) => f.write_str(why),
             Self::Problem(problem, ..) => f.write_str(&problem.detail),
             Self::Foreign(status, excerpt) => {
-                write!(f, "the answer is none of this store: status {}, '{excerpt}'", status.as_u16())
+                write!(f, "the response is not from Quorate: status {}, '{excerpt}'", status.as_u16())
             }
         }
     }
@@ -345,7 +345,7 @@ impl Client {
         }
         let body = match tokio::time::timeout_at(give_up, whole_body(response)).await {
             Ok(body) => body?,
-            Err(_) => return Err(Miss::Lost("the answer did not end in time".to_owned())),
+            Err(_) => return Err(Miss::Lost("the response was not complete within the timeout".to_owned())),
         };
         // A node says at which revision it answers; a success without it comes from something else that listens there.
         if status.is_success() && headers.contains_key(REVISION_HEADER) {
@@ -409,11 +409,11 @@ async fn whole_body(mut response: reqwest::Response) -> Result<Bytes, Miss> {
     loop {
         match response.chunk().await {
             Ok(Some(chunk)) if body.len() + chunk.len() > ANSWER_BYTES_MAX => {
-                return Err(Miss::Lost(format!("the answer has more than {ANSWER_BYTES_MAX} bytes")));
+                return Err(Miss::Lost(format!("the response has more than {ANSWER_BYTES_MAX} bytes")));
             }
             Ok(Some(chunk)) => body.extend_from_slice(&chunk),
             Ok(None) => return Ok(body.freeze()),
-            Err(error) => return Err(Miss::Lost(format!("the answer broke off: {}", root_cause(&error)))),
+            Err(error) => return Err(Miss::Lost(format!("the response was interrupted: {}", root_cause(&error)))),
         }
     }
 }
@@ -466,9 +466,8 @@ impl Reply {
 
     /// The body as JSON. A body that can't be read says nothing about whether a write was applied: it was.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<Answer<T>, Error> {
-        let value = serde_json::from_slice(&self.body).map_err(|error| {
-            Error::Integrity(format!("the cluster answered, but not in a form known here: {error}"))
-        })?;
+        let value = serde_json::from_slice(&self.body)
+            .map_err(|error| Error::Integrity(format!("the cluster's response can't be parsed: {error}")))?;
         Ok(self.answer(value))
     }
 }

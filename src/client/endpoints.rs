@@ -65,7 +65,7 @@ impl Endpoints {
 fn check(text: &str) -> Result<String, Error> {
     let shown = redact_url(text);
     let usage = |why: &str| Error::Usage(format!("the endpoint '{shown}' {why}; it must be like http://10.0.0.1:7480"));
-    let url = url::Url::parse(text.trim()).map_err(|error| usage(&format!("is no URL ({error})")))?;
+    let url = url::Url::parse(text.trim()).map_err(|error| usage(&format!("is not a URL ({error})")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(&format!("has the unknown scheme '{}'", url.scheme())));
     }

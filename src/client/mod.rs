@@ -181,7 +181,9 @@ impl Builder {
     pub fn build(self) -> Result<Client, Error> {
         let endpoints = Endpoints::new(self.endpoints)?;
         let authorization = self.token.map(|token| HeaderValue::try_from(format!("Bearer {token}")));
-        let authorization = authorization.transpose().map_err(|_| Error::Usage("the token is none".to_owned()))?;
+        let authorization = authorization
+            .transpose()
+            .map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
         let mut headers = HeaderMap::new();
         if let Some(mut value) = authorization {
             value.set_sensitive(true);

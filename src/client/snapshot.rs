@@ -71,15 +71,17 @@ impl SnapshotDownload {
                 let found: [u8; 32] = self.hash.clone().finalize().into();
                 if found != self.sha256 {
                     return Err(Error::Integrity(format!(
-                        "the snapshot arrived damaged: its SHA-256 is {}, the node announced {}",
+                        "the downloaded snapshot is corrupt: its SHA-256 is {}, the node announced {}",
                         Hex(&found),
                         Hex(&self.sha256)
                     )));
                 }
                 Ok(None)
             }
-            Ok(Err(error)) => Err(broken(format!("the download broke off after {} bytes: {error}", self.received))),
-            Err(_) => Err(broken(format!("the download stood still after {} bytes", self.received))),
+            Ok(Err(error)) => {
+                Err(broken(format!("the download was interrupted after {} bytes: {error}", self.received)))
+            }
+            Err(_) => Err(broken(format!("the download stalled after {} bytes", self.received))),
         }
     }
 }

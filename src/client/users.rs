@@ -42,7 +42,7 @@ impl Client {
         let call = order(Method::POST, format!("{AUTH}/enable"), &request)?;
         let Some(token) = &request.token else { return self.call(call).await?.json() };
         let shown = HeaderValue::try_from(format!("Bearer {token}"));
-        let shown = shown.map_err(|_| Error::Usage("the token is none".to_owned()))?;
+        let shown = shown.map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
         let call = Call { effect: Effect::Once, ..call };
         // Once it is so, whoever repeats it must be known.
         let as_administrator = call.clone().header(header::AUTHORIZATION, shown);

@@ -60,7 +60,7 @@ pub(super) async fn run<H, F>(
     let service = Arc::new(Shared::new(handler, tls, slots, config, shutdown.clone()));
     // Outlives `shutdown`: connections that drain are still looked after.
     let ended = CancellationToken::new();
-    #[expect(clippy::disallowed_methods, reason = "awaited below, behind the connections it looks after")]
+    #[expect(clippy::disallowed_methods, reason = "awaited below, after the connections that it monitors")]
     let sweeping = tokio::spawn({
         let (sweeper, ended, dropped) = (Arc::clone(&sweeper), ended.clone(), metrics.stalled.clone());
         async move { sweeper.run(ended, is_memory_short, dropped).await }
@@ -98,7 +98,7 @@ pub(super) async fn run<H, F>(
     drop(listener);
     connections.close();
     if tokio::time::timeout(config.drain_timeout, connections.wait()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "client connections are cut off after the drain timeout");
+        tracing::warn!(connections = connections.len(), "drain timeout passed; closing client connections");
     }
     ended.cancel();
     connections.wait().await;
@@ -203,7 +203,7 @@ where
         // What the client did wrong is told by hyper's own answer; what the network did is nobody's fault.
         result = serving => {
             if let Err(error) = result {
-                tracing::debug!(%error, "a client connection broke");
+                tracing::debug!(%error, "client connection failed");
             }
             CloseReason::Closed
         }

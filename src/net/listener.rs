@@ -39,10 +39,12 @@ pub(crate) async fn accept(listener: &TcpListener, shutdown: &CancellationToken)
         match shutdown.run_until_cancelled(listener.accept()).await? {
             Ok(accepted) => return Some(accepted),
             // The one connection is gone, the listener is well.
-            Err(error) if of_one_connection(error.kind()) => tracing::debug!(%error, "a connection was given up"),
+            Err(error) if of_one_connection(error.kind()) => {
+                tracing::debug!(%error, "connection aborted before it was accepted")
+            }
             Err(error) => {
                 let port = listener.local_addr().map_or(0, |address| address.port());
-                tracing::warn!(%error, port, "can't take a connection");
+                tracing::warn!(%error, port, "can't accept a connection");
                 shutdown.run_until_cancelled(sleep(ACCEPT_PAUSE)).await?;
             }
         }

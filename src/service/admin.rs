@@ -8,7 +8,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::{Caller, Permit, Request, Service, ServiceError};
-use crate::audit::{AuditLog, ConnectionSlot};
+use crate::audit::{AuditLog, Place};
 use crate::clock::{self, Instant};
 use crate::node::{
     BackupChange, BackupChangeOptions, BackupChanged, BackupError, Change, ChangeOptions, Changed, Moved, Node,
@@ -31,7 +31,7 @@ pub(crate) struct AuditReader {
     node: Node,
     caller: Caller,
     log: AuditLog,
-    next: ConnectionSlot,
+    next: Place,
     _pass: Permit,
 }
 

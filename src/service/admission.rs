@@ -68,14 +68,14 @@ impl fmt::Display for OverloadReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Connections => "there are too many connections",
-            Self::Requests => "too many requests are worked on",
-            Self::BodyBytes => "the bodies of requests take too much memory",
-            Self::AnswerBytes => "answers that are not taken yet take too much memory",
-            Self::Streams => "too many answers are streamed",
-            Self::WriteTime => "more is being written than ends in good time",
-            Self::Watches => "too many watch, or wait for a lock",
-            Self::SignIns => "too many passwords are tried, or were wrong for this user or from this address",
-            Self::Rate => "this client asks more often than each may (--client-rate-max)",
+            Self::Requests => "too many requests are in flight",
+            Self::BodyBytes => "request bodies use too much memory",
+            Self::AnswerBytes => "unsent responses use too much memory",
+            Self::Streams => "too many responses are being streamed",
+            Self::WriteTime => "too many writes are in flight to meet the write latency target",
+            Self::Watches => "too many watches are open, or too many clients wait for a lock",
+            Self::SignIns => "too many sign-ins are in progress, or too many have failed for this user or address",
+            Self::Rate => "this client exceeded its rate limit (--client-rate-max)",
         })
     }
 }

@@ -134,12 +134,12 @@ impl Key {
         let optional = |name: &str| match &jwk[name] {
             Value::Null => Ok(None),
             Value::String(text) => Ok(Some(text.as_str())),
-            _ => Err(format!("\"{name}\" is no text")),
+            _ => Err(format!("\"{name}\" is not a string")),
         };
         let needed = |name: &str| optional(name)?.ok_or_else(|| format!("\"{name}\" is missing"));
         let number = |name: &str, least: usize, most: usize| {
             let text = needed(name)?;
-            let bytes = BASE64.decode(text).map_err(|_| format!("\"{name}\" is no base64url without padding"))?.len();
+            let bytes = BASE64.decode(text).map_err(|_| format!("\"{name}\" is not base64url without padding"))?.len();
             let allowed = if least == most { least.to_string() } else { format!("{least} to {most}") };
             (least..=most)
                 .contains(&bytes)
@@ -184,12 +184,12 @@ impl Loaded {
         let wrong = |why: &dyn std::fmt::Display| InvalidValue::new(format!("{}: {why}", path.display()));
         let bytes = std::fs::metadata(path).map_err(|error| wrong(&error))?.len();
         if bytes > FILE_BYTES_MAX {
-            return Err(wrong(&format!("it has {bytes} bytes, a file of keys at most {FILE_BYTES_MAX}")));
+            return Err(wrong(&format!("it has {bytes} bytes; a key file may have at most {FILE_BYTES_MAX}")));
         }
         let bytes = std::fs::read(path).map_err(|error| wrong(&error))?;
         let text = text::read(&bytes).map_err(|error| wrong(&error))?.into_owned();
         let set: KeySet = serde_json::from_str(&text).map_err(|error| {
-            wrong(&format!("it is no set of keys (JWKS), which begins with {{\"keys\": [: {error}"))
+            wrong(&format!("it is not a JSON Web Key Set (JWKS), which begins with {{\"keys\": [: {error}"))
         })?;
         let (mut keys, mut faults) = (Vec::new(), Vec::new());
         for (at, jwk) in set.keys.iter().enumerate() {
@@ -257,17 +257,17 @@ impl JwtKeys {
                 Ok(new) if new.text != self.0.loaded.load().text => {
                     // A malformed key must not keep one in force that was taken out beside it.
                     for error in &new.faults {
-                        tracing::warn!(%error, "a key for web tokens is left out, and the node would not start with it");
+                        tracing::warn!(%error, "ignoring an invalid JWT key; the node would not start with it");
                     }
                     // Also none: that is how all are taken back.
-                    tracing::info!(keys = new.keys.len(), "new keys for web tokens are in force");
+                    tracing::info!(keys = new.keys.len(), "reloaded the JWT keys");
                     self.0.loaded.store(Arc::new(new));
                     told = false;
                 }
                 Ok(_) => told = false,
                 Err(_) if told => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the keys for web tokens can't be used any more; those before stay in force");
+                    tracing::warn!(%error, "can't reload the JWT keys; keeping the previous keys");
                     told = true;
                 }
             }
@@ -367,9 +367,9 @@ mod tests {
         let (issuer, bytes) = (Issuer::new(), |count: usize| BASE64.encode(vec![0xFF_u8; count]));
         for (changes, expected) in [
             (json!({"kty": null}), Err(r#""kty" is missing"#)),
-            (json!({"crv": 256}), Err(r#""crv" is no text"#)),
+            (json!({"crv": 256}), Err(r#""crv" is not a string"#)),
             (json!({"y": null}), Err(r#""y" is missing"#)),
-            (json!({"x": "a+b="}), Err(r#""x" is no base64url"#)),
+            (json!({"x": "a+b="}), Err(r#""x" is not base64url"#)),
             (json!({"crv": "P-384"}), Err(r#""x" has 32 bytes, not 48"#)),
             (json!({"alg": "RS256"}), Err(r#""alg" is for another kind"#)),
             (json!({"kty": "RSA", "n": bytes(128), "e": "AQAB"}), Err(r#""n" has 128 bytes, not 256 to 1024"#)),
@@ -413,8 +413,8 @@ mod tests {
     #[test]
     fn a_file_without_a_key_to_check_with_is_refused() {
         for (text, says) in [
-            ("{", "no set of keys"),
-            ("[]", "no set of keys"),
+            ("{", "not a JSON Web Key Set"),
+            ("[]", "not a JSON Web Key Set"),
             (r#"{"keys":[]}"#, "no public key"),
             (r#"{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}"#, "no public key"),
         ] {

@@ -57,12 +57,12 @@ pub(crate) struct HeldLock {
 /// Why a lock is not held.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LockError {
-    #[error("somebody else holds the lock, and did not release it within {}", humantime::format_duration(*.0))]
+    #[error("another client holds the lock, and did not release it within {}", humantime::format_duration(*.0))]
     Taken(Duration),
     #[error("the name is too long for a lock: {0}")]
     Name(String),
     /// Holds only the prefix of the lock if the caller may not read the key.
-    #[error("a key that begins with '{key}' is under the name of this lock and is no claim to it; choose another name")]
+    #[error("a key that begins with '{key}' is under the name of this lock but is not a lock key; choose another name")]
     Mixed { key: Key },
     #[error(transparent)]
     Service(#[from] ServiceError),
@@ -264,5 +264,5 @@ fn own(mut reply: TxnReply, lease: LeaseId) -> Result<HeldLock, LockError> {
 }
 
 fn unexpected() -> LockError {
-    ServiceError::Internal("a transaction was answered as another one".to_owned()).into()
+    ServiceError::Internal("the response belongs to another transaction".to_owned()).into()
 }

@@ -56,7 +56,7 @@ use crate::state::{Denial, Keys, Level, RequestId, Right, TxnReply};
 pub(crate) enum ServiceError {
     #[error("{0}; nothing was changed, try again later")]
     Busy(OverloadReason),
-    #[error("the answer was not complete within the deadline")]
+    #[error("the response was not complete within the deadline")]
     DeadlinePassed,
     #[error("this node failed: {0}")]
     Internal(String),

@@ -95,10 +95,10 @@ impl Service {
         let invalid = |why: String| Err(Denial::Invalid(why).into());
         let change = match action {
             SyncAction::Verify if sends_changes_only(&before.mirror) => {
-                return invalid(format!("{name} tells only changes, and not what is there"));
+                return invalid(format!("{name} sends only changes, not existing keys"));
             }
             SyncAction::Switch { .. } if before.mirror.is_feed() => {
-                return invalid(format!("{name} has no source that it could switch with"));
+                return invalid(format!("{name} has no source to switch over with"));
             }
             SyncAction::Pause => MirrorChange::Pause { name: name.to_owned(), is_paused: true },
             SyncAction::Resume => MirrorChange::Pause { name: name.to_owned(), is_paused: false },

@@ -165,7 +165,8 @@ impl Service {
         let password = match password {
             Some(text) if text.chars().count() < PASSWORD_CHARS_MIN || text.len() > PASSWORD_BYTES_MAX => {
                 return Err(invalid(format!(
-                    "a password has {PASSWORD_CHARS_MIN} characters at least, and {PASSWORD_BYTES_MAX} bytes at most"
+                    "a password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} \
+                        bytes"
                 )));
             }
             Some(text) => Some(self.hash_password(text).await?),

@@ -91,8 +91,10 @@ impl Service {
         self.node.confirm_permissions(request.deadline).await?;
         self.check(&request.caller, rights, (&selector).into())?;
         let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
-        let follower =
-            self.node.follow(Wanted { selector, after_revision, previous, deletes }).map_err(ServiceError::Read)?;
+        let follower = self
+            .node
+            .follow(Wanted { selector, behind: after_revision, previous, deletes })
+            .map_err(ServiceError::Read)?;
         Ok(Watcher {
             node: self.node.clone(),
             follower,

@@ -164,7 +164,7 @@ impl UpdateMemberRequest {
     pub fn into_change(self, id: NodeId) -> Result<node::Change, Invalid> {
         if self == Self::default() {
             return Err(Invalid::request(
-                "the body asks for nothing; it must have role, zone, priority, name, peer_addr or client_url",
+                "the body changes nothing; it must have role, zone, priority, name, peer_addr or client_url",
             ));
         }
         Ok(node::Change::Update(
@@ -195,9 +195,9 @@ fn zone(text: String) -> Result<String, Invalid> {
 
 fn peer_addr(text: String) -> Result<String, Invalid> {
     match text.parse::<HostPort>() {
-        Ok(address) if address.is_unspecified() => Err(Invalid::request(format!(
-            "peer_addr: {address} is no address the other members could call; name the host"
-        ))),
+        Ok(address) if address.is_unspecified() => {
+            Err(Invalid::request(format!("peer_addr: the other members can't connect to {address}; name the host")))
+        }
         Ok(_) => Ok(text),
         Err(error) => Err(Invalid::request(format!("peer_addr: {error}"))),
     }
@@ -236,7 +236,7 @@ mod tests {
         for (body, expected) in [
             (r#"{"name":"n 4","peer_addr":"h4:7481"}"#, "name is \"n 4\"; a name has 1 to 64 characters"),
             (r#"{"name":"n4","peer_addr":"h4"}"#, "peer_addr: 'h4' is no address"),
-            (r#"{"name":"n4","peer_addr":"0.0.0.0:1"}"#, "peer_addr: 0.0.0.0:1 is no address the other members"),
+            (r#"{"name":"n4","peer_addr":"0.0.0.0:1"}"#, "peer_addr: the other members can't connect to 0.0.0.0:1"),
             (r#"{"name":"n4","peer_addr":"h4:7481","client_url":"h4:7480"}"#, "client_url: "),
             (r#"{"name":"n4","peer_addr":"h4:7481","zone":"dc 1"}"#, "zone is \"dc 1\""),
             (r#"{"name":"n4","peer_addr":"h4:7481","role":"learner","replaces":2}"#, "replaces is only for a voter"),
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn a_change_of_nothing_is_refused() {
         let id = NodeId::new(2);
-        assert!(UpdateMemberRequest::default().into_change(id).unwrap_err().detail.contains("asks for nothing"));
+        assert!(UpdateMemberRequest::default().into_change(id).unwrap_err().detail.contains("changes nothing"));
         let request: UpdateMemberRequest = serde_json::from_str(r#"{"role":"learner","priority":7}"#).unwrap();
         let node::Change::Update(_, patch) = request.into_change(id).unwrap() else { panic!() };
         assert_eq!((patch.votes, patch.priority, patch.zone), (Some(false), Some(7), None));

@@ -381,7 +381,7 @@ impl TryFrom<TxnGetFields> for TxnOp {
             max_create_revision: raw.max_create_revision,
         };
         if options.count_only && get.limit.is_some() {
-            return Err("`count_only` is answered without records; leave `limit` out".to_owned());
+            return Err("`count_only` returns no records; leave `limit` out".to_owned());
         }
         let is_plain = options == QueryOptions::default();
         Ok(if is_plain { Self::Get(get) } else { Self::Query(TxnQuery { get, options }) })

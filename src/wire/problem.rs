@@ -43,7 +43,7 @@ macro_rules! codes {
             pub const fn title(self) -> &'static str {
                 match self {
                     $(Self::$code => $title,)+
-                    Self::Unknown => "a problem of a newer version",
+                    Self::Unknown => "an error code of a newer version",
                 }
             }
 
@@ -61,7 +61,7 @@ macro_rules! codes {
             pub const fn advice(self) -> &'static str {
                 match self {
                     $(Self::$code => $advice,)+
-                    Self::Unknown => "go by `status`, `retryable` and `outcome`",
+                    Self::Unknown => "use `status`, `retryable` and `outcome`",
                 }
             }
         }
@@ -71,169 +71,170 @@ macro_rules! codes {
 codes! {
     BadRequest = "bad_request" {
         title: "the request is malformed",
-        cause: "a parameter, a header or the body is wrong; the body breaks off or comes too slowly (408); the path \
-                (414) or the headers (431) are too long; the revision does not exist yet; a transaction or a range \
-                delete touches too many keys, or would answer too much",
-        advice: "mend what `detail` names"
+        cause: "a parameter, a header or the body is invalid; the body is interrupted or too slow (408); the path \
+            (414) or the headers (431) are too long; the revision does not exist yet; a transaction or a range \
+            delete touches too many keys, or its response would be too large",
+        advice: "fix what `detail` names"
     }
     InvalidKey = "invalid_key" {
         title: "the key is invalid",
         cause: "it is empty, too long or badly percent-encoded",
-        advice: "mend the key"
+        advice: "fix the key"
     }
     InvalidRange = "invalid_range" {
         title: "the range is invalid",
         cause: "its start is not below its end, or a bound is too long",
-        advice: "mend the range"
+        advice: "fix the range"
     }
     PermissionDenied = "permission_denied" {
-        title: "the request is not allowed",
-        cause: "the user has no role with the right that it takes; or it has an `Origin`, as those of web pages do, or calls \
-                `quorate dev` by a foreign name",
-        advice: "ask for the right that `detail` names; use a client that is no web page, and 127.0.0.1 or localhost for \
-                 `quorate dev`"
+        title: "permission denied",
+        cause: "no role of the user has the required permission; or the request has an `Origin` header, as requests \
+            from web pages do, or addresses `quorate dev` by a non-local host name",
+        advice: "ask for the permission that `detail` names; use a client other than a browser, and 127.0.0.1 or \
+            localhost for `quorate dev`"
     }
     Unauthenticated = "unauthenticated" {
-        title: "the request is nobody's",
-        cause: "the cluster serves its users alone, and the request shows no token or password, or none that is good",
-        advice: "send `Authorization: Bearer` and a token"
+        title: "authentication required",
+        cause: "authentication is enabled, and the request has no valid token or password",
+        advice: "send `Authorization: Bearer` with a token"
     }
     KeyNotFound = "key_not_found" {
         title: "the key does not exist",
         cause: "it was never written, or it was deleted",
-        advice: "take it as the answer"
+        advice: "treat it as a normal result"
     }
     NotFound = "not_found" {
-        title: "there is nothing of this name",
+        title: "the resource does not exist",
         cause: "the path is unknown, or there is no such user, role, token or sync",
-        advice: "look in `GET /openapi.json`, or in the list above it"
+        advice: "check `GET /openapi.json`, or list the users, roles, tokens or syncs"
     }
     MemberNotFound = "member_not_found" {
         title: "there is no such member",
         cause: "no member has the id or name that was given, or it was removed",
-        advice: "look in `quorate member list`"
+        advice: "check `quorate member list`"
     }
     MethodNotAllowed = "method_not_allowed" {
         title: "the method is not allowed here",
         cause: "the path is known, but not with this method",
-        advice: "use one that the header `Allow` names"
+        advice: "use a method from the `Allow` header"
     }
     LeaseNotFound = "lease_not_found" {
         title: "there is no such lease",
-        cause: "it was never granted, was revoked, or has ended because nobody kept it alive in time",
-        advice: "grant a new one, and put its keys again; whoever held a lock has lost it"
+        cause: "it was never granted, was revoked, or expired because it was not kept alive",
+        advice: "grant a new lease and put its keys again; a lock held with the old lease is lost"
     }
     OutcomeNotFound = "outcome_not_found" {
         title: "no such request is known",
-        cause: "none with this idempotency key was done so far, or it is longer than ten minutes ago",
-        advice: "repeat the request with the same key: it is done once"
+        cause: "no request with this idempotency key was applied in the last ten minutes",
+        advice: "retry the request with the same key; it is applied only once"
     }
     IdempotencyMismatch = "idempotency_mismatch" {
-        title: "the idempotency key stands for another request",
+        title: "the idempotency key belongs to another request",
         cause: "a request with another path, precondition or body had the same key",
-        advice: "choose a new key for each request, and keep it for its repetitions"
+        advice: "use a new key for each request, and the same key for its retries"
     }
     LockHeld = "lock_held" {
-        title: "somebody else holds the lock",
-        cause: "its holder did not release it within the time that was to be waited",
+        title: "another client holds the lock",
+        cause: "the holder did not release it within the wait time",
         advice: "try again, or wait longer with `wait_seconds`"
     }
     LockNotHeld = "lock_not_held" {
         title: "the lock is not held",
-        cause: "nobody holds it, or not with this lease",
-        advice: "take it as the answer"
+        cause: "it is free, or held with another lease",
+        advice: "treat it as a normal result"
     }
     Conflict = "conflict" {
-        title: "the request does not go with how things stand",
-        cause: "a member is out of reach, lags or has no vote; another one than the one meant was elected; an archive \
-                exists already, was changed meanwhile or can't be written to; too few archives are known for \
-                `durability=offsite`; more is stored than a new quota allows; a lease is taken, or is that of another key; the \
-                keys are those of a sync, or it would overlap another",
-        advice: "look at what `detail` names first"
+        title: "the request conflicts with the current state",
+        cause: "a member is unreachable, lags or is not a voter; a different member was elected; a backup target \
+            already exists, was changed concurrently or is not writable; there are too few backup targets for \
+            `durability=offsite`; usage exceeds a new quota; a lease id is in use, or the lease belongs to another \
+            key; the keys belong to a sync, or a sync would overlap another",
+        advice: "resolve what `detail` names, then retry"
     }
     MembershipBusy = "membership_busy" {
-        title: "another change of the group is under way",
-        cause: "one change of the members, or one transfer of the leadership, is made at a time",
-        advice: "repeat it once that one has ended"
+        title: "another membership change is in progress",
+        cause: "only one membership change or leadership transfer runs at a time",
+        advice: "retry once it has finished"
     }
     WouldLoseQuorum = "would_lose_quorum" {
-        title: "the group would lose its quorum",
-        cause: "too few voters would be reachable behind the change",
-        advice: "bring back or remove the voters that are down first"
+        title: "the cluster would lose its quorum",
+        cause: "too few voters would be reachable after the change",
+        advice: "first restore or remove the voters that are down"
     }
     RevisionCompacted = "revision_compacted" {
-        title: "the history asked for was given up",
-        cause: "the revision is below the compacted one",
+        title: "the revision has been compacted",
+        cause: "it is older than the oldest revision kept",
         advice: "read at a newer revision; `detail` names the oldest"
     }
     PreconditionFailed = "precondition_failed" {
         title: "the precondition does not hold",
-        cause: "`If-Match` or `If-None-Match` is not true of the key",
-        advice: "read the key and decide anew"
+        cause: "`If-Match` or `If-None-Match` does not hold for the key",
+        advice: "read the key again before you retry"
     }
     ValueTooLarge = "value_too_large" {
         title: "the value or body is too large",
-        cause: "a value, a body, a transaction or the declaration of an archive is over its limit",
+        cause: "a value, a body, a transaction or the definition of a backup target is over its limit",
         advice: "send less; `detail` names the limit"
     }
     TooManyRequests = "too_many_requests" {
-        title: "too much is asked for at a time",
-        cause: "more requests, bytes, writes or connections are under way than this node takes",
-        advice: "wait as long as `Retry-After` says, then repeat it"
+        title: "too many requests",
+        cause: "the node is over its limit of requests, bytes, writes or connections, or the client is over its rate \
+            limit",
+        advice: "wait for the time in `Retry-After`, then retry"
     }
     Internal = "internal" {
         title: "this node failed",
-        cause: "its disk or the program did",
-        advice: "look for `request_id` in the node's log; repeat a read at another node; of a write go by `outcome`"
+        cause: "it had a disk error or hit a bug",
+        advice: "search the node's log for `request_id`; retry a read on another node; for a write, check `outcome`"
     }
     NoLeader = "no_leader" {
         title: "no leader is known",
-        cause: "an election is under way, or no majority of the voters is connected",
-        advice: "repeat it; if it lasts, look for members that are down"
+        cause: "an election is in progress, or no majority of the voters is connected",
+        advice: "retry; if it persists, look for members that are down"
     }
     NoQuorum = "no_quorum" {
         title: "the leader can't reach a quorum",
-        cause: "a majority of the voters does not answer it",
-        advice: "repeat it; if it lasts, look for members that are down"
+        cause: "a majority of the voters does not respond to it",
+        advice: "retry; if it persists, look for members that are down"
     }
     NotReady = "not_ready" {
-        title: "this node can't serve at present",
-        cause: "it starts, stops or is no member, or a listing takes longer than its deadline",
-        advice: "repeat it at another node; ask for less in a listing, or allow more with `Quorate-Timeout`"
+        title: "this node is not ready",
+        cause: "it is starting, is stopping or is not a member, or a listing exceeded its deadline",
+        advice: "retry on another node; for a listing, request fewer keys or raise `Quorate-Timeout`"
     }
     StaleBeyondBound = "stale_beyond_bound" {
-        title: "the freshness asked for can't be proven here",
-        cause: "this node can't prove a bounded read by itself, and the leader does not answer, or `Prefer: local` \
-                keeps it from asking",
-        advice: "allow an older answer, ask another node, or leave `Prefer: local` out"
+        title: "the staleness bound can't be met",
+        cause: "this node can't prove the bound locally, and the leader does not respond or `Prefer: local` forbids \
+            contacting it",
+        advice: "allow more staleness, use another node, or remove `Prefer: local`"
     }
     OutcomeUnknown = "outcome_unknown" {
         title: "the outcome is not known",
-        cause: "a write or a change of the group was proposed, and the deadline or the leadership ended before its \
-                answer",
-        advice: "find out whether it was done before you repeat it"
+        cause: "a write or a membership change was proposed, and the deadline passed or the leader changed before its \
+            result was known",
+        advice: "check whether it was applied before you retry"
     }
     NotOffsite = "not_offsite" {
-        title: "the write was done, but is not off-site yet",
-        cause: "the deadline ended before enough archives had it",
-        advice: "don't repeat it: it goes off-site as soon as the archives can be reached"
+        title: "the write was committed, but is not off-site yet",
+        cause: "the deadline passed before enough backup targets had it",
+        advice: "do not retry; it is archived as soon as the backup targets are reachable"
     }
     QuotaExceeded = "quota_exceeded" {
-        title: "there is no room for more",
-        cause: "a quota allows no more; or so many members have nearly full disks, or are away, that no majority has \
-                room",
-        advice: "delete something under the prefix that `detail` names, or raise its quota; or make room on the disks \
-                 that it names. Deletes and `quorate compact` are still taken"
+        title: "a quota or the disk space is exhausted",
+        cause: "a quota is full; or so many members are low on disk space or unreachable that no majority can store \
+            the write",
+        advice: "delete keys under the prefix that `detail` names, or raise its quota; or free space on the disks \
+            that it names. Deletes and `quorate compact` are still accepted"
     }
     QuotaNotFound = "quota_not_found" {
         title: "there is no such quota",
-        cause: "none is declared for this prefix",
-        advice: "look in `quorate quota list`"
+        cause: "none is set for this prefix",
+        advice: "check `quorate quota list`"
     }
     BackupNotFound = "backup_not_found" {
-        title: "there is no such archive",
-        cause: "none of this name is configured or declared",
-        advice: "look in `quorate backup status`"
+        title: "there is no such backup target",
+        cause: "no target with this name is configured or was added",
+        advice: "check `quorate backup status`"
     }
 }
 

@@ -267,7 +267,7 @@ impl SyncDeclaration {
         if let SinkKind::Kafka(Brokers { is_encrypted: false, .. }) = sink.kind()
             && self.sasl == Some(SaslMechanism::Plain)
         {
-            return Err(Invalid::request("`sasl` plain would send the password in the clear; use kafka+tls://"));
+            return Err(Invalid::request("`sasl` plain would send the password in plaintext; use kafka+tls://"));
         }
         match sink.kind() {
             SinkKind::Webhook => self.refuse(&["verify_ms", "user", "sasl"], "a webhook takes none"),
@@ -337,7 +337,7 @@ mod tests {
             (serde_json::json!({ "data": data, "sink": "kafka://a/b", "secret_file": "s" }), "`secret_file`"),
             (serde_json::json!({ "data": data, "sink": "kafka://a/b", "user": "u" }), "`user`"),
             (serde_json::json!({ "data": data, "sink": "kafka://a/b", "sasl": "other" }), "scram-sha-512"),
-            (serde_json::json!({ "data": data, "sink": "kafka://a/b", "sasl": "plain" }), "in the clear"),
+            (serde_json::json!({ "data": data, "sink": "kafka://a/b", "sasl": "plain" }), "in plaintext"),
             (serde_json::json!({ "data": data, "sink": webhook, "other": 1 }), "unknown field `other`"),
         ] {
             let error = check(json.clone()).unwrap_err();

@@ -207,7 +207,7 @@ impl WatchMessage {
     /// # Errors
     /// [`Invalid`] if it is none that this program knows.
     pub fn from_json(text: &[u8]) -> Result<Self, Invalid> {
-        serde_json::from_slice(text).map_err(|error| Invalid::request(format!("no message of a watch: {error}")))
+        serde_json::from_slice(text).map_err(|error| Invalid::request(format!("invalid watch message: {error}")))
     }
 
     /// Its name among server-sent events, as in `event`.

@@ -60,7 +60,7 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
                 if request.uri().path() == "/wait" && slot == SlotKind::Regular {
                     release.acquire().await.unwrap().forget();
                 }
-                Response::new(Body::from(format!("{seat:?}")))
+                Response::new(Body::from(format!("{slot:?}")))
             }
         }
     };
@@ -97,7 +97,7 @@ async fn a_request_that_its_client_gives_up_gives_its_place_back() {
         if request.uri().path() == "/hang" {
             std::future::pending::<()>().await;
         }
-        Response::new(Body::from(format!("{seat:?}")))
+        Response::new(Body::from(format!("{slot:?}")))
     };
     let server = start_with_slots(ApiConfig { connections_per_ip_max: 2, ..ApiConfig::default() }, handler).await;
     let (mut sender, connection) = client(&server).await;

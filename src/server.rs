@@ -1,8 +1,7 @@
-//! One whole member: its listeners, its node, its service, its HTTP front end and its figures, started and stopped together.
+//! One complete member: both listeners, the node, the service, the HTTP front end and the metrics.
 //!
-//! Guarantees: nothing is written before both ports are ours; health and "not ready" are answered while the cluster forms;
-//! stopping drains clients first, then Raft, then peers, and a leader can hand over before. Leaves out: flags, signals, logs and
-//! threads (`cli`).
+//! Nothing is written before both ports are bound. Health checks are served while the cluster bootstraps. Shutdown
+//! drains clients, then stops Raft, then closes peer connections; a leader can transfer leadership first.
 
 use std::future::pending;
 use std::io;

@@ -1,7 +1,6 @@
-//! `Accept` (RFC 9110 §12.5.1): how welcome a form of an answer is to its client.
+//! Content negotiation with the `Accept` header (RFC 9110 §12.5.1).
 //!
-//! Guarantees: the weights count, and of several ranges that fit the most exact one decides; a header that can't be read
-//! counts as one that is not there. Leaves out: which forms there are, and which one wins a tie (the handlers).
+//! The most specific matching range decides, with its weight. An unreadable header counts as absent.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, HeaderValue};

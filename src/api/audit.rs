@@ -1,7 +1,6 @@
-//! `GET /v1/audit`, and what of a request goes into its record.
+//! `GET /v1/audit`, and the parts of an HTTP request that go into its audit record.
 //!
-//! Guarantees: a body stands in a record only if it was accepted, and without secrets; so does a query. Leaves out: what is recorded at
-//! all (`service`).
+//! A body or query is recorded only if the request was accepted, and without secrets.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,5 @@
-//! Off-site copies and alarms: `/v1/backups`, `/v1/backups/{name}`, `POST /v1/backups/{name}/run`, `GET /v1/alarms`.
-//!
-//! Guarantees: any node answers for all, and takes orders for all. Leaves out: what is in an archive (the command line reads it),
-//! and archiving (`node`).
+//! Handlers for backup targets and alarms: `/v1/backups` and `GET /v1/alarms`. Any node serves them for the whole
+//! cluster.
 
 use axum::body::Body;
 use axum::response::Response;

@@ -1,7 +1,7 @@
-//! Request bodies: read whole, within a size and a time.
+//! Reads request bodies, with limits on size and time.
 //!
-//! Guarantees: never more than the limit is held, whatever `Content-Length` says (CVE-2025-11374 and -11375 were trust
-//! in it). Leaves out: what nobody reads of a body (`unread`), and decompression, which is not offered.
+//! The size limit holds whatever `Content-Length` claims (compare CVE-2025-11374 and -11375). Bodies are never
+//! decompressed.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! One request on its way through the edge: its head, its deadline, and what the answer must carry.
+//! The state of one request: its head, its deadline, and the headers of its response.
 //!
-//! Guarantees: headers that belong on every answer are set in one place ([`Call::finish`]). Leaves out: bodies.
+//! [`Call::finish`] sets the headers that every response carries.
 
 use std::sync::OnceLock;
 use std::time::Duration;

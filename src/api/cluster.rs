@@ -1,8 +1,6 @@
-//! What a node tells of itself and of its group, and who leads it: `GET /v1/status`, `GET /v1/cluster`,
-//! `POST /v1/cluster/leader`, `POST /v1/cluster/level`.
+//! Handlers for node and cluster status, leadership transfer and the format level.
 //!
-//! Guarantees: the status never waits for a disk or another node; the view of the group waits for others only within a
-//! short bound. Leaves out: changing the members.
+//! `GET /v1/status` never waits for a disk or another node. `GET /v1/cluster` waits for other nodes only briefly.
 
 use axum::body::Body;
 use axum::response::Response;

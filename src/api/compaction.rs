@@ -1,6 +1,4 @@
-//! Giving up history: `POST /v1/compact`.
-//!
-//! Guarantees: nothing is given up that was not asked for. Leaves out: when the leader does it by itself (`node::history`).
+//! `POST /v1/compact`: compacts history up to the revision that the caller names.
 
 use axum::body::Body;
 use axum::response::Response;

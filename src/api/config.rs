@@ -1,7 +1,4 @@
-//! What an operator can set of the HTTP edge, with its defaults and their bounds.
-//!
-//! Guarantees: a config that passed [`ApiConfig::validate`] makes no limit meaningless. Leaves out: where the values
-//! come from (`config`).
+//! The limits and timeouts of the HTTP front end, with their defaults and valid ranges.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! What a client shows of itself: `Authorization` (RFC 9110 §11.6.2), or the certificate of its connection.
+//! Extracts credentials from `Authorization` (RFC 9110 §11.6.2) or from the client certificate.
 //!
-//! Guarantees: what is shown is read whole or refused, and never told again. Leaves out: whether it is right (`service::access`).
+//! Malformed credentials are rejected and never echoed. `service::access` verifies them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

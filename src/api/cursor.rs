@@ -1,7 +1,7 @@
-//! Where a listing goes on: an opaque text for the client, all of the listing's parameters for us.
+//! Pagination cursors: opaque to the client, they hold all parameters of a listing.
 //!
-//! Guarantees: a cursor that was cut, mistyped or made by another version is refused; whatever it holds, it leads to no
-//! more than a read of a range. Leaves out: secrecy; it is base64, not encryption, and grants nothing.
+//! A cursor that is truncated, mistyped or from another version is rejected. A cursor is not secret and grants no
+//! access.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,6 +1,6 @@
-//! `GET /v1/digest`: what many keys and values come to, so that two stores can be compared without sending them.
+//! `GET /v1/digest`: a hash of a key range, to compare two stores without transferring them.
 //!
-//! Guarantees: equal keys and values come to the same, whatever their revisions and whichever program made it. Leaves out: comparing.
+//! Equal keys and values give the same hash, whatever their revisions and the server version.
 
 use axum::response::Response;
 use http::StatusCode;

@@ -1,8 +1,7 @@
-//! Entity tags (RFC 9110 §8.8.3): a key's mod revision in quotes, with a zero in front where the answer is the record and
-//! not the value itself: `"7"`, `"07"`. So a cache can tell them apart, and whoever reads a number gets the same one.
+//! Entity tags (RFC 9110 §8.8.3): a key's mod revision in quotes. The JSON record has a leading zero (`"07"`) and the
+//! raw value has none (`"7"`), so caches can distinguish them.
 //!
-//! Guarantees: what proxies make of a tag is still read: a weak one (`W/"7"`), or one with the name of a compression behind
-//! it (`"7-gzip"`). Leaves out: what a tag decides (`precondition`).
+//! Tags that a proxy has changed are still accepted: `W/"7"` and `"7-gzip"`.
 
 use http::header::{HeaderName, HeaderValue};
 

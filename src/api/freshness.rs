@@ -1,6 +1,4 @@
-//! How fresh a read must be: the parameters every read takes.
-//!
-//! Guarantees: what contradicts itself is refused. Leaves out: how freshness is had (`service`).
+//! Parses the consistency parameters of reads, and rejects contradictory ones.
 
 use std::time::Duration;
 

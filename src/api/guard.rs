@@ -1,7 +1,7 @@
-//! What a request must not be, whatever it asks for.
+//! Checks that apply to every request, whatever its route.
 //!
-//! Guarantees: no web page can make a browser write here, since browsers put `Origin` on every request that writes and it
-//! is refused; a body is never stored in a coding that nobody undoes. Leaves out: who the client is.
+//! Requests with `Origin` are rejected, so a web page cannot make a browser write. Encoded bodies are rejected, not
+//! stored as they are.
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;

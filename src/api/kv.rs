@@ -1,7 +1,6 @@
-//! Single keys, and deletes of ranges.
+//! Handlers for single keys and range deletes.
 //!
-//! Guarantees: a write with a precondition is one transaction, decided where it is applied; a value is passed through
-//! without a copy. Leaves out: listings (`list`).
+//! A write with a precondition is one transaction, decided when it is applied. Values are not copied.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! `GET /v1/kv`: listings, in pages or as a stream of lines.
 //!
-//! Guarantees: every page of one cursor, and every line of one stream, is read at the same revision; at most one page
-//! is held in memory for a request, and a slow client stops the reading instead of filling a buffer; the disk is read
-//! on threads that may block, a bounded number at a time. Leaves out: single keys (`kv`).
+//! All pages of a cursor, and all lines of a stream, are read at one revision. A request holds at most one page in
+//! memory, and a slow client pauses the reading. Disk reads run on a limited number of blocking threads.
 
 use axum::body::Body;
 use axum::response::Response;

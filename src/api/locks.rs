@@ -1,7 +1,6 @@
-//! Locks and elections: `/v1/locks/{name}`, `/v1/elections/{name}`.
+//! Handlers for `/v1/locks/{name}` and `/v1/elections/{name}`.
 //!
-//! Guarantees: an election is a lock whose holder says something of itself; both share names with etcd's. Leaves out: who is next
-//! (`service::locks`).
+//! An election is a lock whose holder publishes a value. Both use the same keys as etcd.
 
 use std::time::Duration;
 

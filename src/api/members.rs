@@ -1,7 +1,6 @@
-//! Changing the members: `POST /v1/cluster/members`, `PATCH` and `DELETE /v1/cluster/members/{id}`.
+//! Handlers that add, change and remove members: `/v1/cluster/members`.
 //!
-//! Guarantees: a body or an id that is malformed is refused before anybody is asked; `dry_run` changes nothing. Leaves out:
-//! what a change takes (`node::membership`).
+//! A malformed body or id is rejected before any other node is contacted. `dry_run` changes nothing.
 
 use axum::body::Body;
 use axum::response::Response;

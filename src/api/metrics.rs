@@ -1,7 +1,6 @@
-//! What is counted of the HTTP edge.
+//! Metrics of the HTTP front end and the client listener.
 //!
-//! Guarantees: a request that is counted for the second time touches only atomics and one short lock of its histogram;
-//! labels are static. Leaves out: the text form (`telemetry`).
+//! Labels are static. Once a series exists, counting a request takes only atomics and one short histogram lock.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! The HTTP edge: accept loop, router, wire types, problem documents; one file an area.
+//! The HTTP front end: routes, handlers and problem documents, with one handler file per area.
 //!
-//! Guarantees: every answer to a request that could be read carries `Quorate-Revision`; every refusal is a problem document
-//! that says whether anything was changed; whatever a client sends or holds back is bounded by a named limit. Leaves out:
-//! what a client may ask and how much at once (`service/`), and what a read or write does (`node/`).
+//! Every response to a parsable request carries `Quorate-Revision`. Every error is a problem document that says whether
+//! anything changed. Policy is in `service`, JSON types are in `wire`, and connections are in `listener`.
 
 mod accept;
 mod audit;

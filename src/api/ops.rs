@@ -1,7 +1,7 @@
-//! For operators and their machines: health, readiness, metrics, and the snapshot of this moment.
+//! Operational endpoints: health, readiness, metrics and snapshot download.
 //!
-//! Guarantees: `/healthz` says that the process answers and nothing more; `/readyz` proves now, by a read barrier, that
-//! linearizable reads are served. Leaves out: making the snapshot (`node`).
+//! `/healthz` shows only that the process responds. `/readyz` runs a read barrier, which proves that linearizable reads
+//! work.
 
 use std::io::{self, Read as _};
 

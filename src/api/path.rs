@@ -1,8 +1,7 @@
-//! Keys in paths and the percent-encoding of queries, read from the raw bytes.
+//! Percent-decoding of keys in paths and of query parameters.
 //!
-//! Guarantees: nothing is normalised: `//`, `.`, `..`, case and `%2F` are the key's own bytes (CVE-2024-10005 was a
-//! path normalised after it had been checked); a `%` without two hexadecimal digits is an error. Leaves out: which
-//! endpoint a path names (`routes`).
+//! Nothing is normalised: `//`, `.`, `..`, case and `%2F` are bytes of the key (compare CVE-2024-10005). A `%` without
+//! two hexadecimal digits is an error.
 
 use std::borrow::Cow;
 

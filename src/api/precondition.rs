@@ -1,9 +1,8 @@
 //! `If-Match` and `If-None-Match` (RFC 9110 §13.1), where an entity tag names a key's mod revision.
 //!
-//! `If-None-Match` takes weak tags as it takes others, `If-Match` never holds for one. On writes, and for `If-Match`, the
-//! revision alone counts, from whichever form of the key a client has it; what a reader has already depends on the form.
-//!
-//! Guarantees: a guarded write is decided inside one transaction of the state machine, never here. Leaves out: dates.
+//! `If-None-Match` accepts weak tags; `If-Match` never holds for one. Writes and `If-Match` compare only the revision.
+//! `If-None-Match` on a read also compares the representation. A conditional write is decided in one transaction of the
+//! state machine, never here.
 
 use http::HeaderMap;
 use http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};

@@ -1,8 +1,7 @@
-//! What goes wrong, and how it is told: every failure of the edge and of the node as one problem document (RFC 9457).
+//! Maps every failure to a problem document (RFC 9457).
 //!
-//! Guarantees: [`Failure::class`] is the one place that gives a failure its status and code, and the compiler checks
-//! that it knows them all; `outcome` is `unknown` only where a write may have happened. Leaves out: the document's type,
-//! and what each code means (`model`).
+//! Only [`Failure::class`] assigns statuses and codes, and the compiler checks that it is exhaustive. `outcome` is
+//! `unknown` only if a write may have been applied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! Query parameters: a closed list for each call.
+//! Parses query parameters against the list that each endpoint allows.
 //!
-//! Guarantees: an unknown, repeated or badly encoded parameter is refused with its name, and the message lists what is
-//! allowed. Leaves out: what parameters mean.
+//! An unknown, repeated or badly encoded parameter is rejected by name.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;

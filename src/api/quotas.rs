@@ -1,7 +1,4 @@
-//! Quotas: `/v1/quotas` for the whole store, `/v1/quotas/{prefix}` for keys that begin alike.
-//!
-//! Guarantees: a prefix is taken from the path byte by byte, as a key is. Leaves out: counting, and refusing writes (`node`,
-//! `state`).
+//! Handlers for `/v1/quotas` (the whole store) and `/v1/quotas/{prefix}`. A prefix is decoded like a key.
 
 use axum::body::Body;
 use axum::response::Response;

@@ -1,9 +1,7 @@
-//! Whole answers for connections that never got as far as a request: over the limit, or not HTTP as we take it.
+//! Raw HTTP/1.1 error responses for connections that are over the limit or sent an unparsable request.
 //!
-//! The parser answers what it can't read by itself, with a bare status. [`replace_bare_response`] recognises that answer on its way
-//! out and gives the problem document to send in its place.
-//!
-//! Guarantees: also these refusals are problem documents. Leaves out: `Quorate-Revision`; nothing was read.
+//! hyper responds to an unparsable request with a bare status. [`replace_bare_response`] recognizes that response and
+//! returns a problem document to send instead. These responses have no `Quorate-Revision`.
 
 use http::StatusCode;
 

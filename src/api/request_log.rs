@@ -1,7 +1,6 @@
-//! What the log tells of requests: failures as warnings, everything else for those who debug.
+//! Logs requests: server errors as warnings, everything else at debug level.
 //!
-//! Guarantees: at most a few in a second, and the next one says how many were left out: a cluster without a quorum
-//! fails every request of every client, and the log must not add to that. Leaves out: counting; `metrics` counts all.
+//! Warnings are throttled, because a cluster without a quorum fails every request of every client.
 
 use std::time::Duration;
 

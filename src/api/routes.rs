@@ -1,7 +1,6 @@
 //! The table of endpoints.
 //!
-//! Guarantees: an endpoint is declared here and nowhere else: the router, `Allow`, the metrics and the OpenAPI document's test
-//! go by it. Leaves out: what the handlers do, and what is the same for all requests (`context`).
+//! The router, `Allow`, the metrics and the test of the OpenAPI document are all derived from it.
 
 use axum::body::Body;
 use axum::response::Response;

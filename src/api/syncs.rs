@@ -1,6 +1,4 @@
-//! `/v1/syncs`: keys that are kept as they are in another cluster, and changes that others are told of.
-//!
-//! Guarantees: what is declared again is so once. Leaves out: bringing the data over (`sync`).
+//! Handlers for `/v1/syncs`: mirrors of another cluster, and feeds to a sink. Creating a sync is idempotent.
 
 use axum::body::Body;
 use axum::response::Response;

@@ -1,6 +1,4 @@
-//! `POST /v1/txn`.
-//!
-//! Guarantees: a transaction is checked whole before anything is proposed. Leaves out: what it does (`state::txn`).
+//! `POST /v1/txn`. A transaction is validated completely before it is proposed.
 
 use axum::body::Body;
 use axum::response::Response;

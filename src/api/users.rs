@@ -1,7 +1,7 @@
-//! `/v1/auth`: users, their roles and tokens.
+//! Handlers for `/v1/auth`: users, roles and tokens.
 //!
-//! Guarantees: a token is answered to whoever has asked for it, once. Leaves out: authorization and validation (`service::users`), and
-//! what a role allows (`state::rights`).
+//! A token's secret is returned once, to the caller that requested it. Authorization and validation are in
+//! `service::users`.
 
 use axum::body::Body;
 use axum::response::Response;

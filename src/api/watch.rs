@@ -1,7 +1,6 @@
-//! `GET /v1/watch`: changes as they come, as server-sent events or as lines of JSON.
+//! `GET /v1/watch`: streams changes as server-sent events or as lines of JSON.
 //!
-//! Guarantees: all changes of a revision stand in one message; nothing is read for a client that takes nothing. Leaves out: which
-//! changes there are, and when a watch ends (`service::watch`).
+//! All changes of a revision are in one message. Nothing is read ahead for a client that has stopped reading.
 
 mod encode;
 

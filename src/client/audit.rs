@@ -1,6 +1,4 @@
-//! The audit log of a node.
-//!
-//! Guarantees: a log that breaks off is an error. Leaves out: whether its records hang together (`audit`).
+//! Downloads the audit log of a node. An interrupted download is an error.
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
-//! Off-site copies and alarms, as the cluster tells them.
-//!
-//! Guarantees: any endpoint answers for all. Leaves out: what is in an archive; that needs no cluster (`backup`).
+//! Client calls for backup targets and alarms. Any endpoint serves them for the whole cluster.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
-//! One call: its attempts over the endpoints until it is answered, refused, or out of time.
+//! Retries of one call across the endpoints.
 //!
-//! Guarantees: a request that can change something is sent again only if the attempt before it surely changed nothing, or if it has
-//! a name by which it is done once;
-//! attempts are bounded by [`ATTEMPTS_MAX`] and by the deadline; between rounds over all endpoints it waits, longer each
-//! time and with jitter. Leaves out: what is asked (`kv`, `cluster`, `snapshot`).
+//! A write is sent again only if the previous attempt certainly changed nothing, or if it has an idempotency key.
+//! Attempts are limited by [`ATTEMPTS_MAX`] and the deadline. There is exponential backoff with jitter between rounds
+//! over all endpoints.
 
 use std::fmt;
 use std::sync::atomic::Ordering;

@@ -1,8 +1,7 @@
-//! What a node tells of itself and of its group, who leads it and who is in it.
+//! Client calls for status, leadership and membership.
 //!
-//! Guarantees: [`Client::status`] is the status of the endpoint that answered, which need not be the first. A change
-//! of the members may be ordered again: it comes to the same, but for a removal, which then finds nobody. Leaves out: waiting for a
-//! learner to catch up.
+//! [`Client::status`] describes the endpoint that responded, which need not be the first. Membership changes are safe
+//! to repeat; a repeated removal reports that the member does not exist.
 
 use http::{HeaderValue, Method, header};
 use serde::Serialize;

@@ -1,7 +1,4 @@
-//! Which node is asked next.
-//!
-//! Guarantees: calls stay with the endpoint that answered last, and each further attempt goes on to the next one. Leaves
-//! out: measuring which is nearest.
+//! Chooses the endpoint for each attempt: first the one that responded last, then the others in turn.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

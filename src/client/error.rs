@@ -1,8 +1,7 @@
-//! How a call can end without what was asked for.
+//! The errors of the client.
 //!
-//! Guarantees: "refused", "unavailable" (nothing was changed, for sure), "done, but not all that was asked for" and "outcome
-//! unknown" are different cases. Leaves
-//! out: exit codes; those are the command line's.
+//! They distinguish four cases: rejected, unavailable (nothing was changed), applied but not yet off-site, and outcome
+//! unknown.
 
 use std::io;
 

@@ -1,6 +1,6 @@
-//! Keys and values: put, get, delete, list, transactions.
+//! Client calls for keys: put, get, delete, list and transactions.
 //!
-//! Guarantees: keys may be any bytes; pages of one listing are all at one revision. Leaves out: retries (`call`).
+//! Keys can be any bytes. All pages of a listing are read at one revision.
 
 use std::fmt::Write as _;
 

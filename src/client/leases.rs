@@ -1,7 +1,6 @@
-//! Leases, locks and elections.
+//! Client calls for leases, locks and elections.
 //!
-//! Guarantees: a lock that was asked for again keeps its place among those who wait. Leaves out: keeping a lease alive as long as it is
-//! needed, which is up to the caller.
+//! A retried lock request keeps its position in the queue. The caller must keep its leases alive.
 
 use std::time::Duration;
 

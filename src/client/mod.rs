@@ -1,9 +1,8 @@
 //! The typed client: several endpoints, deadlines, and retries only where they are safe.
 //!
-//! Guarantees: a read is repeated until its deadline; a write is repeated only while it surely was not applied (it was
-//! never sent, or the cluster said so), or if it has a name by which it is done once; otherwise a write whose fate is not known is
-//! [`Error::OutcomeUnknown`] and never sent again. Every call ends a little after its deadline at the latest. Leaves out:
-//! passwords, but to get a token by one.
+//! A read is repeated until its deadline; a write is repeated only while it surely was not applied (it was never sent,
+//! or the cluster said so), or if it has a name by which it is done once; otherwise a write whose fate is not known is
+//! [`Error::OutcomeUnknown`] and never sent again. Every call ends a little after its deadline at the latest.
 
 mod audit;
 mod backups;

@@ -1,7 +1,6 @@
-//! What a call can ask for beyond its key: freshness, revisions, preconditions, time.
+//! Per-call options: consistency, revisions, preconditions and timeouts.
 //!
-//! Guarantees: the defaults are the safest (linearizable, unconditional, the client's own timeout). Leaves out: checking;
-//! the cluster refuses what does not go together.
+//! The defaults are linearizable, unconditional, and the client's timeout. The server rejects contradictory options.
 
 use std::time::Duration;
 

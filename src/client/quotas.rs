@@ -1,6 +1,4 @@
-//! Quotas: how many bytes may stand under a prefix, and how many do.
-//!
-//! Guarantees: setting one again comes to the same. Leaves out: what is refused for them, which is [`Error::Refused`] of a write.
+//! Client calls for quotas. Setting a quota is idempotent. A write over a quota fails with [`Error::Refused`].
 
 use http::{HeaderValue, Method, header};
 

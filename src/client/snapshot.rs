@@ -1,7 +1,6 @@
-//! Downloading a snapshot.
+//! Downloads a snapshot.
 //!
-//! Guarantees: the bytes are checked against the `Repr-Digest` of the answer (RFC 9530) before a file carries its final
-//! name, and the file is on disk by then. Leaves out: what is in the file (`state::snapshot` checks that).
+//! The file gets its final name only after it matches the response's `Repr-Digest` (RFC 9530) and is fsynced.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
-//! Syncs: keys that are kept as they are in another cluster, and changes that others are told of.
+//! Client calls for syncs: mirrors of another cluster, and feeds to a sink.
 //!
-//! Guarantees: declaring the same again comes to the same. Leaves out: what is refused for them, which is [`Error::Refused`] of a write.
+//! Creating a sync is idempotent. A write to mirrored keys fails with [`Error::Refused`].
 
 use http::{HeaderValue, Method, header};
 use percent_encoding::percent_encode;

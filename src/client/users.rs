@@ -1,6 +1,4 @@
-//! Users, their roles and tokens.
-//!
-//! Guarantees: a token is in the answer that makes it, and in no other. Leaves out: keeping it.
+//! Client calls for users, roles and tokens. A token's secret is returned only when it is created.
 
 use http::{HeaderValue, Method, header};
 use serde::Serialize;

@@ -1,7 +1,7 @@
-//! Watches: changes as they come, over whichever node is there.
+//! Watches that reconnect to any available node.
 //!
-//! Guarantees: each change once, in order, also where the connection breaks or a node goes: the next one goes on behind the last
-//! message. Ends by itself only where history was given up, or the cluster refuses. Leaves out: what is done with the changes.
+//! Each change is delivered once and in order: after a disconnect, the watch resumes after the last message. It ends
+//! only if the history was compacted or the cluster rejects it.
 
 use std::time::Duration;
 

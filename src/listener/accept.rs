@@ -1,13 +1,11 @@
-//! The client listener: a loop of our own, on hyper's HTTP/1.1 and HTTP/2, because a ready-made one sets no timer at all.
+//! The accept loop, on hyper's HTTP/1.1 and HTTP/2. It is our own because ready-made loops set no timeouts.
 //!
-//! A connection over the limit gets a spare seat if there is one: one request, which is answered if it asks how the node
-//! does and refused otherwise. So health checks are not shut out by a crowd, and the crowd is told what to do instead of
-//! being hung up on.
+//! Connections are limited in total, per address and by the file limit, and every phase has a timeout. The TLS
+//! handshake counts towards the timeout of the first request. A connection over the limit gets a spare slot if one is
+//! free. It can then send one request: health checks and admin requests are served, and others get an error instead of
+//! a reset.
 //!
-//! Guarantees: connections are bounded in number, in total, by address and by what this process may have open, and in
-//! every phase by time; `TCP_NODELAY` is on; on shutdown nothing new is accepted, requests at work are finished, and what
-//! takes longer than the drain timeout is cut off. With TLS its first bytes have the time of a first request; what comes in the
-//! clear is told so. Leaves out: what requests mean (`routes`).
+//! On shutdown, no connection is accepted, and requests in flight can finish until the drain timeout.
 
 use std::convert::Infallible;
 use std::future::Future;

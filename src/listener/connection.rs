@@ -1,7 +1,6 @@
-//! The stream of a client's connection: it notes its progress, and puts problem documents in the place of bare answers.
+//! A client connection's stream: records progress, and replaces hyper's bare error responses with problem documents.
 //!
-//! Guarantees: whatever is read or sent counts for the connection's [`Activity`], except for what only keeps it going. Leaves out:
-//! when a connection has to end (`net`), and which answers are replaced (`refusal`).
+//! All traffic except keep-alive frames counts as the connection's [`Activity`].
 
 mod tracked;
 

@@ -1,8 +1,7 @@
-//! HTTP/2 on the client listener: as TLS has agreed, or without an upgrade ("prior knowledge", RFC 9113 §3.3).
+//! HTTP/2 on the client listener: negotiated by TLS, or with prior knowledge (RFC 9113 §3.3).
 //!
-//! Guarantees: the limits are those of HTTP/1.1. Each request takes the place that a connection of its own would take, in
-//! total and by address, until the last byte of its answer is sent; a connection that neither asks nor takes an answer is
-//! closed, whatever else it sends. Leaves out: what requests mean (`routes`).
+//! The limits are those of HTTP/1.1. Each request holds a connection slot until its response is sent. A connection that
+//! neither sends requests nor reads responses is closed, even if it sends other frames.
 
 use std::convert::Infallible;
 use std::future::Future;

@@ -1,6 +1,6 @@
-//! Who gets to ask what on a listener that is full: a connection, or on HTTP/2 one request of several, takes a seat.
+//! Regular and spare slots of the client listener.
 //!
-//! Guarantees: a seat is given back when its guard is dropped. Leaves out: what each kind of seat is answered (`server`).
+//! Each connection takes a slot, and on HTTP/2 so does each request. Dropping the guard releases the slot.
 
 use std::net::IpAddr;
 use std::sync::Arc;

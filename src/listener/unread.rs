@@ -1,11 +1,8 @@
-//! What is left of a request's body once the request is answered, on HTTP/1.1.
+//! Discards the unread part of a request body after the response, on HTTP/1.1.
 //!
-//! A client that still sends when it is refused, or told to turn to another node, loses the answer if the connection is
-//! closed on it: the reset overtakes what was sent. So the answer goes out at once, and the rest of the body is read and
-//! dropped behind it; then the connection can go on.
-//!
-//! Guarantees: that is bounded in bytes, in time, and in how many do it at once; a client that waits for leave to send
-//! (`Expect: 100-continue`) is not given it for nothing. Leaves out: HTTP/2, where a single stream can be ended.
+//! Closing the connection while the client is still sending causes a reset, and the client loses the response. So the
+//! response is sent at once, and the rest of the body is read and dropped. This is limited in bytes, time and
+//! concurrency. A client that sent `Expect: 100-continue` is not asked for a body that would be dropped.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

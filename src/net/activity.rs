@@ -1,8 +1,8 @@
-//! The clock of a client's connection: when it last did something, and whether that was too long ago.
+//! Tracks the activity of client connections, and times out slow and idle ones.
 //!
-//! Guarantees: a connection that sends the head of a request too slowly, sends nothing, or does not take its answer is told to
-//! end within one [`TICK`] of its limit. No timer is set per request: the stream notes the tick of its last progress, and
-//! one sweep looks at all connections. Leaves out: the time of handlers and bodies, which have deadlines of their own.
+//! A connection that sends its headers too slowly, sends nothing, or does not read its response is closed within one
+//! [`TICK`] of its limit. There is no timer per request: a stream records the tick of its last progress, and one sweep
+//! checks all connections. Handlers and bodies have their own deadlines.
 
 use std::collections::HashMap;
 use std::sync::Arc;

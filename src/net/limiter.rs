@@ -1,7 +1,7 @@
-//! A count with an upper bound: of connections, of requests, or of bytes in memory.
+//! Limits a count of connections, requests or bytes in memory.
 //!
-//! Guarantees: what does not fit is refused at once, or waits in the order of coming, as the caller chooses; a share is given
-//! back when its guard is dropped, also by a cancelled request. Leaves out: what a refusal means.
+//! A caller over the limit is either rejected at once or waits in arrival order, as it chooses. Dropping a permit
+//! releases it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

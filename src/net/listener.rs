@@ -1,7 +1,7 @@
-//! Ports: listening, and taking what comes.
+//! Binds ports and accepts connections.
 //!
-//! Guarantees: a connection that breaks off before it is taken disturbs nobody, and a system that is short of something is not
-//! asked again at once. Leaves out: whether there is room for a connection (`slots`).
+//! A connection that fails before it is accepted is ignored. If the system is short of resources, accepting pauses
+//! briefly.
 
 use std::io;
 use std::net::SocketAddr;

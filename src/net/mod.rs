@@ -1,7 +1,6 @@
-//! What both listeners of a node share: opening a port, taking connections, counting them, and ending those that do nothing.
+//! Code shared by the client and peer listeners: binding, accepting, connection limits and idle timeouts.
 //!
-//! Guarantees: connections are bounded in total, by address and by what this process may have open; what they take in memory is
-//! counted where it is taken. Leaves out: protocols (`transport`, `api`), and who may ask for what.
+//! Connections are limited in total, per address and by the file limit of the process.
 
 mod activity;
 mod limiter;

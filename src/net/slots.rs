@@ -1,6 +1,4 @@
-//! How many connections there are, in total and by address, and whether this process may have one more file open.
-//!
-//! Guarantees: a place is given back when its guard is dropped. Leaves out: what becomes of one that is over a limit.
+//! Connection slots: limits in total, per address and by the file limit. Dropping a slot releases it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

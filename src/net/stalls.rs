@@ -1,7 +1,7 @@
 //! Finds the responses that clients have stopped reading, and drops them when memory runs short.
 //!
-//! Guarantees: progress is measured for each response, so on HTTP/2 an unread stream does not hide behind busy ones; a response
-//! that makes progress is never dropped, and none is while there is enough memory. Leaves out: when memory is short (`service`).
+//! Progress is measured for each response, so on HTTP/2 an unread stream does not hide behind busy ones; a response
+//! that makes progress is never dropped, and none is while there is enough memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

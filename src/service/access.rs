@@ -1,12 +1,11 @@
-//! Who asks, and what they may.
+//! Authentication and authorization of callers.
 //!
-//! A door tells what a client shows of itself as [`Credentials`]; from then on its requests carry a [`Caller`]. What they may do with
-//! keys is decided by the replicated state: of writes where they are applied, of reads behind the view that they get.
+//! A front end passes [`Credentials`] and gets a [`Caller`]. Permissions come from replicated state: a write is
+//! authorized when it is applied, and a read after its consistency level is met.
 //!
-//! Guarantees: secrets are compared in constant time, and a user who is not there takes as long as a wrong password; passwords are
-//! worked on a few at a time, and after wrong ones the next of that user, or from that address, must wait; a token that was made a
-//! moment ago at another node is known here. Nothing here is logged. Leaves out: users themselves (`state::users`), and how
-//! protocols carry credentials.
+//! Secrets are compared in constant time, and an unknown user takes as long as a wrong password. Only a few passwords
+//! are hashed at a time. Failed sign-ins delay the next one for that user or address. A token just created on another
+//! node is valid here. Nothing here is logged.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
-//! How much is worked on at a time.
+//! Admission control: limits on the requests and bytes in flight.
 //!
-//! Guarantees: what is over a limit is refused at once, never queued, but for large writes (`write_limit`); a place is given back when its
-//! guard is dropped, also by a cancelled request. Leaves out: connections and the node's own queues.
+//! A request over a limit is rejected at once; only large writes are queued (`write_limit`). Dropping a permit releases
+//! it, also when the request is cancelled.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! What of the requests is recorded: orders to the cluster, sign-ins and refusals always, what is done with keys by rule.
+//! Decides which requests are audited: admin requests, sign-ins and denials always, and access to keys by rule.
 //!
-//! Guarantees: an order is on disk as a record before it is answered; one whose client goes away is recorded as well, without an outcome.
-//! Secrets are in no record, nor are values; of many refusals in a second some are counted alone. Leaves out: the log (`audit`).
+//! An admin request's record is on disk before the response is sent. If the client disconnects, the request is recorded
+//! without an outcome. Records contain no secrets or values. Denials beyond a few per second are only counted.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! Telling of few where there are many.
+//! Throttle for log lines and audit records.
 //!
-//! Guarantees: at most [`PER_SECOND`] in a second, and the next one says how many were left out. Leaves out: what is told.
+//! Allows [`PER_SECOND`] events in each one-second window. The next event allowed carries the number suppressed before
+//! it.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Users by the tokens of somebody else: JSON Web Tokens (RFC 7519), whose signatures are checked with the public keys in a file.
+//! Authentication by JSON Web Tokens (RFC 7519), verified with public keys from a file.
 //!
-//! Guarantees: only tokens count that were made for this cluster, by whom it trusts, with a key and an algorithm that go together, and
-//! that have an end; keys are taken over while the node serves. Leaves out: what a user may do; one who is no user here is nobody.
+//! A token must have the configured audience and issuer, an algorithm that fits its key, and an expiry. Keys are
+//! reloaded without a restart. A token for a user that does not exist here is rejected.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

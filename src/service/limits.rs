@@ -1,6 +1,4 @@
-//! How much all doors together may ask at a time, and for how long.
-//!
-//! Leaves out: where the values come from and their bounds (`api::config`), and limits of one protocol.
+//! The limits on requests that all front ends share. Their defaults and valid ranges are in `api::config`.
 
 use std::time::Duration;
 

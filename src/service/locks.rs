@@ -1,11 +1,10 @@
-//! Locks and elections: whoever has waited longest is next.
+//! Locks and elections, granted in arrival order.
 //!
-//! As in etcd, so that its clients and these meet: who wants a lock puts the key `<name>/<lease in hexadecimal>`, and has it once no
-//! key under `<name>/` was created before. The revision that created the key is the fencing token: each holder has a greater one
-//! than all before it.
+//! The key layout is etcd's: a contender puts `<name>/<lease in hexadecimal>`, and holds the lock once no older key
+//! exists under `<name>/`. The key's create revision is the fencing token, which grows with each holder.
 //!
-//! Guarantees: two never hold a lock by the order of writes. What they do elsewhere can overlap all the same, since a lease may end
-//! while its holder stands still: that is what the token is for. Leaves out: keeping the lease of a lock that is held.
+//! In the order of writes, a lock never has two holders. Their actions elsewhere can still overlap, because a lease can
+//! expire while its holder is paused. The fencing token guards against that.
 
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
-//! All policy between the API front ends and the node: authentication, permissions, limits and audit, for every protocol.
+//! All policy between the API front ends and the node: authentication, permissions, limits and audit, for every
+//! protocol.
 //!
-//! A front end has each request admitted ([`Service::admit`]), turns it into a typed [`Request`], and encodes the typed result. It
-//! never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes its caller itself, after the
-//! whole request was read.
+//! A front end has each request admitted ([`Service::admit`]), turns it into a typed [`Request`], and encodes the typed
+//! result. It never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes its
+//! caller itself, after the whole request was read.
 //!
-//! Guarantees: work in progress is bounded in number, in bytes and in time; a request over a limit is refused soon and changes
-//! nothing. Leaves out: protocols, connections, and what a read or write does (`node`).
+//! Work in progress is bounded in number, in bytes and in time; a request over a limit is refused soon and changes
+//! nothing.
 
 mod access;
 mod admin;

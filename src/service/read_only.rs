@@ -1,7 +1,7 @@
 //! Transactions that are run, or checked, on local state instead of through the log.
 //!
-//! Guarantees: a read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
-//! on a blocking thread, and shares the limit on scans with listings. Leaves out: what a transaction does (`state`).
+//! A read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
+//! on a blocking thread, and shares the limit on scans with listings.
 
 use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};

@@ -1,6 +1,4 @@
-//! A request as a value, the same from every door.
-//!
-//! Guarantees: whoever has one needs nothing else of the client. Leaves out: how protocols write it.
+//! Requests as typed values, the same for every front end and protocol.
 
 use super::Caller;
 use crate::clock::Instant;

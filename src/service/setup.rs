@@ -1,7 +1,6 @@
-//! The secret by which a cluster is looked after until it has users: so that no stranger makes the first administrator.
+//! The setup secret, which protects admin requests until authentication is enabled.
 //!
-//! Guarantees: only its digest is kept, and compared in constant time; once users are asked for it opens nothing. Leaves out: which
-//! requests are administration (`admit`).
+//! Only its digest is kept, and it is compared in constant time. It grants nothing once authentication is enabled.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Admin operations on syncs: mirrors of another cluster, and feeds to a sink.
 //!
-//! Declaring the same sync again changes nothing. Leaves out: the declaration's format (`wire`) and replication (`sync`).
+//! Declaring the same sync again changes nothing.
 
 use bytes::Bytes;
 

@@ -1,7 +1,7 @@
 //! Operations on users, roles and tokens, and enabling or disabling authentication.
 //!
-//! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is returned once.
-//! Leaves out: what a role allows, and the rules that `apply` enforces (`state`).
+//! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is
+//! returned once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Watches: the changes of keys as they come, with signs of life between them.
+//! Watches: changes of keys, with progress notifications between them.
 //!
-//! Guarantees: every change up to the revision of a progress or end message was delivered before it; a watch ends with the reason and
-//! where to resume, never in silence, unless its connection breaks; no change committed after a revocation is delivered.
-//! Leaves out: reading changes (`node`), and how they are written.
+//! Every change up to the revision of a progress or end message is delivered before that message. Unless its connection
+//! breaks, a watch ends with a reason and the revision to resume from. No change committed after a revocation is
+//! delivered.
 
 mod access;
 

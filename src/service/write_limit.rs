@@ -1,21 +1,17 @@
-//! How much work may be under way so that it ends in time: a limit that follows what the node achieves.
+//! The adaptive limit on the bytes of in-flight writes (backpressure).
 //!
-//! A queue that is bounded only by a number waits as long as the disk likes. By Little's law what is under way is the
-//! rate times the time it takes; so bounding the time means to move the bound on what is under way with the rate. This one
-//! learns it as TCP learns a path: it grows by half while it is used and everything ends well before the target, and shrinks
-//! by a third once more than one in a hundred took longer. Work is weighed by bytes, so that a few large values count like
-//! many small ones. Crates that limit concurrency count requests alone, and take a lock for each.
+//! By Little's law, the work in flight is throughput times latency, so bounding latency means moving the limit with
+//! throughput. Like a TCP window, the limit grows by half while it is used and writes finish well within the target. It
+//! shrinks by a third once more than 1 % of writes exceed the target. Writes are weighted by bytes. Crates for
+//! concurrency limits count only requests, and take a lock for each.
 //!
-//! What is learnt from times comes too late where time goes by leaps: values that are applied wait in memory for the state
-//! store, and once that memory is full every write stops for as long as it takes to empty. So the limit also shrinks with
-//! what is left of that memory, and is at its least well before the end.
+//! Latency is a late signal for one kind of stall: applied values wait in memory for the state store, and all writes
+//! stop when that memory is full. So the limit also shrinks as that memory fills, and reaches its minimum well before
+//! it is full.
 //!
-//! A few large values fill what small ones seldom do, from the first moment on. So large work waits for its turn: a short queue also
-//! through a stall of the disk, a long one up to the target. Small work does not, since a crowd of it would only wait longer.
-//!
-//! Guarantees: at least one piece of work is taken, however large, unless the disk is far behind; small work beyond the limit is
-//! refused at once, never queued; taking and giving back cost a few atomic operations and no allocation. Leaves out: bytes of
-//! bodies that are still being read (`admission`): how fast those come is the client's doing.
+//! A few large writes can fill the limit at once, so they are queued: a short queue waits through a disk stall, and a
+//! long one up to the target. Small writes over the limit are rejected at once. At least one write is admitted, however
+//! large, unless the disk lags far behind. Acquiring and releasing cost a few atomic operations and no allocation.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;

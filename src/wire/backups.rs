@@ -1,7 +1,4 @@
-//! What the endpoints below `/v1/backups`, and `GET /v1/alarms`, take and answer.
-//!
-//! Guarantees: what is not known is `null`, never a made-up zero; no secret stands in a URL. Leaves out: how it is found
-//! out (`node::archiving`).
+//! JSON types of `/v1/backups` and `GET /v1/alarms`. Unknown values are `null`, and URLs contain no secrets.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
-//! Byte strings in JSON: under their own name where they are UTF-8, as base64 under `<name>_base64` otherwise.
+//! Byte strings in JSON: a plain string if they are UTF-8, and base64 in `<name>_base64` otherwise.
 //!
-//! Guarantees: what [`put`] writes, [`take`] reads back to the same bytes; both names present, or neither where one is
-//! needed, is an error that says so. Leaves out: which fields there are (the types beside this file).
+//! [`take`] returns the bytes that [`put`] wrote. It is an error to give both fields, or neither for a required value.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD as ALPHABET;

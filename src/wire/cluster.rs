@@ -1,6 +1,4 @@
-//! What `GET /v1/status` and `GET /v1/cluster` answer, and what `POST /v1/cluster/leader` takes and answers.
-//!
-//! Guarantees: what is not known is `null`, never a made-up zero. Leaves out: how it is found out (`node::status`).
+//! JSON types for node and cluster status, leadership, the format level and compaction. Unknown values are `null`.
 
 use std::time::Duration;
 

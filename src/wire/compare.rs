@@ -1,7 +1,4 @@
-//! Comparisons of a transaction.
-//!
-//! Guarantees: what is read is one property, of one key or of a range, with an operand that fits it. Leaves out: whether it holds
-//! (`state::compare`).
+//! JSON types of the comparisons in a transaction: one property of a key or range, and an operand of the right type.
 
 use std::borrow::Cow;
 

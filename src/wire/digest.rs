@@ -1,6 +1,4 @@
-//! What `/v1/digest` answers.
-//!
-//! Guarantees: what is written is read back the same. Leaves out: what is hashed (`state::Digest`).
+//! The JSON response of `GET /v1/digest`, a hash of a key range.
 
 use std::borrow::Cow;
 

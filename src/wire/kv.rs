@@ -1,7 +1,6 @@
-//! Records, listings and the answers to single puts and deletes.
+//! JSON types of records, listings, and the responses to puts and deletes.
 //!
-//! Guarantees: a record of a `keys_only` listing carries no value at all, which is told apart from an empty one. Leaves
-//! out: the raw-body form of a value, which is no JSON.
+//! In a `keys_only` listing a record has no value, which is distinct from an empty value.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,4 @@
-//! What `/v1/leases` and `/v1/outcomes` take and answer.
-//!
-//! Guarantees: unknown fields are refused. Leaves out: when a lease ends (`node::leases`).
+//! JSON types of `/v1/leases` and `/v1/outcomes`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

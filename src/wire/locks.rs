@@ -1,6 +1,4 @@
-//! What `/v1/locks` and `/v1/elections` take and answer.
-//!
-//! Guarantees: unknown fields are refused. Leaves out: what a lock promises (`service::locks`).
+//! JSON types of `/v1/locks` and `/v1/elections`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,7 +1,4 @@
-//! What `POST /v1/cluster/members`, `PATCH` and `DELETE /v1/cluster/members/{id}` take and answer.
-//!
-//! Guarantees: unknown fields are refused, and a [`node::Change`] that comes out of here has valid names and addresses.
-//! Leaves out: whether the group can bear the change (`node::membership`).
+//! JSON types of `/v1/cluster/members`. A [`node::Change`] made from them has valid names and addresses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

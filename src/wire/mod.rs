@@ -1,10 +1,8 @@
-//! The wire types of the client API: what stands in JSON bodies, for the server and the client alike.
+//! The JSON types of the HTTP API, shared by the server and the client.
 //!
-//! Guarantees: byte strings are plain strings where they are UTF-8 and base64 under `…_base64` otherwise, in both
-//! directions; numbers in requests are below 2^53; unknown fields in a request are an error, in an answer they are
-//! passed over, so that an older client can talk to a newer server. Leaves out: headers and status codes (the
-//! handlers), keys in paths (`path`), and any limit that an operator can set: those are checked on conversion to the
-//! terms of the state machine.
+//! Byte strings are plain strings if they are UTF-8, and base64 in `…_base64` otherwise. Numbers in requests are below
+//! 2^53. Unknown fields are an error in a request and are ignored in a response, so an older client can talk to a newer
+//! server. Configurable limits are checked on conversion to the types of the state machine.
 
 mod backups;
 mod bytestring;

@@ -1,8 +1,7 @@
-//! Operations of a transaction. What the first version knows and what came later stand under the same names in JSON, but are
-//! types of their own.
+//! JSON types of the operations in a transaction.
 //!
-//! Guarantees: an operation that converts is valid in every limit of its own. Leaves out: limits of the whole (`txn`), and what an
-//! operation does (`state::txn`).
+//! Options added after the first release use the same JSON operation names but separate Rust types. Conversion checks
+//! the limits of a single operation; `txn` checks those of the whole transaction.
 
 use std::borrow::Cow;
 

@@ -1,7 +1,6 @@
-//! Problem documents (RFC 9457): how every refusal and failure is told.
+//! Problem documents (RFC 9457), the body of every error response.
 //!
-//! Guarantees: `code` is stable and one of [`Code`]; `outcome` says whether a write may have happened. Leaves out:
-//! which error becomes which problem (`api::problem`).
+//! `code` is stable and one of [`Code`]. `outcome` says whether a write may have been applied.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,4 @@
-//! What `/v1/quotas` takes and answers.
-//!
-//! Guarantees: what is not known is `null`. Leaves out: how it is counted (`state`, `node::quotas`).
+//! JSON types of `/v1/quotas`. Unknown values are `null`.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,4 @@
-//! Which keys an operation or a comparison is about.
-//!
-//! Guarantees: a selector that converts is a valid key or a range that is not empty. Leaves out: where it stands in JSON.
+//! Selects the keys of an operation or comparison. Conversion yields a valid key or a non-empty range.
 
 use bytes::Bytes;
 use serde::ser::SerializeStruct;

@@ -1,6 +1,4 @@
-//! How many bytes keys and values take in JSON, where one control character becomes six bytes.
-//!
-//! Guarantees: no size computed here is below the size of what is written. Leaves out: writing (`bytestring`).
+//! Upper bounds on the size of keys and values in JSON, where one control character becomes six bytes.
 
 /// The largest response or watch message that every released client accepts.
 pub(crate) const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -1,7 +1,6 @@
-//! What `/v1/syncs` takes and answers.
+//! JSON types of `/v1/syncs`, and the validation of a sync's declaration.
 //!
-//! Guarantees: no secret stands in a declaration, only where files with them are; one that makes no sense is refused before it is one.
-//! Leaves out: how data is kept in step (`sync`).
+//! A declaration contains no secrets, only the paths of files that hold them.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;

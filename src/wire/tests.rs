@@ -1,4 +1,4 @@
-//! Tests of the wire types: every form comes back, and what is wrong is named.
+//! Tests of the wire types: round trips, and error messages for invalid input.
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -1,7 +1,4 @@
-//! Transactions: the request, and the way from it to the terms of the state machine.
-//!
-//! Guarantees: a request that converts is valid in every limit of the contract. Leaves out: what a transaction does
-//! (`state::txn`).
+//! The JSON request of a transaction, and its conversion to the state machine's type, which checks all limits.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,4 @@
-//! What a transaction answers.
-//!
-//! Guarantees: operations of the first version are answered as by it, byte for byte. Leaves out: the request (`txn`).
+//! The JSON response of a transaction. Operations of the first release keep their responses byte for byte.
 
 use std::borrow::Cow;
 

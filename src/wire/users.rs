@@ -1,6 +1,4 @@
-//! What `/v1/auth` takes and answers.
-//!
-//! Guarantees: a secret stands in the answer that makes it, and in no other. Leaves out: what the rights mean (`state::rights`).
+//! JSON types of `/v1/auth`. A secret appears only in the response that creates it.
 
 use bytes::Bytes;
 use serde::ser::{SerializeStruct, Serializer};

@@ -1,6 +1,4 @@
-//! What `/v1/watch` tells: one message after another, the same in `text/event-stream` and in `application/x-ndjson`.
-//!
-//! Guarantees: what is written is read back the same. Leaves out: what stands around a message (`api::watch`).
+//! The messages of `/v1/watch`, which are the same in `text/event-stream` and `application/x-ndjson`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Tests of the problem documents: each told once, in one voice.
+//! Tests of the status, code and wording of every failure, and of the table in `docs/errors.md`.
 
 use std::collections::BTreeSet;
 

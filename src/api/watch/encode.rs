@@ -1,8 +1,7 @@
 //! Writes changes as watch messages, one message per revision.
 //!
-//! Guarantees: the size of the output is known before it is allocated. A message that would exceed what clients accept uses base64
+//! The size of the output is known before it is allocated. A message that would exceed what clients accept uses base64
 //! where that is shorter, and then omits previous values, marking each with `prev_missing`. No change is ever omitted.
-//! Leaves out: waiting for memory, and messages without changes.
 
 use std::borrow::Cow;
 

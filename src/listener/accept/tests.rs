@@ -1,4 +1,4 @@
-//! The loop under clients that mean no good, on real sockets, with a handler that reads the body and tells its length.
+//! Tests of the accept loop with slow and misbehaving clients, on real sockets.
 
 use axum::body::Body;
 use http::StatusCode;

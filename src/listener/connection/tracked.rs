@@ -1,6 +1,6 @@
 //! A response body that reports how fast the client reads it.
 //!
-//! Guarantees: no data is copied; a large frame is tracked until its last byte is sent. Leaves out: which responses are dropped (`net`).
+//! No data is copied; a large frame is tracked until its last byte is sent.
 
 use std::pin::Pin;
 use std::sync::Arc;

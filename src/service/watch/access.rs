@@ -1,7 +1,7 @@
 //! Authorization of requests that last: watches, streamed listings, snapshot downloads and lock waiters.
 //!
-//! Guarantees: a check uses the permissions of the newest applied state, so data that was read before the check and committed after
-//! a revocation is never released. Leaves out: the first check of a request, which is also audited (`access`).
+//! A check uses the permissions of the newest applied state, so data that was read before the check and committed after
+//! a revocation is never released.
 
 use std::future::pending;
 use std::time::Duration;

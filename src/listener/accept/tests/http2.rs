@@ -1,4 +1,4 @@
-//! The same loop under clients that speak HTTP/2 from the first byte on.
+//! Tests of the accept loop with clients that use HTTP/2 with prior knowledge.
 
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};

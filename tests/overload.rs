@@ -165,7 +165,7 @@ async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
         crowd.refusal().await;
     }
     let told = refused(&http, "PUT", "/v1/kv/k", &[], vec![b'y'; MIB]).await.detail;
-    assert!(told.contains("bodies of requests"), "{told}");
+    assert!(told.contains("request bodies"), "{told}");
     all_spared_answer(&http).await;
     assert!(series(&http, "quorate_http_requests_refused_total{reason=\"body_bytes\"}").await >= 6.0);
     assert_eq!(http.get("/v1/kv/k").await.status(), 404, "nothing was changed by what was refused");
@@ -207,7 +207,7 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
     tokio::time::timeout(PATIENCE, stuck).await.expect("the reader that does not read is waited for");
     assert_eq!(series(&http, answers).await, 4.0 * MIB as f64, "one alone may be larger than the limit");
 
-    assert!(refused(&http, "GET", "/v1/kv/large", &[], "").await.detail.contains("answers"));
+    assert!(refused(&http, "GET", "/v1/kv/large", &[], "").await.detail.contains("unsent responses"));
     refused(&http, "GET", "/v1/kv?prefix=l", &[], "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
     refused(&http, "POST", "/v1/txn", &[], txn).await;
@@ -251,7 +251,7 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
         crowd.refusal().await;
     }
     let told = refused(&http, "PUT", "/v1/kv/b", &[], vec![b'y'; size]).await.detail;
-    assert!(told.contains("more is being written"), "{told}");
+    assert!(told.contains("too many writes are in flight"), "{told}");
     assert!(began.elapsed() < PATIENCE / 2, "{:?}", began.elapsed());
     assert_eq!(series(&http, "quorate_http_requests_refused_total{reason=\"write_time\"}").await, 4.0);
     assert_eq!(http.get("/v1/kv/b?consistency=stale").await.status(), 404);

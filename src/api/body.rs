@@ -24,8 +24,6 @@ const FIRST_SHARE: usize = 64 * 1024;
 /// The most bytes of an order.
 pub(super) const ADMIN_BODY_BYTES_MAX: usize = 4 * 1024;
 
-pub(super) use ADMIN_BODY_BYTES_MAX as ORDER_BYTES_MAX;
-
 /// A body and its share of the byte budget, which is held until this is dropped.
 pub(crate) struct BufferedBody {
     pub(crate) bytes: Bytes,

@@ -1,7 +1,4 @@
-//! `/v1/leases`, and `/v1/outcomes/{key}`.
-//!
-//! Guarantees: a grant is a write like any other, with the same retries. Leaves out: counting down (`node::kv::leases`), and locks
-//! (`locks`).
+//! Handlers for `/v1/leases` and `/v1/outcomes/{key}`. A grant is an ordinary write, with the same retry rules.
 
 use std::time::Duration;
 
@@ -11,18 +8,18 @@ use http::StatusCode;
 
 use super::body;
 use super::call::{Call, json, only};
-use super::edge::Api;
-use super::model::{
-    DeleteReply, GrantLeaseRequest, Invalid, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply, Problem, TxnReply,
-};
+use super::context::Api;
 use super::path::key_in;
-use super::problem::{EdgeError, Failure, NotTaken};
+use super::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::host;
 use crate::node::WriteError;
 use crate::service::ServiceError;
 use crate::state::{Lease, OpReply, Txn, TxnOp};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId};
+use crate::wire::{
+    DeleteReply, GrantLeaseRequest, Invalid, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply, Problem, TxnReply,
+};
 
 /// What stands before an id in a path.
 const PATH_PREFIX: &str = "/v1/leases/";
@@ -62,7 +59,7 @@ fn seconds(time: Duration) -> u64 {
 /// List leases
 #[utoipa::path(get, path = "/v1/leases", tag = "leases", params(
     ("after" = Option<u64>, Query, description = "only leases with a greater id"),
-    ("limit" = Option<u64>, Query, description = "the most leases, 1 to 10,000; 1,000 by default"),
+    ("limit" = Option<u64>, Query, description = "maximum number of leases, 1 to 10,000; 1,000 by default"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "leases in the order of their ids", body = LeasesReply),
@@ -86,27 +83,30 @@ pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, 
 /// The keys that are put with it (`PUT /v1/kv/{key}?lease=`) are deleted together once nobody has kept it alive for its time. The time
 /// begins anew when another member comes to lead; it never ends early. Takes format level 4.
 #[utoipa::path(post, path = "/v1/leases", tag = "leases", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = GrantLeaseRequest), responses(
-    NotTaken,
+    BodyErrorResponses,
     (status = 201, description = "granted", body = LeaseReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the id is taken, or a member does not know leases or does not answer",
+    (status = 409, description = "conflict: the id is in use, or a member does not support leases or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: no majority has room",
+    (status = 507, description = "quota_exceeded: no majority has enough free disk space",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
     call.deadline(api)?;
-    let held = body::read(body, body::ORDER_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    let held = body::read(body, body::ADMIN_BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let GrantLeaseRequest { ttl_seconds, id } = body::object(&held.bytes, EXAMPLE)?;
     let ttl_ms = ttl_ms(Duration::from_secs(ttl_seconds))?;
     if id == Some(0) {
-        return Err(Invalid::request("a lease can't have the id 0, which stands for none; leave `id` out").into());
+        return Err(
+            Invalid::request("lease id 0 is reserved and means no lease; omit `id` to have one generated").into()
+        );
     }
     call.note_name(&held.bytes)?;
     let grant = TxnOp::Grant { lease: id.map_or_else(new_id, LeaseId::new), ttl_ms };
@@ -122,7 +122,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
     ("key" = Option<String>, Query, description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "its time and its keys", body = LeaseInfo),
+    (status = 200, description = "the lease's TTL and keys", body = LeaseInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
@@ -147,10 +147,11 @@ pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Fa
 /// Deletes its keys; up to 10,000 of them at one revision.
 #[utoipa::path(delete, path = "/v1/leases/{id}", tag = "leases", params(
     ("id" = u64, Path, description = "its id"),
-    ("Idempotency-Key" = Option<String>, Header, description = "names the request, so that a repeated one is not done again"),
+    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
+        applied again"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it has ended", body = DeleteReply),
+    (status = 200, description = "the lease was revoked", body = DeleteReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
@@ -180,9 +181,9 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     ("id" = u64, Path, description = "its id"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it is kept", body = LeaseReply),
+    (status = 200, description = "the lease was renewed", body = LeaseReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found: it has ended, and its keys are gone",
+    (status = 404, description = "lease_not_found: the lease expired or was revoked, and its keys are deleted",
         body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
@@ -203,7 +204,7 @@ pub(super) async fn keep_lease(api: &Api, call: &Call) -> Result<Response, Failu
     ("key" = String, Path, description = "the idempotency key, percent-encoded"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "it was done", body = OutcomeReply),
+    (status = 200, description = "the request was applied", body = OutcomeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "outcome_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
@@ -217,7 +218,7 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
     let key = key.ok_or_else(|| Invalid::request("an idempotency key is text; this one is not UTF-8"))?;
     let (revision, stored) = api.service().stored_response(call.request(api, key.as_str())?).await?;
     call.revision = Some(revision);
-    let (done, reply) = stored.ok_or(EdgeError::OutcomeNotFound)?;
+    let (done, reply) = stored.ok_or(HttpError::OutcomeNotFound)?;
     let reply = OutcomeReply { key, done_unix_ms: done.get(), reply: TxnReply::from(reply) };
     super::call::counted_json(api, &reply)
 }
@@ -229,12 +230,12 @@ fn id(call: &Call, behind: &str) -> Result<LeaseId, Invalid> {
     let id = text.parse().ok().filter(|id| *id <= JSON_INTEGER_MAX && text.bytes().all(|byte| byte.is_ascii_digit()));
     id.map(LeaseId::new).ok_or_else(|| {
         Invalid::request(format!(
-            "\"{}\" is no id of a lease; it must be a whole number, as GET /v1/leases lists them",
+            "\"{}\" is not a lease id; it must be a whole number, as GET /v1/leases lists them",
             super::query::shown(text.as_bytes())
         ))
     })
 }
 
 fn other_answer() -> Failure {
-    EdgeError::InternalInWrite("the answer was that of another operation".to_owned()).into()
+    HttpError::InternalInWrite("the response belongs to another operation".to_owned()).into()
 }

@@ -58,4 +58,3 @@ pub use crate::listener::{serve, serve_with};
 pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};
 #[doc(hidden)]
 pub use crate::wire as model;
-use context as edge;

@@ -355,7 +355,5 @@ fn of_http(error: &HttpError) -> Class {
     }
 }
 
-pub(super) use {BodyErrorResponses as NotTaken, HttpError as EdgeError};
-
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Reading and renewing leases, and reading the stored response of an idempotency key.
 //!
-//! A caller sees only leases that it may use, and only keys that it may read. Leaves out: grants, which are writes.
+//! A caller sees only leases that it may use, and only keys that it may read.
 
 mod revoke;
 

@@ -112,7 +112,7 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
 
     let answer = http().get(format!("http://{}/v1/status", cluster.nodes[0].client_addr)).send().await.unwrap();
     assert_eq!(answer.status(), 400);
-    assert!(answer.text().await.unwrap().contains("ask https:// instead of http://"));
+    assert!(answer.text().await.unwrap().contains("use https:// instead of http://"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,7 @@ use super::fields::{self, Field, object, time};
 use super::output::Format;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption;
-use crate::node::{Founding, NewCluster, Opened, Survivor};
+use crate::node::{NewCluster, RecoverOptions, RecoverySource, Survivor};
 use crate::raft::LogConfig;
 use crate::types::{ClusterId, LogPosition, Member, NodeId};
 
@@ -92,14 +92,14 @@ impl Recover {
             Some(file) => Survivor::open_file(file, &self.data_dir, LogConfig::default()).await,
         };
         let survivor = match opened.map_err(Failure::of_recovery)? {
-            Opened::Survivor(survivor) => survivor,
-            Opened::Unfinished(unfinished) if !self.as_new_cluster => {
+            RecoverySource::Survivor(survivor) => survivor,
+            RecoverySource::Unfinished(unfinished) if !self.as_new_cluster => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 return Err(Failure::refused(
                     "a recovery of this directory was confirmed and interrupted; give --as-new-cluster to finish it",
                 ));
             }
-            Opened::Unfinished(unfinished) => {
+            RecoverySource::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 let founded = unfinished.finish().map_err(Failure::of_recovery)?;
                 return self.print(global, Vec::new(), &founded);
@@ -108,7 +108,7 @@ impl Recover {
         if !self.as_new_cluster {
             return look(global, &survivor);
         }
-        let founding = Founding {
+        let founding = RecoverOptions {
             name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
             peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
             client_url: self.client_url.as_ref().map(ToString::to_string),

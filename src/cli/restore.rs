@@ -28,8 +28,8 @@ use crate::backup::repository::Repository;
 use crate::backup::times::Astray;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{Emptied, NewCluster, Restorable, Restored};
-use crate::raft::Raise;
+use crate::node::{NewCluster, Restorable, RestoreDirectory, Restored};
+use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
 /// What is to be done.
@@ -169,7 +169,7 @@ impl Restore {
         }
         let node = node.expect("it was asked for above");
         let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;
-        let emptied = match Emptied::open(&node.data_dir).map_err(Failure::of_recovery)? {
+        let emptied = match RestoreDirectory::open(&node.data_dir).map_err(Failure::of_recovery)? {
             Restorable::Empty(emptied) => emptied,
             Restorable::Unfinished(unfinished) => {
                 let same = unfinished.is_restore_of(plan.cluster, plan.target, &node.member.name);
@@ -244,9 +244,9 @@ impl Restore {
         Ok(NewNode { data_dir: data_dir.clone(), member })
     }
 
-    fn raise(&self, plan: &Plan) -> Raise {
-        let unseen = || Raise::To(plan.revision_unseen(clock::wall()));
-        self.bump_revision.map_or_else(unseen, Raise::By)
+    fn raise(&self, plan: &Plan) -> RevisionBump {
+        let unseen = || RevisionBump::To(plan.revision_unseen(clock::wall()));
+        self.bump_revision.map_or_else(unseen, RevisionBump::By)
     }
 
     /// Tells what a restore would do, and that is all.
@@ -281,9 +281,9 @@ impl Restore {
     fn fields(&self, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Vec<Field> {
         let state = plan.full.state.map(|state| state.revision);
         let revision = match self.raise(plan) {
-            Raise::To(revision) => json!(revision.get()),
+            RevisionBump::To(revision) => json!(revision.get()),
             // What it is added to only the end tells.
-            Raise::By(_) => Value::Null,
+            RevisionBump::By(_) => Value::Null,
         };
         let windows = plan::windows(catalogue);
         let mut fields = vec![

@@ -18,7 +18,7 @@ use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ServeConfig};
 use crate::host::files::{self, RAISE_LIMIT};
-use crate::node::{History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin, Whereabouts};
+use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{Extras, Server, ServerConfig, ServerError};
 use crate::state::StateConfig;
@@ -146,7 +146,7 @@ fn open_tls(config: &ServeConfig) -> Result<Option<NodeTls>, Failure> {
 fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
     let set_aside: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
-    let room = files::room_for_clients();
+    let room = files::client_connection_capacity();
     let wanted: usize = nodes.iter().map(|node| node.tuning.connections_max).sum();
     drop(set_aside);
     if room < CONNECTIONS_MIN {
@@ -198,7 +198,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
 /// Starts a node, tells when it serves, and runs it until `signals`.
 async fn run_server(
     server: &Server,
-    (here, history, data_dir): (Whereabouts, History, PathBuf),
+    (here, history, data_dir): (AdvertisedLocation, History, PathBuf),
     signals: impl Future<Output = ()>,
     ready: impl FnOnce(),
     stop: &CancellationToken,

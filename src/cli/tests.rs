@@ -3,7 +3,7 @@
 use clap::{Command, CommandFactory as _};
 
 use super::Cli;
-use crate::codec::pages;
+use crate::test_support::pages;
 
 /// Every visible command with its full name, parents first. Only the root has the global options.
 fn commands(name: String, command: &Command) -> Vec<(String, Command)> {

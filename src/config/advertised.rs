@@ -7,14 +7,14 @@ use std::path::Path;
 
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
 use super::{ConfigError, Settings, invalid};
-use crate::node::{Said, Whereabouts};
+use crate::node::{AdvertisedAddress, AdvertisedLocation};
 
 /// What a node's settings say of its place.
 pub(super) struct Advertised {
     pub(super) client_url: BaseUrl,
     pub(super) peer_addr: HostPort,
     /// What of it was said, rather than taken for granted.
-    pub(super) said: Whereabouts,
+    pub(super) said: AdvertisedLocation,
     /// Whether it joins without a vote.
     pub(super) learner: bool,
 }
@@ -33,9 +33,9 @@ impl Advertised {
         let (peer_addr, peer_named) = advertised_peer(settings, name, peer_listener, forms)?;
         let client_named = settings.advertise_client_url.is_some();
         let said = |address: String, named: bool, listener: &HostPort, listens: bool| {
-            (named || listens).then_some(Said { address, named, listener: listener.to_string() })
+            (named || listens).then_some(AdvertisedAddress { address, named, listener: listener.to_string() })
         };
-        let said = Whereabouts {
+        let said = AdvertisedLocation {
             peer_addr: said(peer_addr.to_string(), peer_named, peer_listener, settings.peer_addr.is_some()),
             client_url: said(client_url.to_string(), client_named, client_listener, settings.client_addr.is_some()),
             zone: settings.zone.as_ref().map(ToString::to_string),

@@ -32,7 +32,7 @@ pub use values::{
 use self::advertised::Advertised;
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
-use crate::node::{ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, Whereabouts};
+use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT};
 use crate::server::Audit;
 use crate::tls::TlsFiles;
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
@@ -206,7 +206,7 @@ pub struct ServeConfig {
     /// Where members reach it; the same as its entry in `initial_cluster` while the cluster is formed.
     pub advertise_peer_addr: HostPort,
     /// What of its place was said by somebody, rather than taken for granted.
-    pub said: Whereabouts,
+    pub said: AdvertisedLocation,
     /// Its data centre; empty if none was named.
     pub zone: String,
     /// The first members; this one is among them if it is to form the cluster.

@@ -246,7 +246,7 @@ fn the_list_of_first_members_binds_only_who_is_to_form_the_cluster() {
 
 #[test]
 fn what_was_said_of_a_nodes_place_is_told_from_what_is_taken_for_granted() {
-    assert_eq!(resolve("").unwrap().said, Whereabouts::default());
+    assert_eq!(resolve("").unwrap().said, AdvertisedLocation::default());
     let said =
         resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'").unwrap().said;
     let (peer, client) = (said.peer_addr.unwrap(), said.client_url.unwrap());

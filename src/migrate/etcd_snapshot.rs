@@ -318,6 +318,6 @@ mod tests {
 
     #[test]
     fn fuzzed_snapshots_are_read_or_refused() {
-        crate::codec::fuzz::run([snapshot()], |bytes| told(bytes.to_vec()).is_ok());
+        crate::test_support::fuzz::run([snapshot()], |bytes| told(bytes.to_vec()).is_ok());
     }
 }

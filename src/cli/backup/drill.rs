@@ -32,9 +32,10 @@ use crate::cli::restore::PointArgs;
 use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
-    ArchiveConfig, BuildMemory, DrillOrder, Emptied, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable, Restored,
+    ArchiveConfig, BuildMemory, DrillOrder, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable, RestoreDirectory,
+    Restored,
 };
-use crate::raft::{Engines, LogConfig, RaftConfig, Raise, Recovered, Timers};
+use crate::raft::{Engines, LogConfig, RaftConfig, Recovered, RevisionBump, Timers};
 use crate::server::{Server, ServerConfig};
 use crate::service::NewToken;
 use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
@@ -147,14 +148,14 @@ impl Drill {
         resources::check(folder.path(), plan, by_node)?;
         let memory = if by_node { BuildMemory::SPARING } else { BuildMemory::AMPLE };
         let data_dir = folder.path().join("data");
-        let Restorable::Empty(emptied) = Emptied::open(&data_dir).map_err(Failure::of_recovery)? else {
+        let Restorable::Empty(emptied) = RestoreDirectory::open(&data_dir).map_err(Failure::of_recovery)? else {
             return Err(Failure::usage("the temporary directory is in use"));
         };
         let begun = clock::now();
         let staged = fetch(repository, plan, identities, &emptied.stage()).await?;
         let fetched_at = clock::now();
         let member = Member { name: NAME.to_owned(), peer_addr: "127.0.0.1:1".to_owned(), ..Member::default() };
-        let raise = Raise::To(plan.revision_unseen(clock::wall()));
+        let raise = RevisionBump::To(plan.revision_unseen(clock::wall()));
         let restored = emptied.restore_within(memory, staged, plan.target, member.clone(), raise, |_| {}).await;
         let restored = restored.map_err(restore_failure)?;
         let built_at = clock::now();

@@ -11,7 +11,7 @@ use crate::cli::Failure;
 #[cfg(target_os = "linux")]
 use crate::cli::failure;
 use crate::cli::fields::size;
-use crate::raft::stand_back;
+use crate::raft::lower_thread_priority;
 
 /// What is restored takes this many times its size unpacked: as it was fetched, in the state that is built, and in the
 /// snapshot of that.
@@ -83,7 +83,7 @@ pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
         }
     }
     // The threads that are begun from here on have the same priority.
-    stand_back();
+    lower_thread_priority();
     Ok(())
 }
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use clap::{Arg, Args as _, Command};
 
 use super::Serve;
-use crate::codec::pages;
 use crate::config::{ServeConfig, Settings};
-use crate::node::Whereabouts;
+use crate::node::AdvertisedLocation;
+use crate::test_support::pages;
 
 /// What stands for nothing in a cell.
 const NOTHING: &str = "–";
@@ -85,7 +85,7 @@ fn the_defaults_that_are_told_are_those_that_are_taken() {
         let text = format!("name = 'n1'\ndata_dir = '/data'\n{line}");
         let settings = Settings::from_toml(&text, Path::new("node.toml")).ok()?;
         // What was named is remembered as such, also where it is the default.
-        Some(ServeConfig { said: Whereabouts::default(), ..ServeConfig::resolve(settings).ok()? })
+        Some(ServeConfig { said: AdvertisedLocation::default(), ..ServeConfig::resolve(settings).ok()? })
     };
     let mut compared = 0;
     for option in options() {

@@ -212,7 +212,7 @@ fn a_form_is_known_by_name_or_by_how_a_file_begins() {
 fn fuzzed_files_of_every_form_are_read_or_refused() {
     let all =
         BTreeMap::from([("a".into(), "one \"é\"\ntwo".into()), ("B_2".into(), "7".into()), ("c".into(), vec![0xff])]);
-    crate::codec::fuzz::run(ALL.map(|form| written(form, &all).0), |bytes| {
+    crate::test_support::fuzz::run(ALL.map(|form| written(form, &all).0), |bytes| {
         let text = String::from_utf8_lossy(bytes);
         let sound: Vec<_> = ALL.into_iter().filter(|form| faults(*form, &text).is_empty()).collect();
         detect_format("", &text).is_some_and(|form| sound.contains(&form))

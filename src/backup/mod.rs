@@ -8,7 +8,6 @@
 pub mod address;
 pub mod archiver;
 mod aws_profile;
-mod bandwidth;
 mod bucket;
 pub mod care;
 pub mod catalogue;

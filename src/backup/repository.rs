@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
-use super::bandwidth::Bandwidth;
+use crate::rate_limit::ByteRateLimiter;
 use crate::types::{WallTime, redact_urls};
 
 /// Large objects are sent in parts of this size, in bytes, or of more ([`part_bytes`]): above the least that stores take, and
@@ -337,7 +337,7 @@ pub struct Repository {
     /// Large objects that are being taken back.
     given_up: TaskTracker,
     /// What reading may take of the line.
-    reading: Arc<Bandwidth>,
+    reading: Arc<ByteRateLimiter>,
 }
 
 impl fmt::Debug for Repository {
@@ -350,14 +350,14 @@ impl Repository {
     /// Objects of a store below a prefix; `url` is what people are told.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
-        let reading = Arc::new(Bandwidth::new(None));
+        let reading = Arc::new(ByteRateLimiter::new(None));
         Self { store, prefix, url: url.into(), given_up: TaskTracker::new(), reading }
     }
 
     /// Lets reading take no more than so many bytes a second, over any time but for what is read in one request.
     #[must_use]
     pub fn limited(self, bytes_per_second: Option<u64>) -> Self {
-        Self { reading: Arc::new(Bandwidth::new(bytes_per_second)), ..self }
+        Self { reading: Arc::new(ByteRateLimiter::new(bytes_per_second)), ..self }
     }
 
     /// Keeps track in `given_up` of large objects that are being taken back from the store because they were given up, so

@@ -10,7 +10,6 @@ use futures::future::BoxFuture;
 
 use super::ArchiveError;
 use super::source::{LogSource, Reached, SourceError};
-use crate::backup::bandwidth::Bandwidth;
 use crate::backup::log_object::LogObject;
 use crate::backup::manifest::Object;
 use crate::backup::needed::Needed;
@@ -19,6 +18,7 @@ use crate::backup::repository::Repository;
 use crate::backup::settings::TargetSettings;
 use crate::backup::transfer::{store_entries, store_snapshot};
 use crate::clock::{self, Instant};
+use crate::rate_limit::ByteRateLimiter;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
 /// What all jobs need.
@@ -28,7 +28,7 @@ pub(super) struct Work<S> {
     pub(super) settings: TargetSettings,
     pub(super) repository: Repository,
     pub(super) source: Arc<S>,
-    pub(super) bandwidth: Bandwidth,
+    pub(super) bandwidth: ByteRateLimiter,
 }
 
 /// New entries to be sent.

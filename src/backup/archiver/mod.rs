@@ -35,8 +35,8 @@ use super::probe::{self, ProbeError, SKEW_MILLIS_MAX};
 use super::repository::{Repository, StoreError};
 use super::settings::TargetSettings;
 use super::transfer::StoreDataError;
-use crate::backup::bandwidth::Bandwidth;
 use crate::clock;
+use crate::rate_limit::ByteRateLimiter;
 use crate::types::ClusterId;
 use crate::{host, watch};
 
@@ -94,7 +94,7 @@ impl<S: LogSource> Archiver<S> {
         source: Arc<S>,
         desk: Arc<Desk>,
     ) -> Self {
-        let bandwidth = Bandwidth::new(settings.bandwidth);
+        let bandwidth = ByteRateLimiter::new(settings.bandwidth);
         Self { work: Arc::new(Work { cluster, author, settings, repository, source, bandwidth }), desk }
     }
 

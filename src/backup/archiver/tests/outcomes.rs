@@ -13,7 +13,7 @@ pub(super) async fn worker<'a>(node: &Arc<Node>, repository: &Repository, desk: 
     node.write(20);
     let chain = Catalogue::read(repository, CLUSTER).await.unwrap();
     let (repository, source) = (repository.clone(), Arc::clone(node));
-    let bandwidth = Bandwidth::new(None);
+    let bandwidth = ByteRateLimiter::new(None);
     let work = Work { cluster: CLUSTER, author: "n2".into(), settings: settings(), repository, source, bandwidth };
     Worker::new(Arc::new(work), desk, chain, None)
 }
@@ -71,7 +71,7 @@ async fn a_whole_state_that_comes_behind_a_newer_one_begins_no_part_of_the_archi
     let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &nobody, pace);
     let stored = Stored { object: stored.await.unwrap(), at: clock::wall() };
     let source = Arc::clone(&node);
-    let bandwidth = Bandwidth::new(None);
+    let bandwidth = ByteRateLimiter::new(None);
     let work = Work {
         cluster: CLUSTER,
         author: "n2".into(),

@@ -1,16 +1,13 @@
-//! The bandwidth limit shared by all snapshot transfers of a node: a leaky bucket with virtual scheduling.
+//! The bandwidth limit shared by all snapshot transfers of a node, and the part size that fits it.
 //!
 //! Over any period, the bytes sent exceed the limit by at most [`SLACK`] and one part. Waiters are served in FIFO
 //! order, so transfers share the limit evenly. Below the limit, nothing waits.
-//!
-//! Crates such as `governor` do not fit: a test cannot pause their clocks, and they wake waiters in no fixed order.
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
-use crate::clock::{self, Instant};
+use crate::clock;
+use crate::rate_limit::ByteRateLimiter;
 
 /// What may be caught up of time in which nothing was asked for: about what a timer of a busy runtime comes late.
 const SLACK: Duration = Duration::from_millis(20);
@@ -27,27 +24,20 @@ const PART_ROUND_TRIPS: u32 = 2;
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: u64,
-    /// When all that was let through so far is paid for; `None` before the first.
-    paid_at: Mutex<Option<Instant>>,
+    limiter: ByteRateLimiter,
 }
 
 impl Throttle {
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1), paid_at: Mutex::new(None) }
+        let bytes_per_second = bytes_per_second.max(1);
+        Self { bytes_per_second, limiter: ByteRateLimiter::with_slack(Some(bytes_per_second), SLACK) }
     }
 
     /// Waits until so many bytes may be sent; returns how long that was. Giving up the wait gives up its turn, not what it
     /// was to let through: that is lost to all.
     pub(super) async fn take(&self, bytes: usize) -> Duration {
-        let now = clock::now();
-        let turn = {
-            let mut paid_at = self.paid_at.lock();
-            let earliest = now.checked_sub(SLACK).unwrap_or(now);
-            let turn = paid_at.map_or(now, |at| at.max(earliest));
-            *paid_at = Some(turn + self.time_of(bytes));
-            turn
-        };
-        let wait = turn.saturating_duration_since(now);
+        let Some(turn) = self.limiter.reserve(bytes as u64) else { return Duration::ZERO };
+        let wait = turn.saturating_duration_since(clock::now());
         if !wait.is_zero() {
             tokio::time::sleep_until(turn).await;
         }
@@ -59,11 +49,6 @@ impl Throttle {
         let span = rtt.map_or(PART_TIME, |rtt| PART_TIME.max(rtt * PART_ROUND_TRIPS));
         let bytes = u128::from(self.bytes_per_second) * span.as_nanos() / Duration::from_secs(1).as_nanos();
         usize::try_from(bytes).unwrap_or(usize::MAX).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
-    }
-
-    fn time_of(&self, bytes: usize) -> Duration {
-        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.bytes_per_second);
-        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
 

@@ -17,7 +17,7 @@ use crate::audit::AuditLog;
 use crate::encryption::{KeyError, KeySource, Rotation};
 use crate::host;
 use crate::net;
-use crate::node::{self, DirectoryError, History, Node, NodeConfig, StartError, Whereabouts};
+use crate::node::{self, AdvertisedLocation, DirectoryError, History, Node, NodeConfig, StartError};
 use crate::service::Service;
 use crate::state::Grant;
 use crate::sync;
@@ -234,7 +234,7 @@ impl Server {
     }
 
     /// Has the other members know where this one was started. To be called once, behind [`Self::start`].
-    pub fn make_known(&self, here: Whereabouts) {
+    pub fn make_known(&self, here: AdvertisedLocation) {
         self.node.make_known(&self.config, here);
     }
 

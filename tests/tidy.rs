@@ -153,14 +153,10 @@ const MODULES: &[Module] = &[
         may_use: &["types", "clock", "tls", "wire", "migrate::etcd_gateway"],
         crates: &["reqwest", "http"],
     },
-    Module {
-        name: "migrate",
-        may_use: &["types", "codec", "tls", "client", "wire", "api::model"],
-        crates: &["reqwest", "http"],
-    },
+    Module { name: "migrate", may_use: &["types", "codec", "tls", "client", "wire"], crates: &["reqwest", "http"] },
     Module {
         name: "workload",
-        may_use: &["types", "clock", "tls", "client", "wire", "api::model"],
+        may_use: &["types", "clock", "tls", "client", "wire"],
         crates: &["hdrhistogram", "http"],
     },
     Module {
@@ -177,7 +173,6 @@ const MODULES: &[Module] = &[
             "storage::Order",
             "node",
             "wire",
-            "api::model",
             "client",
         ],
         crates: &["reqwest", "async_nats", "rskafka"],

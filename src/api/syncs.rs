@@ -8,7 +8,7 @@ use super::body;
 use super::call::{Call, json};
 use super::context::Api;
 use super::problem::{BodyErrorResponses, Failure};
-use crate::node::SourceSeen;
+use crate::node::SourceStatus;
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
 use crate::state::{Mirror, MirrorChange};
 use crate::types::Name;
@@ -50,7 +50,7 @@ fn info(status: SyncStatus) -> SyncInfo {
         behind_ms: looked_at.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
         behind_bytes: looked_at.map(|seen| seen.bytes_behind(revision)),
         upstream: looked_at.map(|seen| seen.upstream.clone()).unwrap_or_default(),
-        trouble: seen.and_then(|SourceSeen { trouble, .. }| trouble).or(failed_switch),
+        trouble: seen.and_then(|SourceStatus { trouble, .. }| trouble).or(failed_switch),
         compared: compared.map(|compared| ComparedInfo {
             at_unix_ms: compared.at.get(),
             revision: compared.revision.get(),

@@ -20,7 +20,7 @@ use super::context::Api;
 use super::problem::Failure;
 use super::query::Query;
 use crate::clock;
-use crate::node::Found;
+use crate::node::ChangeBatch;
 use crate::service::{ServiceError, Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -226,7 +226,7 @@ impl MessageSource for Streaming {
 
 impl Streaming {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
-    async fn encode(&mut self, found: Found) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
+    async fn encode(&mut self, found: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
         let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
         let measure = move || Ok::<_, ServiceError>(Messages::new(found));
         let messages = if is_large { service.scan(None, measure).await } else { measure() }?;

@@ -164,7 +164,7 @@ pub(super) fn path_below(above: &str, key: &Key) -> Result<String, Error> {
     let is_dots = |segment: &[u8]| matches!(segment, b"." | b"..");
     if is_dots(bytes) {
         // By the rules of URLs these vanish from a path, however they are escaped.
-        return Err(Error::Usage(format!("the key '{key}' can't stand in a URL; use a transaction")));
+        return Err(Error::Usage(format!("the key '{key}' can't be used in a URL; use a transaction")));
     }
     // Between slashes they would vanish too; with the slashes escaped they are part of a longer segment.
     let set = if bytes.split(|byte| *byte == b'/').any(is_dots) { SEGMENT } else { PATH };

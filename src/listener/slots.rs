@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio_util::task::TaskTracker;
 
 use crate::api::ApiConfig;
-use crate::host::files::{Connection, Guest};
+use crate::host::files::{Connection, ConnectionKind};
 use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
 
 /// What may be asked for.
@@ -41,7 +41,11 @@ pub(super) struct SlotPool {
 impl SlotPool {
     pub(super) fn new(config: &ApiConfig) -> Self {
         Self {
-            regular: ConnectionSlots::new(Guest::Client, config.connections_max, config.connections_per_ip_max),
+            regular: ConnectionSlots::new(
+                ConnectionKind::Client,
+                config.connections_max,
+                config.connections_per_ip_max,
+            ),
             spare: Limiter::new(config.spare_connections, ()),
             tasks: TaskTracker::new(),
         }
@@ -54,7 +58,7 @@ impl SlotPool {
             Err(full) => full,
         };
         let pass = self.spare.enter(1).ok();
-        match pass.and_then(|pass| Some((pass, Connection::admit(Guest::Spare)?))) {
+        match pass.and_then(|pass| Some((pass, Connection::admit(ConnectionKind::Spare)?))) {
             Some(spare) => (Some(SlotGuard::Spare(spare)), SlotKind::Spare, Some(full)),
             None => (None, SlotKind::None, Some(full)),
         }

@@ -9,9 +9,9 @@ use tempfile::NamedTempFile;
 use super::formats::Format;
 use super::formats::read::read;
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
-use crate::api::model::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
 use crate::client::{self, Client, WriteOptions};
 use crate::types::Key;
+use crate::wire::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
 
 /// What the cluster has under a key, compared with the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

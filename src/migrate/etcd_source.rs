@@ -13,9 +13,9 @@ use futures::StreamExt as _;
 use super::etcd_gateway::{Etcd, EtcdChange, EtcdKey};
 use super::formats::{ItemError, Pair};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
-use crate::api::model::{Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::types::{Key, KeyRange};
+use crate::wire::{Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
 
 /// How often the lag is measured, and the pause before a write is retried.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use super::compare::{Comparison, compare_batch};
 use super::formats::read::{detect_format, read};
 use super::formats::{Format, ItemError, Pair, Parsed, summarize};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE, etcd_snapshot};
-use crate::api::model::{Compare, CompareOperator, CompareTarget, TxnOp, TxnPut, TxnRequest};
 use crate::client::{Client, WriteOptions};
 use crate::codec::text;
 use crate::types::Key;
 use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::wire::{Compare, CompareOperator, CompareTarget, TxnOp, TxnPut, TxnRequest};
 
 /// The largest value that nodes can be told to take.
 const BYTES_MAX: usize = TXN_BYTES_MAX - KEY_BYTES_MAX;

@@ -13,4 +13,3 @@ pub(crate) use limiter::{Limiter, Permit};
 pub(crate) use listener::{accept, limit_unsent, listen};
 pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, Open};
 pub(crate) use stalls::Unsent;
-pub(crate) use {ConnectionSlots as Places, Limiter as Gate, Permit as Pass};

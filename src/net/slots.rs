@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::host::files::{Connection, Guest};
+use crate::host::files::{Connection, ConnectionKind};
 
 /// Which limit a connection is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(crate) enum ExceededLimit {
 /// Counts connections, in total and by address.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots {
-    guest: Guest,
+    kind: ConnectionKind,
     taken: Mutex<Counts>,
     total_max: usize,
     per_ip_max: usize,
@@ -42,8 +42,8 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    pub(crate) fn new(guest: Guest, total_max: usize, per_ip_max: usize) -> Arc<Self> {
-        Arc::new(Self { guest, taken: Mutex::default(), total_max, per_ip_max })
+    pub(crate) fn new(kind: ConnectionKind, total_max: usize, per_ip_max: usize) -> Arc<Self> {
+        Arc::new(Self { kind, taken: Mutex::default(), total_max, per_ip_max })
     }
 
     pub(crate) fn take(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionSlot, ExceededLimit> {
@@ -57,7 +57,7 @@ impl ConnectionSlots {
         if of_ip >= self.per_ip_max {
             return Err(ExceededLimit::Address);
         }
-        let counted = Connection::admit(self.guest).ok_or(ExceededLimit::Files)?;
+        let counted = Connection::admit(self.kind).ok_or(ExceededLimit::Files)?;
         taken.by_ip.insert(ip, of_ip + 1);
         taken.total += 1;
         Ok(ConnectionSlot { places: Arc::clone(self), ip, _counted: counted })

@@ -11,8 +11,8 @@ use super::{Caller, Permit, Request, Service, ServiceError};
 use crate::audit::{AuditLog, Place};
 use crate::clock::{self, Instant};
 use crate::node::{
-    BackupChange, BackupChangeOptions, BackupChanged, BackupError, Change, ChangeOptions, Changed, Moved, Node,
-    PlaceStatus, ReadError, SnapshotFile, WriteError,
+    BackupChange, BackupChangeOptions, BackupChanged, BackupError, Change, ChangeOptions, ChangeOutcome, Node,
+    PlaceStatus, ReadError, SnapshotFile, TransferOutcome, WriteError,
 };
 use crate::state::{Denial, Level, Quota, Quotas, Rejection};
 use crate::types::{Member, NodeId, Revision};
@@ -70,13 +70,16 @@ impl Service {
     pub(crate) async fn change_members(
         &self,
         request: Request<(&Change, ChangeOptions)>,
-    ) -> Result<Changed, ServiceError> {
+    ) -> Result<ChangeOutcome, ServiceError> {
         let Request { caller, deadline, operation: (change, options) } = request;
         Ok(self.authorize_change(&caller, deadline).await?.change_members(change, options, deadline).await?)
     }
 
     /// Transfers the leadership. Also returns the member that leads now.
-    pub(crate) async fn transfer_leadership(&self, request: Request<NodeId>) -> Result<(Moved, Member), ServiceError> {
+    pub(crate) async fn transfer_leadership(
+        &self,
+        request: Request<NodeId>,
+    ) -> Result<(TransferOutcome, Member), ServiceError> {
         let Request { caller, deadline, operation: target } = request;
         let moved = self.authorize_change(&caller, deadline).await?.transfer_leadership(target, deadline).await?;
         let leader = self.node.member(moved.leader);

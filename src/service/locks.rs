@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::watch::StreamAccess;
 use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
-use crate::node::{Lost, Wanted, WriteError};
+use crate::node::{WatchError, WatchSpec, WriteError};
 use crate::state::{
     Compare, CompareOperator, CompareTarget, Keys, OpReply, Query, Record, Rejection, Right, SortBy, Span, Txn, TxnOp,
     TxnReply,
@@ -158,7 +158,7 @@ impl Service {
             // The caller may have lost its credential or permission while it waited.
             self.check(caller, &[Right::Lock], Keys::one(key.as_ref())).map_err(ServiceError::from)?;
             let seen = reply.revision;
-            let Some(OpReply::Found { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
+            let Some(OpReply::ChangeBatch { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
             if own(reply, lease)?.token != mine.token {
                 return Err(WriteError::Rejected(Rejection::NoSuchLease { lease }).into());
             }
@@ -192,7 +192,7 @@ impl Service {
         until: Instant,
         wait: Duration,
     ) -> Result<(), LockError> {
-        let wanted = Wanted { selector: Selector::Key(key), behind, previous: false, deletes: Some(true) };
+        let wanted = WatchSpec { selector: Selector::Key(key), behind, previous: false, deletes: Some(true) };
         let mut follower = self.node().follow(wanted).map_err(ServiceError::Read)?;
         let keeping = async {
             let Some((lease, ttl)) = kept else { return std::future::pending().await };
@@ -207,8 +207,8 @@ impl Service {
             biased;
             gone = follower.next() => match gone {
                 // Given up history means that much has happened: it is looked at again.
-                Ok(_) | Err(Lost::Compacted { .. }) => Ok(()),
-                Err(Lost::Failed(error)) => Err(ServiceError::Read(error).into()),
+                Ok(_) | Err(WatchError::Compacted { .. }) => Ok(()),
+                Err(WatchError::Failed(error)) => Err(ServiceError::Read(error).into()),
             },
             () = tokio::time::sleep_until(until) => Err(LockError::Taken(wait)),
             error = keeping => Err(error.into()),

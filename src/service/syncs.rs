@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::{Caller, Request, Service, ServiceError};
-use crate::node::{SourceSeen, SyncCheck, WriteError};
+use crate::node::{SourceStatus, SyncCheck, WriteError};
 use crate::state::{Denial, Mirror, MirrorChange, MirrorRefusal, Rejection};
 use crate::types::Revision;
 
@@ -14,7 +14,7 @@ pub(crate) struct SyncStatus {
     pub(crate) name: String,
     pub(crate) mirror: Mirror,
     /// Known to the leader only.
-    pub(crate) seen: Option<SourceSeen>,
+    pub(crate) seen: Option<SourceStatus>,
     /// The source revision up to which everything is replicated.
     pub(crate) reached: Revision,
     /// Why this node recently rolled back a switchover.

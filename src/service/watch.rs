@@ -14,7 +14,7 @@ pub(super) use self::access::StreamAccess;
 use super::admission::Permit;
 use super::{Service, ServiceError};
 use crate::clock::{self, Instant};
-use crate::node::{Consistency, Follower, Found, Lost, ReadError, ReadOptions, Wanted};
+use crate::node::{ChangeBatch, Consistency, ReadError, ReadOptions, WatchError, WatchSpec};
 use crate::state::Right;
 use crate::types::{Revision, Selector};
 
@@ -40,7 +40,7 @@ pub(crate) struct Watch {
 /// What a watcher is given.
 pub(crate) enum WatchUpdate {
     /// Whole revisions, in order.
-    Changes(Found),
+    Changes(ChangeBatch),
     Status(WatchStatus),
 }
 
@@ -57,7 +57,7 @@ pub(crate) enum WatchStatus {
 /// A watch. What it is given must be sent before the next is asked for.
 pub(crate) struct Watcher {
     node: crate::node::Node,
-    follower: Follower,
+    changes: crate::node::Watcher,
     pause: Duration,
     /// When the last sign of life was given.
     last: Instant,
@@ -91,13 +91,13 @@ impl Service {
         self.node.confirm_permissions(request.deadline).await?;
         self.check(&request.caller, rights, (&selector).into())?;
         let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
-        let follower = self
+        let changes = self
             .node
-            .follow(Wanted { selector, behind: after_revision, previous, deletes })
+            .follow(WatchSpec { selector, behind: after_revision, previous, deletes })
             .map_err(ServiceError::Read)?;
         Ok(Watcher {
             node: self.node.clone(),
-            follower,
+            changes,
             pause: progress,
             last: clock::now(),
             is_first: true,
@@ -119,7 +119,7 @@ impl Watcher {
         let read = tokio::select! {
             biased;
             () = self.closing.cancelled() => return Ok(WatchUpdate::Status(self.end(STOPPING.to_owned()))),
-            read = self.follower.next() => Some(read),
+            read = self.changes.next() => Some(read),
             error = self.access.lost() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
             () = tokio::time::sleep_until(self.last + self.pause) => None,
         };
@@ -133,8 +133,8 @@ impl Watcher {
         }
         match read {
             Some(Ok(found)) => Ok(WatchUpdate::Changes(found)),
-            Some(Err(Lost::Compacted { oldest })) => Ok(WatchUpdate::Status(WatchStatus::Compacted { oldest })),
-            Some(Err(Lost::Failed(error))) => Err(error),
+            Some(Err(WatchError::Compacted { oldest })) => Ok(WatchUpdate::Status(WatchStatus::Compacted { oldest })),
+            Some(Err(WatchError::Failed(error))) => Err(error),
             None => Ok(WatchUpdate::Status(match self.node.follows_no_more() {
                 Some(why) => self.end(why),
                 None => self.progress(),
@@ -156,13 +156,13 @@ impl Watcher {
     fn progress(&mut self) -> WatchStatus {
         self.last = clock::now();
         let leader = self.node.leader().map(|(_, member)| member.name);
-        WatchStatus::Progress { revision: self.follower.given(), leader }
+        WatchStatus::Progress { revision: self.changes.given(), leader }
     }
 
     fn end(&mut self, why: String) -> WatchStatus {
         let revision = match self.unsent {
             Some(first) => Revision::new(first.get() - 1),
-            None => self.follower.given(),
+            None => self.changes.given(),
         };
         WatchStatus::End { revision, why }
     }

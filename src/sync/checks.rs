@@ -11,13 +11,13 @@ use super::keeper::{Stop, covering, range};
 use super::mirror::sound;
 use super::source::Source;
 use super::switch::{Phase, Reverse, is_denied};
-use crate::api::model::{Code, SyncDeclaration, SyncInfo, SyncPart};
 use crate::client::{ListOptions, ReadOptions, WatchOptions};
 use crate::clock;
 use crate::host;
 use crate::node::{Node, SyncCheck};
 use crate::state::{Level, Mirror, Progress};
 use crate::types::{Revision, Selector, redact_urls};
+use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart};
 
 /// How long a mirror gets to finish its first copy, or to recover from a problem, before its switchover is refused.
 const SETTLE_TIME: Duration = Duration::from_secs(2);

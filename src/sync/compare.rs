@@ -10,11 +10,11 @@ use bytes::Bytes;
 use super::follow::drop_invalid_keys;
 use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, bound_after, range, unread};
 use super::source::Source;
-use crate::api::model::{Code, Record, SyncPart};
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
 use crate::state::{self, Comparing, MirrorStep, Progress};
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::wire::{Code, Record, SyncPart};
 
 /// So many keys are compared at once by what they come to.
 const KEYS_ALIKE: u32 = 10_000;

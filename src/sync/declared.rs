@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::keeper::COMMAND_TIMEOUT;
-use crate::api::model::SyncDeclaration;
 use crate::clock;
 use crate::node::{Node, WriteError};
 use crate::state::{MirrorRefusal, Rejection};
 use crate::types::Name;
+use crate::wire::SyncDeclaration;
 
 /// Between two tries while the cluster can't take it: it forms, or a member does not know syncs yet.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -47,9 +47,8 @@ async fn declare_one(node: &Node, name: &Name, declaration: &SyncDeclaration) {
 }
 
 async fn try_once(node: &Node, name: &Name, declaration: &SyncDeclaration) -> Result<(), WriteError> {
-    let invalid = |error: crate::api::model::Invalid| {
-        WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Invalid(error.detail)))
-    };
+    let invalid =
+        |error: crate::wire::Invalid| WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Invalid(error.detail)));
     let add = declaration.add(name, false, false).map_err(invalid)?;
     match node.change_mirrors(add, clock::now() + COMMAND_TIMEOUT).await {
         Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))) => {

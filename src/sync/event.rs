@@ -10,9 +10,9 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::api::model::{Record, SyncPart, WatchEvent};
 use crate::host;
 use crate::types::{ClusterId, Revision};
+use crate::wire::{Record, SyncPart, WatchEvent};
 
 /// A longer event tells where its value is instead: brokers take messages of 1 MiB at most, unless told otherwise.
 const EVENT_BYTES_MAX: usize = 512 * 1024;

@@ -10,11 +10,11 @@ use super::event::{Event, Sign, Teller};
 use super::files::Files;
 use super::keeper::{Keeper, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, Stop, covering, range};
 use super::sinks::Taker;
-use crate::api::model::{Record, SyncDeclaration, WatchEvent};
 use crate::clock::{self, Instant};
 use crate::node::{Follower, Found, Lost, Wanted};
 use crate::state::{Comparing, Mirror, Progress};
 use crate::types::{Revision, Selector};
+use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
 /// How often it is noted how far the sink was told. What was told since is told again behind a change of leaders.
 const NOTE_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@
 use std::path::{Component, PathBuf};
 
 use super::sinks::webhook_key;
-use crate::api::model::SyncDeclaration;
 use crate::codec::text;
 use crate::tls::ClientTls;
+use crate::wire::SyncDeclaration;
 
 /// See the module.
 #[derive(Debug, Clone)]

@@ -10,12 +10,12 @@ use futures::{FutureExt as _, StreamExt as _};
 use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, covering};
 use super::leases::lease_of;
 use super::source::{Source, local_keys, source_key};
-use crate::api::model::{SyncPart, WatchEvent, WatchMessage};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
 use crate::state::{LeasedStep, MirrorStep, Progress, TXN_REPLY_BYTES_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
 use crate::types::{Key, Revision, Selector};
+use crate::wire::{SyncPart, WatchEvent, WatchMessage};
 
 /// A larger revision is not applied as one step; a comparison copies it instead. Transactions are smaller, but range deletes may not
 /// be. Each write counts with an overhead.

@@ -13,7 +13,6 @@ use tokio_util::task::TaskTracker;
 use super::files::Files;
 use super::switch::Attempt;
 use super::{Context, EventSink};
-use crate::api::model::{Code, SyncDeclaration};
 use crate::client::Error;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -25,6 +24,7 @@ use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{KeyRange, Revision, redact_urls};
 use crate::watch;
+use crate::wire::{Code, SyncDeclaration};
 
 /// How long one command may take.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);

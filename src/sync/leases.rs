@@ -10,11 +10,11 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::keeper::{KEYS_AT_ONCE, Keeper, Stop, range, unread};
 use super::source::{Source, local_keys, source_key};
-use crate::api::model::{Code, Record, SyncPart};
 use crate::client::{Client, Error, ListOptions, ReadOptions};
 use crate::host;
 use crate::state::{LeasedStep, Level, MirrorChange, MirrorStep, Progress, SourceLease};
 use crate::types::{Key, LeaseId, Revision};
+use crate::wire::{Code, Record, SyncPart};
 
 /// How many TTLs are looked up at a time.
 const LOOKUPS_AT_ONCE: usize = 32;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use super::keeper::{Keeper, Stop};
 use super::source::Source;
-use crate::api::model::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 use crate::clock;
 use crate::state::{Comparing, Mirror, Progress};
 use crate::types::{ClusterId, Revision, WallTime};
+use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// How often all keys are compared by default, in milliseconds.
 const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;

@@ -32,10 +32,10 @@ use tokio_util::task::TaskTracker;
 pub(crate) use self::declared::declare;
 use self::files::Files;
 use self::keeper::Keeper;
-use crate::api::model::SyncDeclaration;
 use crate::host;
 use crate::node::Node;
 use crate::state::Mirror;
+use crate::wire::SyncDeclaration;
 
 /// How often is looked whether this node leads, while there are mirrors.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);

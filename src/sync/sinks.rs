@@ -21,8 +21,8 @@ pub(super) use self::webhook::key_of as webhook_key;
 use super::EventSink;
 use super::event::Event;
 use super::files::Files;
-use crate::api::model::SyncDeclaration;
 use crate::types::{Sink, SinkKind};
+use crate::wire::SyncDeclaration;
 
 /// What an event is in, as the CloudEvents of all three name it.
 const EVENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";

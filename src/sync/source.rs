@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::files::Files;
 use super::keeper::Stop;
-use crate::api::model::{SyncDeclaration, SyncInfo, SyncPart};
 use crate::client::{Builder, Client, Error, ReadOptions};
 use crate::types::{ClusterId, Key, Revision};
+use crate::wire::{SyncDeclaration, SyncInfo, SyncPart};
 
 /// How long a member has to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,13 +12,13 @@
 
 use super::keeper::{COMMAND_TIMEOUT, Keeper, Stop};
 use super::source::Source;
-use crate::api::model::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
 use crate::client::{Error, SyncOrder};
 use crate::clock;
 use crate::host;
 use crate::node::Node;
 use crate::state::{Mirror, MirrorChange};
 use crate::types::Name;
+use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// After this many failed rounds the switchover is rolled back. A round retries transient errors itself.
 const FAILURES_MAX: u32 = 3;

@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::FRAME_BYTES_MAX;
-use crate::net::{Gate, Pass};
+use crate::net::{Limiter, Permit};
 use crate::tls::Stream;
 
 /// Bytes asked of the socket at once while the size of the next frame is not known.
@@ -63,9 +63,9 @@ pub(super) struct Frames {
     inbox: BytesMut,
     /// Memory for the large frames of many connections together, in bytes, if they are counted. Small frames go without, so that
     /// a heartbeat or a vote never waits for it.
-    room: Option<Gate>,
+    room: Option<Limiter>,
     /// What this connection has of it.
-    held: Vec<Pass>,
+    held: Vec<Permit>,
 }
 
 impl Frames {
@@ -85,7 +85,7 @@ impl Frames {
     }
 
     /// Counts what large frames take from now on; it is given back when the next frame is waited for.
-    pub(super) fn within(mut self, room: Gate) -> Self {
+    pub(super) fn within(mut self, room: Limiter) -> Self {
         self.room = Some(room);
         self
     }
@@ -191,7 +191,7 @@ impl Frames {
         let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_BUFFER_BYTES));
         if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_BUFFER_BYTES {
             if let Some(room) = self.room.as_ref().filter(|_| length > FIRST_BUFFER_BYTES) {
-                let counted = self.held.iter().map(Pass::size).sum();
+                let counted = self.held.iter().map(Permit::size).sum();
                 let short = (self.inbox.len() + more).saturating_sub(counted);
                 if short > 0 {
                     // Frames that wait for each other half-way are parted by the limit of time that each has.
@@ -252,7 +252,7 @@ mod tests {
     async fn large_frames_wait_for_room_and_small_ones_never_do() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let taken = Gauge::default();
-        let room = Gate::shown(2 * 1024 * 1024, (), taken.clone());
+        let room = Limiter::shown(2 * 1024 * 1024, (), taken.clone());
         let mut pairs = Vec::new();
         for _ in 0..3 {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -24,7 +24,7 @@ use super::hello::{self, OURS, Refusal};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::host::files::Guest;
-use crate::net::{self, Gate, Places};
+use crate::net::{self, ConnectionSlots, Limiter};
 use crate::tls::NodeTls;
 
 /// What a request that is under way at shutdown gets to end and to have its answer sent.
@@ -92,8 +92,8 @@ pub fn serve_with(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
-    let places = Places::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
-    let room = Gate::shown(limits.request_bytes_max, (), metrics.frame_bytes.clone());
+    let places = ConnectionSlots::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
+    let room = Limiter::shown(limits.request_bytes_max, (), metrics.frame_bytes.clone());
     let shared = Arc::new(Shared { tls, handler, limits, metrics, shutdown, places, room });
     let connections = tracker.clone();
     tracker.spawn(async move {
@@ -110,8 +110,8 @@ struct Shared {
     limits: ListenerLimits,
     metrics: TransportMetrics,
     shutdown: CancellationToken,
-    places: Arc<Places>,
-    room: Gate,
+    places: Arc<ConnectionSlots>,
+    room: Limiter,
 }
 
 impl Shared {

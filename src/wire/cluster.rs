@@ -388,8 +388,8 @@ fn ms(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1e3
 }
 
-impl From<&node::Neighbour> for PeerInfo {
-    fn from(neighbour: &node::Neighbour) -> Self {
+impl From<&node::PeerLatency> for PeerInfo {
+    fn from(neighbour: &node::PeerLatency) -> Self {
         Self { id: neighbour.id.get(), rtt_ms: neighbour.rtt.map(ms) }
     }
 }

@@ -105,7 +105,7 @@ pub struct ZoneReport {
 impl MemberChangeReply {
     /// What is told of a change.
     #[must_use]
-    pub fn of(changed: node::Changed, dry_run: bool) -> Self {
+    pub fn of(changed: node::ChangeOutcome, dry_run: bool) -> Self {
         Self {
             id: changed.id.map(NodeId::get),
             dry_run,

@@ -20,8 +20,8 @@ use super::plan::Plan;
 use super::requests::{Effect, Operation};
 use super::tally::{Ending, Shard};
 use super::{Error, watcher};
-use crate::api::model::{Code, OutcomeKind, Problem};
 use crate::clock::{self, Instant};
+use crate::wire::{Code, OutcomeKind, Problem};
 
 /// How long a client waits after a failure, so that a dead cluster is not drowned in connections.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);

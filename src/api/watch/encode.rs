@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::Form;
-use crate::node::{Found, KeyChange};
+use crate::node::{ChangeBatch, KeyChange};
 use crate::state::{self, Change};
 use crate::wire::size::{CLIENT_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
 use crate::wire::{Encoded, Record, WatchEvent};
@@ -21,7 +21,7 @@ const PREV_MISSING: &[u8] = b",\"prev_missing\":true";
 
 /// Changes, and how each revision of them is written.
 pub(super) struct Messages {
-    found: Found,
+    found: ChangeBatch,
     layouts: Vec<Layout>,
     /// The positions of the changes whose previous value does not fit, in ascending order.
     omitted: Vec<usize>,
@@ -36,7 +36,7 @@ struct Layout {
 }
 
 /// Whether there is too much to write for the serving thread.
-pub(super) fn is_large(found: &Found) -> bool {
+pub(super) fn is_large(found: &ChangeBatch) -> bool {
     found.bytes() + found.iter().count() * RECORD_OVERHEAD_BYTES > 256 * 1024
 }
 
@@ -55,7 +55,7 @@ fn previous_len(previous: Option<&state::Record>, encoding: Encoding) -> usize {
 
 impl Messages {
     /// Measures the changes.
-    pub(super) fn new(found: Found) -> Self {
+    pub(super) fn new(found: ChangeBatch) -> Self {
         let changes: Vec<_> = found.iter().collect();
         let (mut layouts, mut omitted, mut bytes, mut first) = (Vec::new(), Vec::new(), 0, 0);
         for events in changes.chunk_by(|one, next| one.0.record.revision == next.0.record.revision) {

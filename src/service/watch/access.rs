@@ -7,11 +7,11 @@ use std::future::pending;
 use std::time::Duration;
 
 use crate::clock;
+use crate::latest_value;
 use crate::node::Node;
 use crate::service::{Caller, Service, ServiceError};
 use crate::state::{Keys, Right, Users};
 use crate::types::{KeyRange, Revision, Selector};
-use crate::watch;
 
 /// How often an idle stream checks that the node's permissions are still current.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ pub(in crate::service) struct StreamAccess {
     /// One of these is enough.
     rights: &'static [Right],
     selector: Selector,
-    users: Option<watch::Receiver<Users>>,
+    users: Option<latest_value::Receiver<Users>>,
 }
 
 fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {

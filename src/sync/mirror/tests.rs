@@ -1,9 +1,9 @@
 //! What a watch of several parts brings over, and which sources are refused.
 
 use super::*;
-use crate::api::model::WatchEvent;
 use crate::sync::follow::step;
 use crate::sync::keeper::covering;
+use crate::wire::WatchEvent;
 
 #[test]
 fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {

@@ -16,12 +16,12 @@ use rskafka::client::{Client, ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::Record;
 
 use super::EVENT_TYPE;
-use crate::api::model::{SaslMechanism, SyncDeclaration};
 use crate::clock;
 use crate::sync::event::Event;
 use crate::sync::files::Files;
 use crate::tls::ClientTls;
 use crate::types::Brokers;
+use crate::wire::{SaslMechanism, SyncDeclaration};
 
 /// How long the client tries by itself.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -8,10 +8,10 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::{ConnectOptions, jetstream};
 
 use super::{EVENT_TYPE, send_by_key};
-use crate::api::model::SyncDeclaration;
 use crate::sync::event::Event;
 use crate::sync::files::Files;
 use crate::types::Brokers;
+use crate::wire::SyncDeclaration;
 
 /// The most events under way at a time.
 const AT_ONCE: usize = 256;

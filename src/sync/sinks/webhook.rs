@@ -12,11 +12,11 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap};
 use ring::hmac;
 
 use super::{EVENT_TYPE, send_by_key};
-use crate::api::model::SyncDeclaration;
 use crate::client::http_client;
 use crate::clock;
 use crate::sync::event::Event;
 use crate::sync::files::Files;
+use crate::wire::SyncDeclaration;
 
 const BATCH_TYPE: &str = "application/cloudevents-batch+json; charset=UTF-8";
 

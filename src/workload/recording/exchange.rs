@@ -20,7 +20,7 @@ use super::super::history::{
     ListAnswer, Listed, MALFORMED_ANSWER, Outcome, Put, PutAnswer, Record, TxnAnswer, TxnResponse,
 };
 use super::super::plan::{Endpoint, PATH};
-use crate::api::model::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnReply};
+use crate::wire::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnReply};
 
 /// The request of an operation. `cursor` is that of the page before, for a page that continues one.
 pub(super) fn request(

@@ -158,7 +158,7 @@ impl Service {
             // The caller may have lost its credential or permission while it waited.
             self.check(caller, &[Right::Lock], Keys::one(key.as_ref())).map_err(ServiceError::from)?;
             let seen = reply.revision;
-            let Some(OpReply::ChangeBatch { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
+            let Some(OpReply::Found { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
             if own(reply, lease)?.token != mine.token {
                 return Err(WriteError::Rejected(Rejection::NoSuchLease { lease }).into());
             }

@@ -99,10 +99,10 @@ fn redact_strings(value: &mut serde_json::Value, is_sink: bool) {
     }
 }
 
-/// The audit log of this node
+/// Read the audit log of this node
 ///
-/// Who did what, a record a line, the oldest first: orders to the cluster, sign-ins and refusals; with `--audit` also what is done with
-/// keys. Each node records what it is asked itself.
+/// One record per line, oldest first. Admin requests, sign-ins and denials are always recorded; with `--audit`, so is
+/// access to keys. Each node records only the requests that it receives.
 #[utoipa::path(get, path = "/v1/audit", tag = "operations", params(
     ("after" = Option<u64>, Query, description = "only records after this record number"),
 ), responses(

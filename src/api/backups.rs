@@ -26,10 +26,10 @@ const RUN: &str = "/run";
 /// An order has no body; so much of one is read and passed over.
 const BODY_BYTES_MAX: usize = 1_024;
 
-/// The places for backups
+/// List backup targets
 ///
-/// As the node that is asked knows them, and those members that it hears of. How far each archive reaches, how much would be
-/// lost, and why a node fails to archive.
+/// As known to this node and the members that it is in contact with. Shows how far each archive reaches, how much data
+/// would be lost, and why a node fails to archive.
 #[utoipa::path(get, path = "/v1/backups", tag = "operations", responses(
     (status = 200, description = "all places", body = BackupsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -41,7 +41,7 @@ pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Fai
     json(StatusCode::OK, &BackupsReply { backups })
 }
 
-/// One place for backups
+/// Get a backup target
 #[utoipa::path(get, path = "/v1/backups/{name}", tag = "operations", params(
     ("name" = String, Path, description = "its name in the configuration"),
 ), responses(
@@ -55,11 +55,11 @@ pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failu
     json(StatusCode::OK, &BackupInfo::from(api.service().backup(&call.caller, name(call)).await?))
 }
 
-/// Declare a place for backups
+/// Add a backup target
 ///
-/// The same as a `[[backup]]` block in the configuration of every node, kept by the cluster. Credentials are referred to, never
-/// given. The node that is asked tries the store first, as an archiver would; an empty place becomes a repository by that, also
-/// with `dry_run`. A cluster that is restored from a backup does not archive there by itself.
+/// Equivalent to a `[[backup]]` block in the configuration of every node, but stored in the cluster. The body refers to
+/// credentials and never contains them. The node first tests the object store. This initializes an empty location as a
+/// repository, even with `dry_run`. A cluster restored from a backup does not archive to the target automatically.
 #[utoipa::path(post, path = "/v1/backups", tag = "operations", params(
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
     ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
@@ -81,11 +81,11 @@ pub(super) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Resul
     change(api, call, BackupChange::Add(block), options, StatusCode::CREATED).await
 }
 
-/// Change a place for backups
+/// Change a backup target
 ///
-/// Of one that was declared here: what is given replaces what is there, `null` brings the default back, `{}` changes nothing.
-/// The whole is tried as if it were new. In a cluster that was restored from a backup any change, also `{}`, has the members
-/// archive there again, into a folder of this cluster.
+/// Only for targets added through the API. Given fields replace the current values, `null` restores the default, and
+/// `{}` changes nothing. The result is tested like a new target. In a cluster restored from a backup, any change, even
+/// `{}`, resumes archiving into a folder of this cluster.
 #[utoipa::path(patch, path = "/v1/backups/{name}", tag = "operations", params(
     ("name" = String, Path, description = "its name"),
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
@@ -108,9 +108,9 @@ pub(super) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Resu
     change(api, call, BackupChange::Update(name, patch), options, StatusCode::OK).await
 }
 
-/// Forget a place for backups
+/// Remove a backup target
 ///
-/// One that was declared here. Nothing is archived there any more; what is there stays.
+/// Only for targets added through the API. Archiving stops; the archive is kept.
 #[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
     ("name" = String, Path, description = "its name"),
     ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
@@ -156,10 +156,10 @@ async fn change(
     json(status, &BackupChangeReply::of(changed, options.dry_run))
 }
 
-/// Send a full snapshot now
+/// Start a full backup
 ///
-/// Beside the schedule. It is taken from the node that archives, and sent while everything goes on; `GET` tells when it is
-/// there.
+/// In addition to the schedule. The node that archives takes a snapshot and uploads it in the background. `GET` shows
+/// when it is complete.
 #[utoipa::path(post, path = "/v1/backups/{name}/run", tag = "operations", params(
     ("name" = String, Path, description = "its name in the configuration"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -183,9 +183,9 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
     json(StatusCode::ACCEPTED, &BackupRunReply { name: name.to_owned(), node: node.get() })
 }
 
-/// What an operator should look at
+/// List alarms
 ///
-/// The alarms of all members, each with what to do.
+/// The alarms of all members, each with a recommended action.
 #[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
     (status = 200, description = "all active alarms", body = AlarmsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),

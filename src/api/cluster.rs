@@ -17,7 +17,7 @@ use crate::wire::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelReq
 /// What says who shall lead.
 const LEADER_EXAMPLE: &str = "{\"to\": 2}";
 
-/// How this node does
+/// Get the status of this node
 #[utoipa::path(get, path = "/v1/status", tag = "cluster", responses(
     (status = 200, description = "this node's view of itself", body = StatusReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -27,10 +27,9 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
     json(StatusCode::OK, &StatusReply::from(api.service().status(&call.caller)?))
 }
 
-/// How the group does
+/// Get the status of the cluster
 ///
-/// As its leader sees it, whichever node is asked; `view` is `local` where no leader answers and the node tells what it
-/// found out itself.
+/// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
     (status = 200, description = "the members and their status", body = ClusterReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -42,10 +41,11 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
     json(StatusCode::OK, &ClusterReply::from(api.service().cluster(&call.caller).await?))
 }
 
-/// Move the leadership
+/// Transfer leadership
 ///
-/// To a voter that answers and has the log, through whichever node is asked. The answer comes when the new leader is
-/// elected; writes that come meanwhile wait. A member that leads already is a success with `moved` false.
+/// The target must be a reachable voter that has caught up. Any node accepts the request, and responds once the new
+/// leader is elected. Writes wait in the meantime. If the target is already the leader, the request succeeds with
+/// `moved` false.
 #[utoipa::path(post, path = "/v1/cluster/leader", tag = "cluster", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LeaderRequest), responses(
@@ -67,9 +67,9 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
 
 /// Raise the format level
 ///
-/// The level says what the members write, so that programs of two versions can be in one cluster. It is raised once all members
-/// know the next one: by the leader after a day, or by this. From then on no member can go back to a program that does not know
-/// it. A level that is reached already is a success.
+/// The format level determines what members write, so that two versions can run in one cluster. It can be raised once
+/// all members support the next level. The leader does so after a day; this request does so at once. After that, no
+/// member can be downgraded to a version without this level. Asking for a level that is already reached succeeds.
 #[utoipa::path(post, path = "/v1/cluster/level", tag = "cluster", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LevelRequest), responses(

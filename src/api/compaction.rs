@@ -11,11 +11,11 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::types::Revision;
 use crate::wire::{CompactReply, CompactRequest, Problem};
 
-/// Give up history
+/// Compact history
 ///
-/// Older versions of keys that were current only below the revision are removed; reads below it are 410 from then on. Current
-/// values stay, whatever their revision. If the cluster is at format level 1, it is raised to 2: from then on no member can go
-/// back to a program that does not know it.
+/// Removes versions of keys that were current only before the revision. Reads at earlier revisions then return 410.
+/// Current values are kept, whatever their revision. A cluster at format level 1 is raised to level 2; after that, no
+/// member can be downgraded to a version without it.
 #[utoipa::path(post, path = "/v1/compact", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = CompactRequest), responses(

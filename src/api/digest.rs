@@ -25,10 +25,11 @@ const KEYS_DEFAULT: u64 = 10_000;
 /// It ends behind so many bytes of keys and values.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Compare many keys
+/// Hash a range of keys
 ///
-/// One hash of the first keys of a range and their values, at one revision: that of another cluster is the same where both have the same.
-/// Revisions, versions and leases don't count. What follows `last` is asked for with `start`, a zero byte behind it.
+/// One hash of the first keys of a range and their values, at one revision. Two clusters with the same keys and values
+/// return the same hash. Revisions, versions and leases are ignored. To continue, set `start` to `last` followed by a
+/// zero byte.
 #[utoipa::path(get, path = "/v1/digest", tag = "keys", params(
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),

@@ -48,8 +48,8 @@ const DELETE: &[&str] = &[DURABILITY];
 
 /// Read one key
 ///
-/// The raw value, or the record where `Accept` likes `application/json` better. The entity tag is the key's mod revision,
-/// for the record with a zero in front; `If-Match` takes both.
+/// Returns the raw value, or the record if `Accept` prefers `application/json`. The entity tag is the key's mod
+/// revision, with a leading zero for the record. `If-Match` accepts both.
 #[utoipa::path(get, path = "/v1/kv/{key}", tag = "keys", params(
     ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
     ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
@@ -103,9 +103,9 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     Ok(response)
 }
 
-/// Whether a key exists
+/// Check whether a key exists
 ///
-/// As `GET`, with the headers alone.
+/// Like `GET`, but returns only the headers.
 #[utoipa::path(head, path = "/v1/kv/{key}", tag = "keys", params(
     ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
 ), responses((status = 200, description = "the key exists"), (status = 404, description = "the key does not exist")))]
@@ -162,8 +162,8 @@ fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
 
 /// Write one key
 ///
-/// The body is the value, byte by byte. With `ttl` the key goes by itself unless it is put again, or its lease is kept alive, in
-/// time. Without `lease` and `ttl` it stays, whatever it was attached to before.
+/// The body is the value, byte for byte. With `ttl`, the key expires unless it is put again or its lease is kept alive
+/// in time. Without `lease` and `ttl`, the key is detached from any lease and does not expire.
 #[utoipa::path(put, path = "/v1/kv/{key}", tag = "keys", params(
     ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
     ("lease" = Option<u64>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),

@@ -80,8 +80,8 @@ pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, 
 
 /// Grant a lease
 ///
-/// The keys that are put with it (`PUT /v1/kv/{key}?lease=`) are deleted together once nobody has kept it alive for its time. The time
-/// begins anew when another member comes to lead; it never ends early. Takes format level 4.
+/// Keys attached to the lease (`PUT /v1/kv/{key}?lease=`) are deleted together if it is not kept alive within its TTL.
+/// The TTL restarts when the leader changes, so a lease never expires early. Requires format level 4.
 #[utoipa::path(post, path = "/v1/leases", tag = "leases", params(
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
@@ -116,7 +116,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
     }
 }
 
-/// How a lease stands
+/// Get a lease
 #[utoipa::path(get, path = "/v1/leases/{id}", tag = "leases", params(
     ("id" = u64, Path, description = "its id"),
     ("key" = Option<String>, Query, description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
@@ -176,7 +176,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
 
 /// Keep a lease alive
 ///
-/// From now on it has all of its time again. Nothing is written for it.
+/// Restarts its TTL. Nothing is written to the log.
 #[utoipa::path(post, path = "/v1/leases/{id}/keepalive", tag = "leases", params(
     ("id" = u64, Path, description = "its id"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -196,10 +196,10 @@ pub(super) async fn keep_lease(api: &Api, call: &Call) -> Result<Response, Failu
     json(StatusCode::OK, &LeaseReply { id: id.get(), ttl_seconds: seconds(ttl) })
 }
 
-/// What became of a request
+/// Get the outcome of a request
 ///
-/// Of one that had this `Idempotency-Key`, for at least ten minutes. 404 means that it was not done so far; it may still be, as long
-/// as its deadline has not passed.
+/// Looks up a request by its `Idempotency-Key`, for at least ten minutes. 404 means that it has not been applied so
+/// far. It may still be applied until its deadline.
 #[utoipa::path(get, path = "/v1/outcomes/{key}", tag = "keys", params(
     ("key" = String, Path, description = "the idempotency key, percent-encoded"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),

@@ -151,8 +151,9 @@ impl Plan {
 
 /// List keys
 ///
-/// A page of a range, or with `Accept: application/x-ndjson` all of it, one record a line; a stream that ends without
-/// an error of the connection is complete. Without a range: every key. `count` is that of the whole range.
+/// Returns a page of a range, or of all keys if no range is given. `count` covers the whole range. With `Accept:
+/// application/x-ndjson`, streams the whole range, one record per line. A stream that ends without a connection error
+/// is complete.
 #[utoipa::path(get, path = "/v1/kv", tag = "keys", params(
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),

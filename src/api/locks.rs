@@ -44,7 +44,7 @@ impl From<HeldLock> for LockReply {
     }
 }
 
-/// Who holds a lock
+/// Get the holder of a lock
 #[utoipa::path(get, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -61,12 +61,12 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
     holder(api, call, LOCKS).await
 }
 
-/// Take a lock
+/// Acquire a lock
 ///
-/// With a lease of its own, which has to be kept alive as long as the lock is needed, or with one that there is: then whoever waited in vain
-/// keeps its place until it asks again, releases the lock, or the lease ends. Whoever has waited longest is next. A lease can end
-/// while its holder stands still and does not know; so let those who take orders from it compare the fencing token. Takes format
-/// level 4.
+/// The lock uses a new lease or an existing one. Keep the lease alive as long as the lock is needed. Waiters get the
+/// lock in arrival order. With an existing lease, a waiter that times out keeps its position until it asks again,
+/// releases the lock, or the lease ends. A lease can expire while its holder is paused, so services that the holder
+/// calls should check the fencing token. Requires format level 4.
 #[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
 ), request_body(content = LockRequest), responses(
@@ -101,9 +101,10 @@ pub(super) async fn delete_lock(api: &Api, call: &Call) -> Result<Response, Fail
     release(api, call, LOCKS).await
 }
 
-/// Who leads an election
+/// Get the leader of an election
 ///
-/// With `watch=true` the answer goes on, as that of `GET /v1/watch`: a message `leader` first, and whenever another one leads.
+/// With `watch=true`, the response is a stream like that of `GET /v1/watch`. It has a `leader` message at the start and
+/// at each change of leader.
 #[utoipa::path(get, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
     ("watch" = Option<bool>, Query, description = "watch for changes of the leader"),
@@ -175,9 +176,9 @@ impl ElectionWatch {
     }
 }
 
-/// Stand for an election
+/// Campaign in an election
 ///
-/// Answers once this candidate leads. Otherwise as a lock.
+/// Responds once this candidate is the leader. Otherwise it behaves like a lock.
 #[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
 ), request_body(content = CampaignRequest), responses(
@@ -197,7 +198,7 @@ pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Res
     take(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, value.into()).await
 }
 
-/// Resign, or give up a candidacy
+/// Resign, or withdraw a candidacy
 #[utoipa::path(delete, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
     ("lease" = u64, Query, description = "the lease of the candidate"),

@@ -24,8 +24,8 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
 
 /// Add a member
 ///
-/// The node must run already, with an empty directory and `--join`. The leader dials it before anything is changed, and
-/// takes it in as a learner; one that shall vote does so by itself once it has caught up.
+/// The node must already be running, with an empty directory and `--join`. The leader connects to it before changing
+/// anything, and adds it as a learner. A new voter is promoted automatically once it has caught up.
 #[utoipa::path(post, path = "/v1/cluster/members", tag = "cluster", params(
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
     ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
@@ -51,8 +51,8 @@ pub(super) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Resul
 
 /// Change a member
 ///
-/// Whether it votes, its data centre, its priority as the leader, its name, or where it is reached. A member that shall have another
-/// peer address must answer there already.
+/// Changes its role, zone, leader priority, name or addresses. The member must already be listening on a new peer
+/// address.
 #[utoipa::path(patch, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
@@ -75,7 +75,7 @@ pub(super) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Resu
 
 /// Remove a member
 ///
-/// It loses its vote, hears so, and is taken out. Its id is never given again; to come back it needs an empty directory.
+/// The member is demoted, notified and then removed. Its id is never reused. To rejoin, it needs an empty directory.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),

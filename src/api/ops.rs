@@ -37,7 +37,7 @@ fn text(content_type: HeaderValue, body: impl Into<Body>) -> Response {
     response
 }
 
-/// Whether the process answers
+/// Check liveness
 #[utoipa::path(get, path = "/healthz", tag = "operations", responses(
     (status = 200, description = "it does", body = String, content_type = "text/plain"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -47,7 +47,7 @@ pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
     Ok(text(TEXT, "ok\n"))
 }
 
-/// Whether linearizable reads are served
+/// Check readiness for linearizable reads
 #[utoipa::path(get, path = "/readyz", tag = "operations", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -63,9 +63,9 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
     Ok(text(TEXT, "ready\n"))
 }
 
-/// Metrics for Prometheus
+/// Get Prometheus metrics
 ///
-/// As OpenMetrics text, or in the plain format where `Accept` likes `text/plain` better.
+/// Returns OpenMetrics text, or the Prometheus text format if `Accept` prefers `text/plain`.
 #[utoipa::path(get, path = "/metrics", tag = "operations", responses(
     (status = 200, description = "all series",
         content((String = "application/openmetrics-text"), (String = "text/plain"))),
@@ -83,9 +83,9 @@ pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     Ok(response)
 }
 
-/// The snapshot file of this moment
+/// Download a current snapshot
 ///
-/// `Repr-Digest` is the SHA-256 of the file (RFC 9530), `Quorate-Snapshot-Revision` the revision it holds.
+/// `Repr-Digest` is the SHA-256 of the file (RFC 9530). `Quorate-Snapshot-Revision` is its revision.
 #[utoipa::path(get, path = "/v1/snapshot", tag = "operations", params(
     ("Quorate-Timeout" = Option<String>, Header,
         description = "how long to wait for the file to be made; 60s by default"),

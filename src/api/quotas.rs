@@ -19,10 +19,10 @@ const PATH_PREFIX: &str = "/v1/quotas/";
 /// What sets a quota.
 const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 
-/// How much is stored, and all quotas
+/// List quotas and total usage
 ///
-/// What counts are the bytes of key and value of each key that has a value. Where no quota is declared for the whole store, it is
-/// counted for the answer, which takes about a second a million keys.
+/// Usage is the bytes of key and value of every existing key. If the whole store has no quota, its usage is counted for
+/// this request, which takes about a second per million keys.
 #[utoipa::path(get, path = "/v1/quotas", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -39,9 +39,9 @@ pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Fail
     json(StatusCode::OK, &QuotasReply { total, quotas: quotas.iter().map(Into::into).collect() })
 }
 
-/// Limit the whole store
+/// Set the quota of the whole store
 ///
-/// As for a prefix.
+/// Works like a quota on a prefix.
 #[utoipa::path(put, path = "/v1/quotas", tag = "keys", params(
     ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -59,7 +59,7 @@ pub(super) async fn put_total_quota(api: &Api, call: &mut Call, body: Body) -> R
     set(api, call, body, Bytes::new()).await
 }
 
-/// Remove the limit of the whole store
+/// Remove the quota of the whole store
 #[utoipa::path(delete, path = "/v1/quotas", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -74,7 +74,7 @@ pub(super) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Res
     remove(api, call, Bytes::new()).await
 }
 
-/// How a quota stands
+/// Get a quota
 #[utoipa::path(get, path = "/v1/quotas/{prefix}", tag = "keys", params(
     ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -91,13 +91,13 @@ pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failur
     json(StatusCode::OK, &QuotaInfo::from(quota))
 }
 
-/// Limit what is stored under a prefix
+/// Set the quota of a prefix
 ///
-/// From then on a write that would raise the bytes of keys and values there above the limit is refused as a whole, with 507
-/// quota_exceeded; all others go on. Quotas may lie within each other; each holds. What is there already is counted while writes go
-/// on, and the answer waits for that up to its deadline. A limit below what is stored is refused, and one that proves so after the
-/// deadline is taken back, unless it is forced. If the cluster is below format level 3, it is raised: from then on no member can go
-/// back to a program that does not know it.
+/// A write that would raise the bytes of keys and values under the prefix above the limit is rejected entirely, with
+/// 507 quota_exceeded. Other writes are unaffected. Quotas can be nested, and each is enforced. Existing keys are
+/// counted while writes continue, and the response waits for the count until its deadline. Unless it is forced, a limit
+/// below the usage is rejected, or removed again if the count ends after the deadline. A cluster below format level 3
+/// is raised to it; after that, no member can be downgraded to a version without it.
 #[utoipa::path(put, path = "/v1/quotas/{prefix}", tag = "keys", params(
     ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
     ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),

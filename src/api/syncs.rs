@@ -66,9 +66,9 @@ fn name(call: &Call) -> &str {
     rest.split_once('/').map_or(rest, |(name, _)| name)
 }
 
-/// All syncs
+/// List syncs
 ///
-/// How far each has come. How far its source is ahead, and what hinders it, only the leader knows.
+/// Shows the progress of each sync. Only the leader knows the lag and the current error.
 #[utoipa::path(get, path = "/v1/syncs", tag = "operations", responses(
     (status = 200, description = "all syncs by name, from this node's state", body = SyncsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -80,7 +80,7 @@ pub(super) fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
     json(StatusCode::OK, &SyncsReply { syncs })
 }
 
-/// A sync
+/// Get a sync
 #[utoipa::path(get, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
 ), responses(
@@ -94,13 +94,17 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     json(StatusCode::OK, &info(api.service().sync(&call.caller, name(call))?))
 }
 
-/// Keep keys as they are in another cluster, or tell others of changes
+/// Create a mirror or a feed
 ///
-/// With a `source` it copies all that stands there under the prefixes, and then brings over every change, in order and each once. Until
-/// the sync ends nobody else writes to these prefixes here: that is refused with 409 conflict. What stands there already has to be given
-/// up for it (`overwrite`). With a `sink` it tells a webhook, NATS or Kafka of every key and then of every change, as CloudEvents, at
-/// least once and in order by key. With `overwrite` a sync of this name can also be declared anew, if it writes the same keys. Takes
-/// format level 6, or 7 for a sink; a cluster below it is raised to it.
+/// With a `source`, the sync copies all keys under the prefixes from another cluster, then replicates every change once
+/// and in order. Until the sync ends, other writes to these prefixes are rejected with 409 conflict. Existing keys
+/// under them require `overwrite`, and are replaced.
+///
+/// With a `sink`, the sync sends every key and then every change to a webhook, NATS or Kafka, as CloudEvents, at least
+/// once and in order per key.
+///
+/// `overwrite` also replaces a sync of the same name, if it writes the same keys. Requires format level 6, or 7 for a
+/// sink; a cluster below that level is raised to it.
 #[utoipa::path(put, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "the name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
     ("overwrite" = Option<bool>, Query, description = "proceed even if keys exist; keys that the source lacks are \
@@ -139,9 +143,9 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     json(StatusCode::CREATED, &info(declared))
 }
 
-/// End a sync
+/// Delete a sync
 ///
-/// As `promote`: what is here stays, and clients write here. A sink is told nothing more.
+/// Like `promote`: the keys are kept and become writable. A sink receives no more events.
 #[utoipa::path(delete, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
     ("if_paused" = Option<bool>, Query, description = "only if the sync is paused; this is how a switchover is rolled back"),
@@ -168,12 +172,12 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 
 /// Pause, resume, verify, switch or promote a sync
 ///
-/// `pause` has it wait; nobody else writes to its prefixes meanwhile. `verify` compares every key with the source and mends what differs,
-/// or tells a sink of everything once more.
-/// `switch` checks both directions, then starts a switchover that loses no write: the source becomes read-only, the last changes are
-/// replicated, the source starts to mirror this cluster, and clients write here. If it cannot finish it is rolled back: the sync is
-/// `following` again, and the leader's `trouble` has the reason. `promote` ends the sync without the changes that have not arrived: use
-/// it when the source is lost.
+/// `pause` stops replication; the prefixes stay read-only. `verify` compares every key with the source and repairs
+/// differences, or sends everything to a sink again. `switch` checks both directions, then starts a switchover that
+/// loses no write: the source becomes read-only, the last changes are replicated, the source starts to mirror this
+/// cluster, and clients write here. If it cannot finish it is rolled back: the sync is `following` again, and the
+/// leader's `trouble` has the reason. `promote` ends the sync without the changes that have not arrived: use it when
+/// the source is lost.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
     ("name" = String, Path, description = "which"),
     ("order" = String, Path, description = "pause, resume, verify, switch or promote"),

@@ -26,12 +26,12 @@ const RANGE_ANSWER_BYTES: usize = 2 * 1024 * 1024;
 
 /// Run a transaction
 ///
-/// All comparisons are judged at one point in the order of writes; then the operations of one branch are done in order,
-/// all or nothing, under one revision. Its ranges may pass 100,000 keys in all, those counted beyond a limit too.
+/// All comparisons are evaluated at one point in the order of writes. Then the operations of one branch run in order,
+/// atomically, under one revision. All ranges together may visit 100,000 keys, including keys counted beyond a limit.
 ///
-/// Comparisons over ranges, transactions inside, `prev`, `keep_value`, `keep_lease`, and gets that say more than which keys, a
-/// limit and `keys_only` take format level 4. A cluster below it is raised to it: from then on no member can go back to a program
-/// that does not know it.
+/// Format level 4 is required for comparisons over ranges, nested transactions, `prev`, `keep_value`, `keep_lease`, and
+/// gets with options other than a limit and `keys_only`. A cluster below that level is raised to it; after that, no
+/// member can be downgraded to a version without it.
 #[utoipa::path(post, path = "/v1/txn", tag = "keys", params(
     ("durability" = Option<String>, Query,
         description = "quorum (default), or offsite: respond only once the write is archived off-site"),

@@ -39,7 +39,7 @@ fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) 
     Ok(response)
 }
 
-/// Whether users are asked for, and who asks
+/// Get the authentication status and the caller
 #[utoipa::path(get, path = "/v1/auth", tag = "users", responses(
     (status = 200, description = "the current state on this node", body = AuthReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -51,10 +51,10 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
     json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
-/// Serve users alone from now on
+/// Enable authentication
 ///
-/// Makes the first administrator in the same step, and answers with the token by which that one is known: so nobody is locked out, and
-/// of two who try at the same time one is refused. Takes format level 5; a cluster below it is raised to it.
+/// Creates the first administrator in the same step and returns that user's token, so nobody is locked out. Of two
+/// concurrent requests, one is rejected. Requires format level 5; a cluster below that level is raised to it.
 #[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
     BodyErrorResponses,
     (status = 201, description = "authentication is enabled; the token is shown only this once", body = NewTokenReply),
@@ -70,9 +70,9 @@ pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Re
     secret(StatusCode::CREATED, new, other_administrators)
 }
 
-/// Serve everybody again
+/// Disable authentication
 ///
-/// Users, roles and tokens stay, and count again once users are asked for.
+/// Users, roles and tokens are kept, and apply again when authentication is enabled.
 #[utoipa::path(post, path = "/v1/auth/disable", tag = "users", responses(
     (status = 200, description = "authentication is disabled", body = AuthReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -87,7 +87,7 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
     json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
-/// Get a token by a password
+/// Sign in with a password to get a token
 #[utoipa::path(post, path = "/v1/auth/sign-in", tag = "users", request_body(content = SignInRequest), responses(
     BodyErrorResponses,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
@@ -121,7 +121,7 @@ pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failu
     json(StatusCode::OK, &UsersReply { users: users.iter().map(|(name, user)| user_info(name, user)).collect() })
 }
 
-/// A user
+/// Get a user
 #[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "who"),
 ), responses(
@@ -136,7 +136,7 @@ pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure
     json(StatusCode::OK, &user_info(name, &api.service().user(call.request(api, name)?).await?))
 }
 
-/// Make or change a user
+/// Create or change a user
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "the user name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetUserRequest), responses(
@@ -156,7 +156,7 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
     json(StatusCode::OK, &user_info(name, &user))
 }
 
-/// Remove a user, with all tokens
+/// Delete a user and its tokens
 #[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "who"),
 ), responses(
@@ -190,7 +190,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
     json(StatusCode::OK, &RolesReply { roles: roles.iter().map(|(name, grants)| role_info(name, grants)).collect() })
 }
 
-/// A role
+/// Get a role
 #[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "which"),
 ), responses(
@@ -205,9 +205,9 @@ pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure
     json(StatusCode::OK, &role_info(name, &api.service().role(call.request(api, name)?).await?))
 }
 
-/// Make or change a role
+/// Create or change a role
 ///
-/// It counts at once for all who have it, also for watches that are open.
+/// The change applies at once to all users with the role, and to their open watches.
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = SetRoleRequest), responses(
@@ -228,7 +228,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
     json(StatusCode::OK, &role_info(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
 }
 
-/// Remove a role, also from those who have it
+/// Delete a role and remove it from its users
 #[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "which"),
 ), responses(
@@ -263,9 +263,10 @@ pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Fail
     json(StatusCode::OK, &TokensReply { tokens: tokens.into_iter().map(|(id, token)| token_info(id, token)).collect() })
 }
 
-/// Make a token
+/// Create a token
 ///
-/// For yourself, and then for no longer than the token that you ask with; an administrator makes them for all.
+/// A user can create tokens for itself, which expire no later than the token of the request. An administrator can
+/// create tokens for any user.
 #[utoipa::path(post, path = "/v1/auth/tokens", tag = "users", request_body(content = NewTokenRequest), responses(
     BodyErrorResponses,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
@@ -280,9 +281,9 @@ pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Res
     secret(StatusCode::CREATED, new, Vec::new())
 }
 
-/// Take a token back
+/// Revoke a token
 ///
-/// Your own; an administrator takes back any.
+/// A user can revoke its own tokens. An administrator can revoke any token.
 #[utoipa::path(delete, path = "/v1/auth/tokens/{id}", tag = "users", params(
     ("id" = String, Path, description = "the token id, which is also part of the token"),
 ), responses(

@@ -49,9 +49,10 @@ const RECONNECT_MS: u64 = 1_000;
 
 /// Watch keys
 ///
-/// All changes of one revision come in one message, each revision once and in order; with `Accept: application/x-ndjson` the same
-/// messages as lines. Begins with what comes from now on, or at `from_revision`, as far back as history goes; any node goes on where
-/// another has ended. Signs of life tell up to which revision everything was told.
+/// All changes of a revision arrive in one message, and each revision arrives once and in order. With `Accept:
+/// application/x-ndjson`, the same messages are sent as lines. The watch starts with the next change, or at
+/// `from_revision` if that is not compacted. It can be resumed on any node. Progress notifications give the revision up
+/// to which all changes were delivered.
 #[utoipa::path(get, path = "/v1/watch", tag = "keys", params(
     ("key" = Option<String>, Query, description = "one key; without key, prefix, start and end, every key"),
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),

@@ -9,185 +9,185 @@ use utoipa::ToSchema;
 use crate::node;
 use crate::types::{NodeId, WallTime};
 
-/// All places for backups.
+/// All backup targets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackupsReply {
     /// By name.
     pub backups: Vec<BackupInfo>,
 }
 
-/// One place for backups.
+/// A backup target.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackupInfo {
     /// Its name.
     pub name: String,
-    /// Which store.
+    /// The URL of the object store.
     pub url: String,
-    /// Whether what is there is encrypted.
+    /// Whether the archive is encrypted.
     pub encrypted: bool,
     /// Whether it counts for writes with `durability=offsite`.
     pub durable: bool,
     /// The id of the node that archives; `null` if none can.
     pub active: Option<u64>,
-    /// The ids of the nodes that could, and were heard from lately.
+    /// The ids of the nodes that could archive and were heard from recently.
     pub candidates: Vec<u64>,
     /// Last entry of the log that is archived.
     pub archived_index: Option<u64>,
-    /// The revision that is surely archived.
+    /// The newest revision known to be archived.
     pub archived_revision: Option<u64>,
-    /// What was written in this time may not be archived yet, in milliseconds.
+    /// The recovery point objective: writes of the last this many milliseconds may not be archived yet.
     pub rpo_ms: Option<u64>,
     /// The newest full snapshot that is archived.
     pub full: Option<FullInfo>,
-    /// Whether one is on its way.
+    /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
-    /// Objects in the archive; what was dropped and is not deleted yet does not count.
+    /// Objects in the archive, without those that are dropped but not yet deleted.
     pub objects: u64,
-    /// Their length as they are stored, in bytes.
+    /// Their stored size in bytes.
     pub bytes: u64,
     /// Why nodes fail to archive, if some do.
     pub troubles: Vec<TroubleInfo>,
-    /// Where it comes from.
+    /// Where the target is defined.
     pub origin: BackupOrigin,
-    /// What is declared, as `POST /v1/backups` took it; `null` for a place of the configuration.
+    /// The definition given to `POST /v1/backups`; `null` for a target from the configuration.
     #[schema(value_type = Option<BackupDeclaration>)]
     pub declared: Option<Value>,
-    /// Why nobody archives there at all, such as that it was declared in the cluster that this one was restored from.
+    /// Why no node archives to the target, for example because it was inherited from a restored cluster.
     pub idle: Option<String>,
-    /// What the checks of the archive have found; `null` until they were looked at.
+    /// The verification report of the archive; `null` until it has been read.
     pub proofs: Option<ProofsInfo>,
-    /// Tries to archive that failed, on all nodes that told, since each began.
+    /// Failed archiving attempts on all nodes that reported, since each started.
     pub errors: u64,
     /// Entries of the log that are kept until they are archived; `null` where the log is not archived.
     pub held_entries: Option<u64>,
 }
 
-/// Where a place for backups comes from.
+/// Where a backup target is defined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupOrigin {
-    /// It stands in the configuration of nodes, and is changed there.
+    /// In the configuration of the nodes, where it must be changed.
     Config,
-    /// It was declared through this interface.
+    /// Through the API.
     Api,
 }
 
-/// What the checks of an archive have found. Times are in milliseconds since the Unix epoch.
+/// The verification report of an archive. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProofsInfo {
-    /// The end of the last verification without damage, however deep.
+    /// The end of the last verification, at any level, that found no corruption.
     pub verified_unix_ms: Option<u64>,
     /// The end of the last one that read everything.
     pub read_unix_ms: Option<u64>,
-    /// The end of the last drill that passed: a point was restored, started and read from.
+    /// The end of the last successful restore drill, which restores, starts and reads a node.
     pub drilled_unix_ms: Option<u64>,
-    /// What the last check found that did not pass.
+    /// The last failed check.
     pub failed: Option<FailedInfo>,
-    /// Whether the node that archives makes drills; if not, they are made where the private key is.
+    /// Whether the node that archives runs restore drills; if not, run them where the private key is.
     pub drills_here: bool,
-    /// Why the last drill could not be made there, if it could not.
+    /// Why the last drill could not run on that node, if so.
     pub drill_error: Option<String>,
 }
 
-/// A check that did not pass.
+/// A failed check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailedInfo {
     /// When it ended, in milliseconds since the Unix epoch.
     pub time_unix_ms: u64,
-    /// What it found first.
+    /// Its first finding.
     pub finding: String,
 }
 
-/// A place for backups: the same as a `[[backup]]` block of the configuration. Credentials are referred to, never given.
-/// docs/backups.md tells what each means and what it is where it is left out.
+/// A backup target, equivalent to a `[[backup]]` block of the configuration. It refers to credentials and never
+/// contains them. docs/backups.md describes each field and its default.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupDeclaration {
     /// Its name.
     pub name: String,
-    /// Which store: `s3://`, `az://`, `gs://` or `file://`.
+    /// The URL of the object store: `s3://`, `az://`, `gs://` or `file://`.
     pub url: String,
     /// Which way data goes: `out`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub direction: Option<String>,
-    /// What goes there: `log` and `full`.
+    /// What is archived: `log` and `full`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Vec<String>>,
-    /// When full snapshots go there: five fields as cron has them, UTC.
+    /// The schedule of full snapshots: five cron fields, in UTC.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full: Option<String>,
-    /// After which time what was written goes there, such as `1s`.
+    /// The longest delay before writes are uploaded, such as `1s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_interval: Option<String>,
-    /// How much of it goes there earlier, such as `4MiB`.
+    /// The amount of writes that triggers an earlier upload, such as `4MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_bytes: Option<String>,
-    /// Within which time objects of the log become one, such as `5m`.
+    /// The period whose log objects are merged into one, such as `5m`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub merge_interval: Option<String>,
-    /// Public keys of those who may read; nobody means plaintext.
+    /// Public keys that the archive is encrypted to; none means plaintext.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recipients: Option<Vec<String>>,
-    /// Settings of the store that are no secret, by the names its cloud gives them.
+    /// Non-secret settings of the object store, under the cloud provider's names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<BTreeMap<String, String>>,
-    /// A file of `NAME=VALUE` lines on each node, with more of them.
+    /// A file on each node with further settings, as `NAME=VALUE` lines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_file: Option<String>,
-    /// Settings by the name of the variable in each node's environment that holds them.
+    /// Further settings, each given as the name of an environment variable on each node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_env: Option<BTreeMap<String, String>>,
-    /// What everything but the newest entries may take of the line, such as `50MiB/s`.
+    /// The bandwidth limit for everything but the newest entries, such as `50MiB/s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<String>,
     /// Whether it counts for `durability=offsite`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durable: Option<bool>,
-    /// When it is verified.
+    /// The verification schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify: Option<String>,
-    /// How deep, 1 to 4.
+    /// The verification level, 1 to 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify_level: Option<u8>,
-    /// A file of private keys on each node, for that and for drills.
+    /// A file of private keys on each node, for verification and drills.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity_file: Option<String>,
-    /// When a point of it is restored, started and read from, or `never`.
+    /// The schedule of restore drills, or `never`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drill: Option<String>,
-    /// What is kept.
+    /// The retention policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub keep: Option<Value>,
-    /// When the rest is removed.
+    /// The pruning schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prune: Option<String>,
 }
 
-/// What came of a change of what is declared.
+/// The result of adding, changing or removing a backup target.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackupChangeReply {
-    /// The place.
+    /// The name of the target.
     pub name: String,
-    /// Whether only the store was tried, and nothing changed.
+    /// Whether the object store was only tested, and nothing changed.
     pub dry_run: bool,
-    /// What is declared now, or would be; `null` if nothing is any more.
+    /// The definition after the change; `null` after a removal.
     #[schema(value_type = Option<BackupDeclaration>)]
     pub declared: Option<Value>,
-    /// What the node that was asked found of the store; `null` if it was not tried, or can't be used.
+    /// The result of testing the object store; `null` if it was not tested or is unusable.
     pub store: Option<StoreInfo>,
-    /// What somebody should know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// What was found of a store.
+/// The result of testing an object store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StoreInfo {
-    /// Whether an empty place has just become a repository.
+    /// Whether an empty location was just initialized as a repository.
     pub made: bool,
-    /// Whether the credentials allow to delete, which only pruning needs; `null` if that was not tried.
+    /// Whether the credentials allow deletes, which only pruning needs; `null` if not tested.
     pub can_delete: Option<bool>,
-    /// The clock of the store less that of the node, in milliseconds; `null` if that is not known.
+    /// The store's clock minus the node's clock, in milliseconds; `null` if unknown.
     pub skew_ms: Option<i64>,
     /// The clusters that have an archive there, as folders are named.
     pub clusters: Vec<String>,
@@ -231,34 +231,34 @@ pub struct TroubleInfo {
     pub node: u64,
     /// Since when, in milliseconds since the Unix epoch.
     pub since_unix_ms: u64,
-    /// What happened last.
+    /// The last error.
     pub error: String,
 }
 
-/// An order to send a full snapshot was taken.
+/// A full backup was requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupRunReply {
-    /// The place.
+    /// The name of the target.
     pub name: String,
     /// The id of the node that will do it.
     pub node: u64,
 }
 
-/// What an operator should look at.
+/// The active alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlarmsReply {
     /// The alarms of all members that answered.
     pub alarms: Vec<AlarmInfo>,
-    /// The names of members that did not answer; theirs are not known.
+    /// The names of members that did not respond, and whose alarms are unknown.
     pub silent: Vec<String>,
 }
 
-/// One thing that an operator should look at.
+/// An active alarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlarmInfo {
-    /// What kind it is; stable.
+    /// The stable name of the alarm.
     pub name: String,
-    /// What it is about, such as the name of a member or of a place for backups.
+    /// What it is about, such as the name of a member or of a backup target.
     pub subject: String,
     /// The name of the node that raised it.
     pub node: String,
@@ -266,7 +266,7 @@ pub struct AlarmInfo {
     pub node_id: u64,
     /// Since when, by that node's clock, in milliseconds since the Unix epoch.
     pub since_unix_ms: u64,
-    /// What is the matter.
+    /// A description of the problem.
     pub detail: String,
     /// What to do.
     pub action: String,

@@ -10,7 +10,7 @@ use super::quotas::QuotaInfo;
 use crate::node;
 use crate::types::{Member, NodeId, Wish};
 
-/// The part a node plays at present.
+/// The current Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRole {
@@ -26,7 +26,7 @@ pub enum NodeRole {
     Starting,
     /// Stopped.
     Shutdown,
-    /// Taken out of the group.
+    /// Removed from the cluster.
     Removed,
 }
 
@@ -73,7 +73,7 @@ impl From<(NodeId, Member)> for LeaderInfo {
     }
 }
 
-/// What a node takes, in bytes.
+/// The disk and memory usage of a node, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SizesInfo {
     /// The Raft log on disk.
@@ -86,21 +86,21 @@ pub struct SizesInfo {
     pub snapshot_bytes: u64,
 }
 
-/// The Raft timers in force, in milliseconds.
+/// The Raft timers in use, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Timers {
     /// Between two heartbeats of a leader.
     pub heartbeat_ms: u64,
-    /// The least silence after which a follower asks for votes.
+    /// The minimum election timeout.
     pub election_min_ms: u64,
-    /// The greatest.
+    /// The maximum election timeout.
     pub election_max_ms: u64,
-    /// The round-trip time that they were made for.
+    /// The round-trip time that the timers are derived from.
     #[serde(default)]
     pub rtt_ms: Option<u64>,
 }
 
-/// Another member, as far away as the node that answers has measured.
+/// Another member, and the latency to it as measured by the responding node.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PeerInfo {
     /// Its id.
@@ -109,18 +109,18 @@ pub struct PeerInfo {
     pub rtt_ms: Option<f64>,
 }
 
-/// What the members of the cluster write.
+/// The format level of the cluster, which determines what members write.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FormatInfo {
     /// The level that the cluster is at.
     pub level: u8,
-    /// The newest that the node knows.
+    /// The newest level that the node supports.
     pub newest: u8,
-    /// Who keeps the level from being raised to that, and why; nobody if it is empty.
+    /// The members that prevent raising the level, each with the reason.
     pub held_back_by: Vec<String>,
 }
 
-/// To which format level the cluster is to be raised.
+/// A request to raise the format level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LevelRequest {
@@ -128,14 +128,14 @@ pub struct LevelRequest {
     pub level: u8,
 }
 
-/// At which format level the cluster is.
+/// The format level of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LevelReply {
     /// The level.
     pub level: u8,
 }
 
-/// Where history is to begin.
+/// A request to compact history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CompactRequest {
@@ -144,7 +144,7 @@ pub struct CompactRequest {
     pub revision: u64,
 }
 
-/// Where history begins.
+/// The result of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CompactReply {
     /// The oldest revision that can be read.
@@ -162,7 +162,7 @@ pub struct StatusReply {
     pub cluster_id: u64,
     /// The version of the program.
     pub version: String,
-    /// Its part.
+    /// Its Raft role.
     pub role: NodeRole,
     /// The leader it knows.
     pub leader: Option<LeaderInfo>,
@@ -180,14 +180,14 @@ pub struct StatusReply {
     pub purged_index: Option<u64>,
     /// The revision of its store.
     pub revision: u64,
-    /// History below this revision is gone.
+    /// History below this revision has been compacted.
     pub compacted_revision: u64,
     /// The format level of the cluster; `null` from a program that knows only one.
     #[serde(default)]
     pub format: Option<FormatInfo>,
     /// The hash of its store at `applied_index`: equal on every node that has applied as much.
     pub state_hash: String,
-    /// What it takes.
+    /// Its disk and memory usage.
     pub sizes: SizesInfo,
     /// Whether it can serve linearizable reads.
     pub ready: bool,
@@ -197,28 +197,28 @@ pub struct StatusReply {
     pub peer_addr: String,
     /// How clients reach it.
     pub client_url: String,
-    /// The data centre it stands in; empty if none was named.
+    /// Its zone (data centre); empty if none was set.
     pub zone: String,
     /// Its timers.
     pub timers: Timers,
     /// The other members, by id.
     #[serde(default)]
     pub peers: Vec<PeerInfo>,
-    /// How long it takes to bring one batch of the log to disk, in milliseconds, of late; `null` before the first.
+    /// The recent time to fsync one batch of the log, in milliseconds; `null` before the first.
     #[serde(default)]
     pub fsync_ms: Option<f64>,
     /// Its wall clock, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub time_unix_ms: Option<u64>,
-    /// What an operator should look at on this node; `GET /v1/alarms` tells those of all members.
+    /// The active alarms of this node; `GET /v1/alarms` lists those of all members.
     #[serde(default)]
     pub alarms: Vec<AlarmInfo>,
-    /// Quotas of which 80 % are used or more; `GET /v1/quotas` tells all.
+    /// Quotas that are at least 80 % used; `GET /v1/quotas` lists all.
     #[serde(default)]
     pub quotas: Vec<QuotaInfo>,
 }
 
-/// One member of the group.
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MemberInfo {
     /// Its id.
@@ -227,7 +227,7 @@ pub struct MemberInfo {
     pub name: String,
     /// Whether it votes.
     pub role: MemberRole,
-    /// The data centre it stands in; empty if none was named.
+    /// Its zone (data centre); empty if none was set.
     pub zone: String,
     /// `host:port` of its peer listener.
     pub peer_addr: String,
@@ -235,16 +235,16 @@ pub struct MemberInfo {
     pub client_url: String,
     /// Whether it was heard from lately: by the leader, or with `view` `local` by the node that answers.
     pub reachable: bool,
-    /// The last entry known to be in its log; `null` where nobody could tell.
+    /// The last entry known to be in its log; `null` if unknown.
     pub matched_index: Option<u64>,
-    /// Entries it lacks of the longest log that was seen.
+    /// How many entries it lags behind the longest known log.
     pub lag_entries: Option<u64>,
     /// Round-trip time to it, in milliseconds; `null` for the node that measures and for one that can't be reached.
     pub rtt_ms: Option<f64>,
     /// How much it is preferred as the leader, from 0 to 255.
     #[serde(default)]
     pub priority: u8,
-    /// What the leader does with it once it can.
+    /// The change that the leader will complete when it can.
     #[serde(default)]
     pub pending: Option<PendingChange>,
     /// The version of its program; `null` where it did not answer.
@@ -252,17 +252,17 @@ pub struct MemberInfo {
     pub version: Option<String>,
 }
 
-/// What is to become of a member.
+/// A pending change of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PendingChange {
     /// A learner that votes once it has caught up.
     Promotion,
-    /// It is taken out once it has heard so.
+    /// The member is removed once it has been notified.
     Removal,
 }
 
-/// How the group stands.
+/// The quorum status of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QuorumInfo {
     /// How many members vote.
@@ -275,17 +275,17 @@ pub struct QuorumInfo {
     pub spare: u64,
 }
 
-/// Whose view of the group is told.
+/// Whose view of the cluster is returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ViewSource {
     /// The leader's, whichever node was asked.
     Leader,
-    /// That of the node that answers: no leader answered it.
+    /// The responding node's, because no leader responded.
     Local,
 }
 
-/// The group.
+/// The status of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterReply {
     /// Its id.
@@ -298,11 +298,11 @@ pub struct ClusterReply {
     pub view: ViewSource,
     /// The members by id.
     pub members: Vec<MemberInfo>,
-    /// How the group stands.
+    /// The quorum status.
     pub quorum: QuorumInfo,
 }
 
-/// Who shall lead.
+/// A request to transfer leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaderRequest {
@@ -311,14 +311,14 @@ pub struct LeaderRequest {
     pub to: u64,
 }
 
-/// Who leads now.
+/// The result of a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderReply {
     /// The leader.
     pub leader: LeaderInfo,
     /// Its term.
     pub term: u64,
-    /// Whether the leadership was moved; `false` where that member led already.
+    /// Whether leadership was transferred; `false` if the member already was the leader.
     pub moved: bool,
 }
 

@@ -16,15 +16,15 @@ use crate::state;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, Key, LeaseId, Revision};
 
-/// One comparison: the key's property stands left of the operator, the operand right of it.
+/// A comparison, with the key's property on the left of the operator and the operand on the right.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "CompareFields")]
 pub struct Compare {
-    /// Whose property; of no account where the target is that of [every key](CompareTarget::Every) of a range.
+    /// The key; ignored if the target is [every key](CompareTarget::Every) of a range.
     pub key: Bytes,
     /// Which property, with the operand.
     pub target: CompareTarget,
-    /// How.
+    /// The operator.
     pub op: CompareOperator,
 }
 
@@ -41,7 +41,7 @@ pub enum CompareTarget {
     ModRevision(u64),
     /// The lease the key is attached to; 0 for none.
     Lease(u64),
-    /// Any of these, of every key that there is in a range: all must meet it. Without any it is compared as of an absent key.
+    /// Another target, applied to every key in a range. An empty range is compared like an absent key.
     Every {
         /// Which keys.
         of: Selector,
@@ -84,7 +84,7 @@ enum TargetName {
     Lease,
 }
 
-/// One comparison: the key's property stands left of the operator, the operand right of it.
+/// A comparison, with the key's property on the left of the operator and the operand on the right.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct CompareFields {
@@ -92,7 +92,8 @@ struct CompareFields {
     key: Option<String>,
     /// The key in base64, where it is not UTF-8.
     key_base64: Option<String>,
-    /// Instead of `key`: every key with this prefix must meet it. Where there are none it is compared as of an absent key.
+    /// Instead of `key`: every key with this prefix must satisfy the comparison. No match is compared like an absent
+    /// key.
     prefix: Option<String>,
     /// The prefix in base64.
     prefix_base64: Option<String>,

@@ -13,7 +13,7 @@ use super::kv::schema_of;
 use crate::state::Digest;
 use crate::types::Revision;
 
-/// What keys and values come to.
+/// A hash of keys and values.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "DigestReplyFields")]
 pub struct DigestReply {
@@ -27,14 +27,14 @@ pub struct DigestReply {
     pub last: Option<Bytes>,
 }
 
-/// What keys and values come to.
+/// A hash of keys and values.
 #[derive(Deserialize, ToSchema)]
 struct DigestReplyFields {
     /// The revision at which they were read.
     revision: u64,
     /// How many keys.
     keys: u64,
-    /// XXH3-128 over keys and values, each behind its length (8 bytes, little-endian), as 32 hexadecimal digits.
+    /// XXH3-128 over keys and values, each prefixed with its length (8 bytes, little-endian), as 32 hexadecimal digits.
     digest: String,
     /// The last of them, if there are more and it is UTF-8.
     last: Option<String>,

@@ -15,7 +15,7 @@ use super::size::Encoding;
 use crate::state;
 use crate::types::Key;
 
-/// A key with its value and where that comes from.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "RecordFields")]
 pub struct Record {
@@ -33,7 +33,7 @@ pub struct Record {
     pub lease: u64,
 }
 
-/// A key with its value and where that comes from.
+/// A key with its value and metadata.
 #[derive(Deserialize, ToSchema)]
 struct RecordFields {
     /// The key, where it is UTF-8.
@@ -109,7 +109,7 @@ impl Record {
     }
 }
 
-/// What a put answers: the key and what it now carries.
+/// The response to a put: the key and its new metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "PutReplyFields")]
 pub struct PutReply {
@@ -125,7 +125,7 @@ pub struct PutReply {
     pub lease: u64,
 }
 
-/// What a put answers: the key and what it now carries.
+/// The response to a put: the key and its new metadata.
 #[derive(Deserialize, ToSchema)]
 struct PutReplyFields {
     /// The key, where it is UTF-8.
@@ -182,12 +182,12 @@ impl PutReply {
     }
 }
 
-/// What a delete answers.
+/// The response to a delete.
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
 pub struct DeleteReply {
     /// How many keys were removed.
     pub deleted: u64,
-    /// The revision of the store behind the delete.
+    /// The revision of the store after the delete.
     pub revision: u64,
 }
 
@@ -200,12 +200,12 @@ pub struct Listing {
     pub count: u64,
     /// The records of this page, in order.
     pub items: Vec<Record>,
-    /// Continues behind the last record; absent on the last page.
+    /// The cursor of the next page; absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
 
-/// A body that is its bytes, and no JSON; for the OpenAPI document alone.
+/// A raw body, not JSON; used only in the OpenAPI document.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 pub struct RawBytes(pub Vec<u8>);

@@ -12,7 +12,7 @@ use super::txn_reply::TxnReply;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GrantLeaseRequest {
-    /// How long it lasts unless it is kept alive, 1 to 7,776,000 (90 days).
+    /// The TTL in seconds, 1 to 7,776,000 (90 days).
     #[serde(deserialize_with = "number")]
     pub ttl_seconds: u64,
     /// Its id; chosen at random where this is left out.
@@ -25,7 +25,7 @@ pub struct GrantLeaseRequest {
 pub struct LeaseReply {
     /// Its id.
     pub id: u64,
-    /// How long it lasts unless it is kept alive.
+    /// The TTL in seconds.
     pub ttl_seconds: u64,
 }
 
@@ -38,12 +38,12 @@ pub struct LeasesReply {
     pub more: bool,
 }
 
-/// A lease with all that is known of it.
+/// A lease with its remaining time and keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseInfo {
     /// Its id.
     pub id: u64,
-    /// How long it lasts unless it is kept alive.
+    /// The TTL in seconds.
     pub ttl_seconds: u64,
     /// How much of that is left, in whole seconds.
     pub remaining_seconds: u64,
@@ -52,7 +52,7 @@ pub struct LeaseInfo {
     /// Its other keys, in base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys_base64: Vec<String>,
-    /// Whether it has more keys than are told here.
+    /// Whether it has more keys than are listed here.
     pub more_keys: bool,
 }
 
@@ -77,7 +77,7 @@ impl LeaseInfo {
     }
 }
 
-/// What became of a request that had an idempotency key.
+/// The outcome of a request with an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OutcomeReply {
     /// The idempotency key.

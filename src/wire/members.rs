@@ -8,7 +8,7 @@ use super::problem::Invalid;
 use crate::node;
 use crate::types::{BaseUrl, HostPort, Name, NodeId};
 
-/// A node that shall become a member. It must run, with an empty directory and `--join`.
+/// A node to add as a member. It must be running, with an empty directory and `--join`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddMemberRequest {
@@ -16,24 +16,24 @@ pub struct AddMemberRequest {
     pub name: String,
     /// `host:port` of its peer listener, as the other members dial it.
     pub peer_addr: String,
-    /// The URL of its client listener; as the node says itself where this is left out.
+    /// The URL of its client listener; by default the one that the node advertises.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_url: Option<String>,
-    /// Its data centre; as the node says itself where this is left out.
+    /// Its zone (data centre); by default the one that the node advertises.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Whether it shall vote once it has caught up; a voter where this is left out.
+    /// Whether it votes once it has caught up; a voter by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
     /// How much it is preferred as the leader, from 0 to 255; 0 where this is left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
-    /// The id of the member whose place it takes once it has caught up, in one change. Only for a voter.
+    /// The id of the member that it replaces, in one change, once it has caught up. Only for a voter.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "super::bytestring::number_if_any")]
     pub replaces: Option<u64>,
 }
 
-/// What shall be different about a member; what is left out stays.
+/// Changes to a member; omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMemberRequest {
@@ -57,24 +57,24 @@ pub struct UpdateMemberRequest {
     pub client_url: Option<String>,
 }
 
-/// A change of the members that was made, or with `dry_run` would be.
+/// The result of a membership change, or with `dry_run` its preview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberChangeReply {
     /// The id of the member; `null` for one that would be added.
     pub id: Option<u64>,
-    /// Whether nothing was changed, because that was asked for.
+    /// Whether this was a dry run, which changes nothing.
     pub dry_run: bool,
-    /// Whether all is done. If not, the leader goes on by itself; `GET /v1/cluster` tells how far it is.
+    /// Whether the change is complete. If not, the leader completes it; `GET /v1/cluster` shows the progress.
     pub done: bool,
-    /// How voters stood before.
+    /// The quorum before the change.
     pub before: QuorumReport,
-    /// How they stand once all is done.
+    /// The quorum once the change is complete.
     pub after: QuorumReport,
-    /// What is doubtful about that, each in a sentence.
+    /// Warnings about the result, one sentence each.
     pub warnings: Vec<String>,
 }
 
-/// How voters stand.
+/// The voters and the quorum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QuorumReport {
     /// How many members vote.

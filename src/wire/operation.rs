@@ -30,16 +30,16 @@ pub enum TxnOp {
     Get(TxnGet),
     /// Remove; a key that is absent is no error.
     Delete(TxnDelete),
-    /// Set a value or a part of what the key has, or be told what was there.
+    /// A put that keeps the value or lease, or returns the previous record.
     #[serde(rename = "put")]
     Update(TxnUpdate),
     /// Read with bounds on revisions, in another order, or from the past.
     #[serde(rename = "get")]
     Query(TxnQuery),
-    /// Remove, and be told what was there.
+    /// A delete that returns the previous records.
     #[serde(rename = "delete")]
     Take(TxnTake),
-    /// A transaction inside. Its comparisons, too, see the state before all of them.
+    /// A nested transaction. Its comparisons also see the state before the outermost transaction.
     Txn(TxnRequest),
 }
 
@@ -54,7 +54,8 @@ enum TxnOpSchema {
     Get(TxnGet),
     /// Remove; a key that is absent is no error.
     Delete(TxnDelete),
-    /// A transaction inside. Its comparisons, too, see the state before all of them. At most 16 stand in each other.
+    /// A nested transaction, at most 16 levels deep. Its comparisons also see the state before the outermost
+    /// transaction.
     #[schema(no_recursion)]
     Txn(TxnRequest),
 }
@@ -135,7 +136,7 @@ pub struct TxnPut {
     pub lease: u64,
 }
 
-/// A put that keeps something, or is told what was there.
+/// A put that keeps the value or lease, or returns the previous record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnUpdate {
     /// The key. It must be there if something is kept.
@@ -144,7 +145,7 @@ pub struct TxnUpdate {
     pub value: Option<Bytes>,
     /// The lease it is attached to, 0 for none; `None` keeps the one that it has.
     pub lease: Option<u64>,
-    /// Answer with the record that was there.
+    /// Return the previous record.
     pub prev: bool,
 }
 
@@ -172,7 +173,7 @@ struct TxnPutFields {
     #[serde(default)]
     #[schema(required = false)]
     keep_lease: bool,
-    /// Answer with the record that was there.
+    /// Return the previous record.
     #[serde(default)]
     #[schema(required = false)]
     prev: bool,
@@ -246,7 +247,7 @@ pub struct TxnGet {
     pub keys_only: bool,
 }
 
-/// A read that says more than which keys.
+/// A read with further options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnQuery {
     /// Which keys, and how much of them.
@@ -258,13 +259,13 @@ pub struct TxnQuery {
 /// What a read can ask for beside keys and a limit. What is `None` or false is not asked for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QueryOptions {
-    /// Only tell how many keys there are.
+    /// Return only the number of keys.
     pub count_only: bool,
     /// Read the store as it was at this revision, without what the transaction did.
     pub revision: Option<u64>,
     /// What the records are sorted by; equal ones by key.
     pub sort: Option<SortBy>,
-    /// Which end comes first.
+    /// The sort order.
     pub order: Option<SortOrder>,
     /// Leave out what was last changed before this revision.
     pub min_mod_revision: Option<u64>,
@@ -292,13 +293,13 @@ pub enum SortBy {
     Value,
 }
 
-/// Which end of what is sorted comes first.
+/// The sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SortOrder {
-    /// The least.
+    /// Ascending.
     Asc,
-    /// The greatest.
+    /// Descending.
     Desc,
 }
 
@@ -329,7 +330,7 @@ struct TxnGetFields {
     #[serde(default)]
     #[schema(required = false)]
     keys_only: bool,
-    /// Only tell how many keys there are.
+    /// Return only the number of keys.
     #[serde(default)]
     #[schema(required = false)]
     count_only: bool,
@@ -339,7 +340,7 @@ struct TxnGetFields {
     /// What the records are sorted by; equal ones by key.
     #[schema(inline)]
     sort: Option<SortBy>,
-    /// Which end comes first.
+    /// The sort order.
     #[schema(inline)]
     order: Option<SortOrder>,
     /// Leave out what was last changed before this revision.
@@ -445,7 +446,7 @@ pub struct TxnDelete {
     pub selector: Selector,
 }
 
-/// A delete that is answered with what was there.
+/// A delete that returns the previous records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnTake {
     /// Which keys.
@@ -472,7 +473,7 @@ struct TxnDeleteFields {
     end: Option<String>,
     /// The upper bound in base64.
     end_base64: Option<String>,
-    /// Answer with the records that were there.
+    /// Return the previous records.
     #[serde(default)]
     #[schema(required = false)]
     prev: bool,

@@ -243,7 +243,7 @@ impl std::fmt::Display for Code {
     }
 }
 
-/// What became of the request that met a problem.
+/// The outcome of a request that returned an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OutcomeKind {
@@ -251,11 +251,11 @@ pub enum OutcomeKind {
     NotApplied,
     /// A write may have been done, now or later, or not at all.
     Unknown,
-    /// The write was done; what else was asked for was not.
+    /// The write was applied, but a further requirement, such as off-site durability, was not met.
     Applied,
 }
 
-/// Where the leader is, for a client that wants to turn to it.
+/// The leader, for a client that wants to contact it directly.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderHint {
     /// Its id.
@@ -297,18 +297,18 @@ pub struct Problem {
     /// Names the kind of problem: `urn:quorate:problem:<code>`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The kind in words, the same each time.
+    /// A short description of the code, which is the same each time.
     pub title: String,
-    /// The status of the answer.
+    /// The HTTP status.
     pub status: u16,
-    /// This case in words: what was wrong, what is allowed, what to do.
+    /// A description of this case: what is wrong, what is allowed, and what to do.
     pub detail: String,
     /// The stable name of the problem.
     pub code: Code,
     /// Whether the same request may succeed later without a change and without harm: never where `outcome` is
     /// `unknown`, as a repeated write might be applied twice.
     pub retryable: bool,
-    /// What became of the request.
+    /// The outcome of the request.
     pub outcome: OutcomeKind,
     /// Names the request in the logs of the node that answered.
     pub request_id: String,
@@ -317,7 +317,7 @@ pub struct Problem {
     pub leader: Option<LeaderHint>,
 }
 
-/// Why a request that was read can't be carried out as it stands.
+/// Why a request is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Invalid {

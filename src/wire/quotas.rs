@@ -12,32 +12,32 @@ use super::bytestring::{self, PREFIX};
 use super::kv::schema_of;
 use crate::state;
 
-/// A quota and how it stands.
+/// A quota and its usage.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "QuotaFields")]
 pub struct QuotaInfo {
-    /// What the keys begin with that it is about; empty for the whole store.
+    /// The key prefix; empty for the whole store.
     pub prefix: Bytes,
-    /// The most bytes of keys and values; `None` where nothing is declared.
+    /// The limit on the bytes of keys and values; `None` if no quota is set.
     pub limit_bytes: Option<u64>,
-    /// How many there are; `None` while that is being counted.
+    /// The bytes used; `None` while they are being counted.
     pub used_bytes: Option<u64>,
-    /// Whether what was there before the quota is still being counted. Until it is, nothing is refused.
+    /// Whether existing keys are still being counted. The quota is not enforced until then.
     pub counting: bool,
 }
 
-/// A quota and how it stands.
+/// A quota and its usage.
 #[derive(Deserialize, ToSchema)]
 struct QuotaFields {
-    /// What the keys begin with that it is about, where that is UTF-8; empty for the whole store.
+    /// The key prefix, if it is UTF-8; empty for the whole store.
     prefix: Option<String>,
     /// The same in base64, where it is not UTF-8.
     prefix_base64: Option<String>,
-    /// The most bytes of keys and values; `null` where nothing is declared.
+    /// The limit on the bytes of keys and values; `null` if no quota is set.
     limit_bytes: Option<u64>,
-    /// How many there are; `null` while that is being counted.
+    /// The bytes used; `null` while they are being counted.
     used_bytes: Option<u64>,
-    /// Whether what was there before the quota is still being counted. Until it is, nothing is refused.
+    /// Whether existing keys are still being counted. The quota is not enforced until then.
     counting: bool,
 }
 
@@ -77,11 +77,11 @@ pub struct QuotasReply {
     /// The whole store; it has a limit only if one is declared.
     #[serde(flatten)]
     pub total: QuotaInfo,
-    /// All that are declared, by prefix.
+    /// All quotas, by prefix.
     pub quotas: Vec<QuotaInfo>,
 }
 
-/// What a quota is to allow.
+/// A request to set a quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetQuotaRequest {

@@ -15,23 +15,23 @@ use super::kv::schema_of;
 use crate::state::MirrorChange;
 use crate::types::{BaseUrl, Brokers, Name, Sink, SinkKind, redact_url};
 
-/// Keys that are kept in step.
+/// A prefix that a sync replicates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "SyncPartFields")]
 pub struct SyncPart {
-    /// What they begin with where they come from; empty for all keys.
+    /// The prefix at the origin; empty for all keys.
     pub from: String,
-    /// What takes its place where they go.
+    /// The prefix that replaces it at the destination.
     pub into: String,
 }
 
-/// Keys that are kept in step.
+/// A prefix that a sync replicates.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SyncPartFields {
-    /// What they begin with where they come from; empty for all keys.
+    /// The prefix at the origin; empty for all keys.
     from: String,
-    /// What takes its place where they go; the same if it is not given.
+    /// The prefix that replaces it at the destination; the same by default.
     into: Option<String>,
 }
 
@@ -43,65 +43,66 @@ impl From<SyncPartFields> for SyncPart {
     }
 }
 
-/// How a broker of Kafka is shown the password of a user.
+/// The SASL mechanism for a Kafka broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SaslMechanism {
-    /// As it is; over TLS only.
+    /// PLAIN; only over TLS.
     Plain,
-    /// By a proof of it, with SHA-256.
+    /// SCRAM-SHA-256.
     #[serde(rename = "scram-sha-256")]
     ScramSha256,
-    /// By a proof of it, with SHA-512.
+    /// SCRAM-SHA-512.
     #[default]
     #[serde(rename = "scram-sha-512")]
     ScramSha512,
 }
 
-/// Data that is to stand here as it does in another cluster (`source`), or changes that others are to be told of (`sink`).
+/// The definition of a mirror of another cluster (`source`), or of a feed of changes (`sink`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SyncDeclaration {
     /// URLs of the nodes of the other cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub source: Vec<String>,
-    /// Who is told of changes: the URL of a webhook, `nats://HOST:PORT/SUBJECT` or `kafka://HOST:PORT,HOST:PORT/TOPIC`.
+    /// The receiver of changes: the URL of a webhook, `nats://HOST:PORT/SUBJECT` or
+    /// `kafka://HOST:PORT,HOST:PORT/TOPIC`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
     /// Which keys.
     pub data: Vec<SyncPart>,
-    /// Do it again and again, with so many milliseconds between, instead of at once with each change.
+    /// Replicate periodically, at this interval in milliseconds, instead of continuously.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub period_ms: Option<u64>,
-    /// Only for a source: compare everything once in so many milliseconds; a day if it is not given.
+    /// Only for a source: the interval of full comparisons, in milliseconds; a day by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_ms: Option<u64>,
-    /// Only for a sink: tell what changes from now on, and not first what is there.
+    /// Only for a sink: send only new changes, without the existing keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub changes_only: bool,
-    /// Only for a sink: while it is away, keep history for it that would be given up, and at most so many bytes of changes.
+    /// Only for a sink: while it is unreachable, hold back compaction for up to this many bytes of changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_bytes: Option<u64>,
-    /// Only for a webhook: up to so many events in a request, as a JSON array; without it each has a request of its own.
+    /// Only for a webhook: send up to this many events per request, as a JSON array; by default one request per event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<u32>,
-    /// Only for a webhook: file with the secret that requests are signed with. It has to stand on each node here, as all of these
-    /// files.
+    /// Only for a webhook: a file with the secret that signs requests. Like all these files, it must exist on every
+    /// node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<String>,
-    /// Only for a broker: as whom this cluster is known there. The password stands in `token_file`.
+    /// Only for a broker: the user name. The password is in `token_file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Only for Kafka: how the password is shown.
+    /// Only for Kafka: the SASL mechanism.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sasl: Option<SaslMechanism>,
-    /// File with the token by which this cluster is known there.
+    /// A file with the token that authenticates this cluster to the source or sink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_file: Option<String>,
-    /// Certificates of the authorities to trust there, in PEM.
+    /// The CA certificates to trust, in PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cacert_file: Option<String>,
-    /// Certificate to show there, in PEM.
+    /// The client certificate, in PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<String>,
     /// Its key, in PEM.
@@ -109,26 +110,26 @@ pub struct SyncDeclaration {
     pub cert_key_file: Option<String>,
 }
 
-/// What a sync does.
+/// The state of a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncState {
-    /// It brings over what there was, or tells of it.
+    /// Copying or sending the existing keys.
     Copying,
-    /// It brings over each change, or tells of it.
+    /// Replicating or sending each change.
     Following,
-    /// It compares all that stands here with the source, and mends what differs; or tells a sink of everything once more.
+    /// Comparing all keys with the source and repairing differences, or sending everything to a sink again.
     Verifying,
-    /// It waits to be told to go on.
+    /// Paused until it is resumed.
     Paused,
-    /// It brings over the last changes; then the source becomes the mirror.
+    /// Replicating the last changes; then the source becomes the mirror.
     Switching,
     /// A state that this program does not know; it comes from a newer server.
     #[serde(other)]
     Unknown,
 }
 
-/// What the last comparison has found.
+/// The result of the last comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ComparedInfo {
     /// When it ended, in milliseconds since the Unix epoch.
@@ -137,11 +138,11 @@ pub struct ComparedInfo {
     pub revision: u64,
     /// How many keys were the same.
     pub equal: u64,
-    /// How many were not, and are since.
+    /// How many keys differed and were repaired.
     pub repaired: u64,
 }
 
-/// A sync and how it stands.
+/// A sync and its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SyncInfo {
     /// Its name.
@@ -153,29 +154,30 @@ pub struct SyncInfo {
     pub sink: Option<String>,
     /// Which keys.
     pub data: Vec<SyncPart>,
-    /// What it does.
+    /// Its state.
     pub state: SyncState,
-    /// The cluster that the data is of; `null` before the first look.
+    /// The id of the source cluster; `null` before the first contact.
     pub source_cluster_id: Option<u64>,
-    /// Up to which revision of the source everything is here, or the sink was told of everything.
+    /// The source revision up to which everything is replicated, or delivered to the sink.
     pub revision: u64,
-    /// The newest revision of that cluster; only the leader knows it, all others say `null`.
+    /// The newest revision of the source; `null` except on the leader.
     pub source_revision: Option<u64>,
-    /// When the leader last heard of that cluster, in milliseconds since the Unix epoch. What was written there since is in no figure.
+    /// When the leader last heard from the source, in milliseconds since the Unix epoch. Later writes are not in the
+    /// lag.
     #[serde(default)]
     pub source_seen_at_unix_ms: Option<u64>,
-    /// For how many milliseconds something has been missing, 0 if nothing is; known to the leader, too.
+    /// The lag in milliseconds, 0 if caught up; only on the leader.
     #[serde(default)]
     pub behind_ms: Option<u64>,
-    /// About how many bytes of keys and values that is.
+    /// The approximate lag in bytes of keys and values.
     #[serde(default)]
     pub behind_bytes: Option<u64>,
-    /// Clusters whose data comes by way of the source, as far as it knows; known to the leader, too.
+    /// The clusters whose data reaches this one through the source, as far as it knows; only on the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream: Vec<u64>,
-    /// Why it does not come further, if so; known to the leader, too.
+    /// Why the sync makes no progress, if so; only on the leader.
     pub trouble: Option<String>,
-    /// What the last comparison has found; `null` before the first has ended, and for a sink.
+    /// The result of the last comparison; `null` before the first has ended, and for a sink.
     pub compared: Option<ComparedInfo>,
 }
 

@@ -9,7 +9,7 @@ use crate::codec::text;
 use crate::state;
 use crate::types::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 
-/// Comparisons, and what is done if all of them hold or not.
+/// A transaction: comparisons, and the operations to run if all of them hold or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TxnRequest {

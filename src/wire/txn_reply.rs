@@ -15,17 +15,17 @@ use crate::state;
 pub struct TxnReply {
     /// Whether all comparisons held.
     pub succeeded: bool,
-    /// The revision of the store behind the transaction: its own, if it changed anything.
+    /// The revision of the store after the transaction: its own, if it changed anything.
     pub revision: u64,
     /// One answer per operation of the branch that was taken, in order.
     pub responses: Vec<TxnOpReply>,
 }
 
-/// The answer to one operation. Those to what came later stand under the same names, with more in them.
+/// The response to one operation. Variants added later use the same JSON names, with more fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", from = "TxnOpReplyFields")]
 pub enum TxnOpReply {
-    /// To a put: what the key now carries.
+    /// To a put: the key's new metadata.
     Put(PutReply),
     /// To a get: what was found.
     Get(GetReply),
@@ -34,17 +34,17 @@ pub enum TxnOpReply {
     /// To a put with `prev`, if there was something.
     #[serde(rename = "put")]
     Updated(UpdatedReply),
-    /// To a get that says more than which keys.
+    /// To a get with further options.
     #[serde(rename = "get")]
     Found(FoundReply),
     /// To a delete with `prev`.
     #[serde(rename = "delete")]
     Taken(TakenReply),
-    /// To a transaction inside.
+    /// To a nested transaction.
     Txn(InnerReply),
-    /// To the grant of a lease, which only `GET /v1/outcomes` tells.
+    /// To the grant of a lease; only returned by `GET /v1/outcomes`.
     Grant(GrantedReply),
-    /// To the end of a lease, which only `GET /v1/outcomes` tells.
+    /// To the revocation of a lease; only returned by `GET /v1/outcomes`.
     Revoke(DeletedReply),
 }
 
@@ -74,7 +74,7 @@ pub struct DeletedReply {
 /// What a put inside a transaction replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UpdatedReply {
-    /// What the key now carries.
+    /// The key's new metadata.
     #[serde(flatten)]
     pub put: PutReply,
     /// What was there before.
@@ -101,7 +101,7 @@ pub struct TakenReply {
     pub prev: Vec<Record>,
 }
 
-/// What a transaction inside another did. Its changes have the revision of the whole.
+/// The result of a nested transaction. Its changes have the revision of the outermost one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InnerReply {
     /// Whether all its comparisons held.
@@ -115,21 +115,21 @@ pub struct InnerReply {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum TxnOpReplyFields {
-    /// To a put: what the key now carries.
+    /// To a put: the key's new metadata.
     Put(PutFields),
     /// To a get: what was found.
     Get(GetFields),
     /// To a delete: how much was removed.
     Delete(DeleteFields),
-    /// To a transaction inside.
+    /// To a nested transaction.
     Txn(InnerReply),
-    /// To the grant of a lease, which only `GET /v1/outcomes` tells.
+    /// To the grant of a lease; only returned by `GET /v1/outcomes`.
     Grant(GrantedReply),
-    /// To the end of a lease, which only `GET /v1/outcomes` tells.
+    /// To the revocation of a lease; only returned by `GET /v1/outcomes`.
     Revoke(DeletedReply),
 }
 
-/// What the key now carries.
+/// The key's new metadata.
 #[derive(Deserialize, ToSchema)]
 #[schema(as = TxnPutReply)]
 struct PutFields {
@@ -145,7 +145,7 @@ struct PutFields {
 struct GetFields {
     /// How many keys match, also beyond the limit, and whatever they were filtered by.
     count: u64,
-    /// Whether there are more records than were asked for; only where a get says more than which keys, a limit and `keys_only`.
+    /// Whether there are more records than the limit; only for a get with options other than a limit and `keys_only`.
     more: Option<bool>,
     /// The records in key order, or in the order asked for, at most as many as asked for.
     items: Vec<Record>,

@@ -25,32 +25,32 @@ pub enum WatchMessage {
         /// The changes, in the order of their keys.
         events: Vec<WatchEvent>,
     },
-    /// All changes up to here were told. The first message of a watch, and then a sign of life.
+    /// All changes up to this revision were delivered. Sent first, and then periodically.
     Progress {
         /// Up to which revision.
         revision: u64,
-        /// Who leads; `null` while nobody is known to, so that nothing new can come.
+        /// The name of the leader; `null` while none is known, in which case no new changes can arrive.
         leader: Option<String>,
-        /// When this was so, in milliseconds since the Unix epoch.
+        /// When the message was created, in milliseconds since the Unix epoch.
         at_unix_ms: u64,
     },
-    /// Who leads an election, told whenever it is somebody else; only where that is followed.
+    /// The leader of an election, sent whenever it changes; only in a watch on an election.
     Leader {
         /// As of which revision.
         revision: u64,
-        /// Who; `null` for nobody.
+        /// The election's leader; `null` if there is none.
         leader: Option<LockReply>,
     },
-    /// Changes that would have followed were given up. The last message: list the keys again, and watch from there.
+    /// The next changes have been compacted. This is the last message: list the keys again, and watch from there.
     Compacted {
         /// Up to which revision.
         revision: u64,
     },
-    /// The node ends the watch. The last message: any other node goes on behind this revision.
+    /// The node ends the watch. This is the last message: resume after this revision on any other node.
     End {
-        /// Up to which revision all changes were told.
+        /// The revision up to which all changes were delivered.
         revision: u64,
-        /// Why.
+        /// Why the watch ended.
         reason: String,
     },
 }

@@ -38,7 +38,7 @@ pub struct ServerConfig {
     pub client_addr: String,
     /// Where it serves members, as `host:port`.
     pub peer_addr: String,
-    /// The HTTP edge.
+    /// The HTTP front end.
     pub api: ApiConfig,
 }
 
@@ -53,7 +53,7 @@ pub struct Extras {
     pub audit: Option<Audit>,
     /// Whose web tokens name users.
     pub jwt: Option<JwtKeys>,
-    /// What orders take until users are asked for.
+    /// The secret that admin requests require until authentication is enabled.
     pub setup_secret: Option<SetupSecret>,
     /// How often each client may ask in a second.
     pub client_rate_max: Option<u32>,
@@ -233,12 +233,13 @@ impl Server {
         Ok(())
     }
 
-    /// Has the other members know where this one was started. To be called once, behind [`Self::start`].
+    /// Publishes this member's advertised addresses and zone. Call it once, after [`Self::start`].
     pub fn make_known(&self, here: AdvertisedLocation) {
         self.node.make_known(&self.config, here);
     }
 
-    /// Which older versions are kept when this member leads. To be called once, behind [`Self::start`]; without it all are.
+    /// Sets how much history this member keeps while it is the leader. Call it once, after [`Self::start`]; by default
+    /// all is kept.
     pub fn keep_history(&self, history: History) {
         self.node.keep_history(history, sync::held_bytes, self.config.data_dir.clone());
     }
@@ -264,8 +265,8 @@ impl Server {
         reason
     }
 
-    /// If this member leads others, has one of them take over, while everybody is served. To be called before
-    /// [`Self::stop`] unless the others stop as well.
+    /// Transfers leadership if this member is the leader, while clients are still served. Call it before
+    /// [`Self::stop`], unless the other members stop too.
     pub async fn hand_over(&self) {
         self.node.hand_over().await;
     }

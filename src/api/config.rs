@@ -23,15 +23,15 @@ pub(crate) const PARSER_FACTOR: usize = 2;
 /// The most bytes of a head that hyper reads.
 pub(crate) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
 
-/// The limits and timeouts of the HTTP edge.
+/// The limits and timeouts of the HTTP front end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiConfig {
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
     /// The most client connections at a time; more are closed with a 503.
     pub connections_max: usize,
-    /// The most connections beyond these limits that may ask one thing about the node, and are told to come back later for
-    /// everything else.
+    /// Spare connections beyond these limits. Each can send one health check or admin request; other requests are
+    /// rejected.
     pub spare_connections: usize,
     /// The most of them from one address.
     pub connections_per_ip_max: usize,

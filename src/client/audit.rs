@@ -13,7 +13,8 @@ use super::{Client, Error};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// What the node that answers has recorded behind the record of this number: lines of JSON, in pieces. Ask one node at a time.
+    /// Streams the audit records after this record number, as chunks of JSON lines. Each node has its own log, so use a
+    /// client with one endpoint.
     ///
     /// # Errors
     /// [`Error`], also from the stream.

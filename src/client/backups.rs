@@ -22,7 +22,7 @@ pub struct BackupChangeOptions {
 }
 
 impl Client {
-    /// The places for backups and how they stand.
+    /// Lists the backup targets and their status.
     ///
     /// # Errors
     /// [`Error`].
@@ -30,7 +30,7 @@ impl Client {
         self.call(Call::read(Method::GET, "/v1/backups".to_owned())).await?.json()
     }
 
-    /// Has a full snapshot sent to the place of this name. Ordered twice, it may be sent twice, which does no harm.
+    /// Starts a full backup to this target. A repeated request may upload it twice, which is harmless.
     ///
     /// # Errors
     /// [`Error`].
@@ -38,7 +38,7 @@ impl Client {
         self.call(Call::write(Method::POST, format!("/v1/backups/{}/run", encoded(name)))).await?.json()
     }
 
-    /// Declares a place for backups. The block is that of [`BackupDeclaration`](crate::wire::BackupDeclaration).
+    /// Adds a backup target. The fields are those of [`BackupDeclaration`](crate::wire::BackupDeclaration).
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.
@@ -50,7 +50,8 @@ impl Client {
         self.change_backups(Method::POST, "", options, Some(block)).await
     }
 
-    /// Changes a place for backups that was declared: what is given replaces what is there, `null` takes it out.
+    /// Changes a backup target that was added through the API. Given fields replace the current values; `null` restores
+    /// the default.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be changed or not.
@@ -63,7 +64,7 @@ impl Client {
         self.change_backups(Method::PATCH, name, options, Some(patch)).await
     }
 
-    /// Forgets a place for backups that was declared; what is archived there stays.
+    /// Removes a backup target that was added through the API. Its archive is kept.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be forgotten or not.

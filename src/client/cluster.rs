@@ -118,7 +118,7 @@ impl Client {
 /// How the members are to be changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberOptions {
-    /// Only tell what would happen.
+    /// Only report what would happen.
     pub dry_run: bool,
     /// Also where too few voters would be reachable.
     pub force: bool,

@@ -97,8 +97,8 @@ impl Client {
         self.call(call.header(header::ACCEPT, JSON)).await?.json()
     }
 
-    /// What the first keys of a range come to, so many at most; of each key the bytes at its beginning that are to be skipped don't
-    /// count. Two clusters with the same keys and values tell the same.
+    /// Hashes the first keys of a range and their values, up to a limit, ignoring the given number of leading bytes of
+    /// each key. Two clusters with the same keys and values return the same hash.
     ///
     /// # Errors
     /// [`Error`].

@@ -83,7 +83,7 @@ impl Client {
         self.call(Call::write(Method::DELETE, format!("/v1/leases/{lease}")).named(true)).await?.json()
     }
 
-    /// How a lease stands.
+    /// Gets a lease, with its remaining time and keys.
     ///
     /// # Errors
     /// [`Error`]; `lease_not_found` if it has ended.
@@ -91,7 +91,7 @@ impl Client {
         self.call(Call::read(Method::GET, format!("/v1/leases/{lease}"))).await?.json()
     }
 
-    /// A page of leases, behind an id.
+    /// Lists a page of leases after an id.
     ///
     /// # Errors
     /// [`Error`].
@@ -117,7 +117,8 @@ impl Client {
         self.claim("/v1/locks/", name, &request, wait_seconds).await
     }
 
-    /// Stands for an election with a lease that there is, and waits up to so many seconds until it leads.
+    /// Campaigns in an election with an existing lease, and waits up to the given number of seconds to become its
+    /// leader.
     ///
     /// # Errors
     /// [`Error`]; `lock_held` if somebody else leads until then.

@@ -1,8 +1,8 @@
 //! The typed client: several endpoints, deadlines, and retries only where they are safe.
 //!
-//! A read is repeated until its deadline; a write is repeated only while it surely was not applied (it was never sent,
-//! or the cluster said so), or if it has a name by which it is done once; otherwise a write whose fate is not known is
-//! [`Error::OutcomeUnknown`] and never sent again. Every call ends a little after its deadline at the latest.
+//! A read is retried until its deadline. A write is retried only if it was certainly not applied, or if it has an
+//! idempotency key. Otherwise, a write with an unknown outcome returns [`Error::OutcomeUnknown`] and is never sent
+//! again. Every call ends shortly after its deadline at the latest.
 
 mod audit;
 mod backups;
@@ -61,9 +61,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Answer<T> {
     /// The answer.
     pub value: T,
-    /// The revision of the store behind it.
+    /// The revision of the store after the call.
     pub revision: Revision,
-    /// How old the data can be at most; told for bounded and stale reads, where it is known.
+    /// The maximum age of the data, for bounded and stale reads, if known.
     pub staleness: Option<Duration>,
 }
 
@@ -150,15 +150,15 @@ impl Builder {
         self
     }
 
-    /// Sends a write of keys, a transaction or a lease again where its fate is not known, under an idempotency key by which it is done
-    /// once. Where the cluster does not know that yet, it is as if this were not asked for.
+    /// Sends writes of keys, transactions and leases with an idempotency key, and retries them if their outcome is
+    /// unknown. Has no effect if the cluster does not support idempotency keys yet.
     #[must_use]
     pub fn repeats_writes(mut self, repeats: bool) -> Self {
         self.names = repeats;
         self
     }
 
-    /// Whom to trust at `https://` endpoints, and who to say this client is. Unless told, the authorities of the system are trusted.
+    /// The CAs to trust at `https://` endpoints, and the client certificate. By default the system's CAs are trusted.
     #[must_use]
     pub fn tls(mut self, tls: ClientTls) -> Self {
         self.tls = Some(tls);

@@ -42,7 +42,7 @@ impl Client {
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
     }
 
-    /// Removes a quota; tells how it stood.
+    /// Removes a quota and returns its last status.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be gone or not.

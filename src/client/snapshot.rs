@@ -101,8 +101,8 @@ impl Client {
         Ok(SnapshotDownload { revision: Revision::new(revision), sha256, received: 0, hash: Sha256::new(), response })
     }
 
-    /// Downloads a snapshot of this moment into a file with mode 0600, which is replaced if it exists. A download that breaks off is
-    /// begun anew, a few times.
+    /// Downloads a current snapshot into a file with mode 0600, replacing an existing file. An interrupted download is
+    /// restarted a few times.
     ///
     /// # Errors
     /// [`Error`]; whatever it is, a file that was there is untouched.

@@ -48,8 +48,8 @@ impl Client {
         self.call(Call::read(Method::GET, "/v1/syncs".to_owned())).await?.json()
     }
 
-    /// Keeps keys as they are in another cluster, or has others told of changes. With `overwrites` also if there are keys already, or a
-    /// sync of this name for the same ones; `is_paused` only keeps others from writing there.
+    /// Creates a mirror of another cluster, or a feed to a sink. `overwrites` allows existing keys, and replaces a sync
+    /// of this name for the same keys. `is_paused` creates it paused, so that it only blocks other writers.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.
@@ -66,7 +66,7 @@ impl Client {
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
     }
 
-    /// Ends a sync, and tells how it stood.
+    /// Deletes a sync and returns its last status.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] it may have ended or not.

@@ -22,7 +22,7 @@ fn order(method: Method, target: String, body: &impl Serialize) -> Result<Call, 
 }
 
 impl Client {
-    /// Whether users are asked for, and who asks.
+    /// Whether authentication is enabled, and who the caller is.
     ///
     /// # Errors
     /// [`Error`].
@@ -90,7 +90,7 @@ impl Client {
         self.call(order(Method::PUT, format!("{AUTH}/users/{name}"), request)?).await?.json()
     }
 
-    /// Removes a user, with all tokens; tells how it stood.
+    /// Deletes a user and its tokens, and returns its last state.
     ///
     /// # Errors
     /// [`Error`].
@@ -114,7 +114,7 @@ impl Client {
         self.call(order(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
     }
 
-    /// Removes a role, also from those who have it; tells how it stood.
+    /// Deletes a role, removes it from its users, and returns its last state.
     ///
     /// # Errors
     /// [`Error`].
@@ -122,7 +122,7 @@ impl Client {
         self.call(Call::write(Method::DELETE, format!("{AUTH}/roles/{name}"))).await?.json()
     }
 
-    /// The tokens that whoever asks may see.
+    /// Lists the tokens that the caller is authorized to see.
     ///
     /// # Errors
     /// [`Error`].

@@ -31,7 +31,7 @@ const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 /// What a watch asks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// The first revision that is told; only what comes from now on if not given.
+    /// The first revision to deliver; by default the next one.
     pub from_revision: Option<Revision>,
     /// Deliver the previous value with each change; see [`crate::wire::WatchEvent::is_prev_missing`].
     pub previous: bool,
@@ -64,7 +64,8 @@ impl Client {
         self.watching(selector, options, false)
     }
 
-    /// As [`Self::watch`], but ends as soon as its connection does: for whoever wants to see first who answers then.
+    /// Like [`Self::watch`], but ends when its connection does, so that the caller can check the next node before it
+    /// resumes.
     pub fn watch_once(
         &self,
         selector: &Selector,

@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn fuzzed_hellos_are_judged() {
-        crate::codec::fuzz::run([greet(OURS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"], |bytes| {
+        crate::test_support::fuzz::run([greet(OURS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"], |bytes| {
             bytes
                 .first_chunk()
                 .is_some_and(|heard| negotiate(OURS, *heard).is_some() | parse_answer(OURS, *heard).is_ok())

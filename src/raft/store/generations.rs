@@ -190,7 +190,7 @@ fn end_process(path: &Path, reason: &storage::Error) {
     write_corruption_marker(path, reason);
     tracing::error!(%reason, "fatal local failure");
     // As the command line ends. Whoever closed standard error does not want to know.
-    let _ = writeln!(io::stderr(), "quorate: ending after a local failure: {reason}");
+    let _ = writeln!(io::stderr(), "quorate: exiting after a local failure: {reason}");
     std::process::exit(EXIT_DAMAGED);
 }
 
@@ -380,7 +380,7 @@ mod tests {
             .unwrap();
         let told = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.code(), Some(EXIT_DAMAGED), "{told}");
-        assert!(told.ends_with("quorate: ending after a local failure: corrupt data: endless\n"), "{told}");
+        assert!(told.ends_with("quorate: exiting after a local failure: corrupt data: endless\n"), "{told}");
         let refused = home.open_newest().map(drop).unwrap_err();
         assert!(matches!(refused, storage::Error::Damaged(_)), "{refused}");
     }

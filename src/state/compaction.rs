@@ -239,15 +239,27 @@ impl Compaction {
 impl Store {
     /// The engine's marker is at this state from now on. Only the checkpointer calls it.
     pub(super) fn reach_disk(self: &Arc<Self>, durable: &Applied) {
-        self.compaction.lock().removals[0].durable = durable.given_up();
-        // Whoever begins to read behind this sees no older turn.
-        let turn = durable.internal.revision().min(self.published.load().internal.revision());
-        if turn > self.compaction.lock().removals[1].published {
-            let ended = self.next_era();
-            let mut compaction = self.compaction.lock();
-            (compaction.removals[1].published, compaction.removals[1].durable) = (turn, turn);
-            compaction.ended.push(Arc::downgrade(&ended));
+        let mut compaction = self.compaction.lock();
+        compaction.removals[0].durable = durable.given_up();
+        compaction.removals[1].durable = durable.internal.revision();
+        drop(compaction);
+        self.release_internal_history();
+    }
+
+    /// Lets old versions of internal records go, as far as newer ones are both durable and published. Either can come first.
+    pub(super) fn release_internal_history(self: &Arc<Self>) {
+        // A reader that begins after this sees no older turn.
+        let published = self.published.load().internal.revision();
+        let compaction = self.compaction.lock();
+        let turn = compaction.removals[1].durable.min(published);
+        if turn <= compaction.removals[1].published {
+            return;
         }
+        drop(compaction);
+        let ended = self.next_era();
+        let mut compaction = self.compaction.lock();
+        compaction.removals[1].published = turn.max(compaction.removals[1].published);
+        compaction.ended.push(Arc::downgrade(&ended));
     }
 }
 

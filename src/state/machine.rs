@@ -308,6 +308,9 @@ impl StateMachine {
         if before.given_up() < applied.given_up() {
             self.store.end_era(applied.given_up());
         }
+        if before.internal.revision() < applied.internal.revision() {
+            self.store.release_internal_history();
+        }
         applied
     }
 

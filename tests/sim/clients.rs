@@ -213,16 +213,18 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
     let lies = match planted {
         Some(Planted::StaleRead) => id.is_multiple_of(8),
         Some(Planted::StaleReadBehindJump) => machine.skew != 0,
-        Some(Planted::LostWrite | Planted::LostVote | Planted::LostObject | Planted::DoubleApply) | None => false,
+        _ => false,
     };
     if let (true, What::Read { consistency, .. }) = (lies, &mut what) {
         *consistency = Consistency::Stale;
     }
+    // In a run with users, these clients are not subject to their permissions.
+    let principal = if machine.outside.is_some() { Principal::System } else { Principal::Anonymous };
     machine
         .within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let end = carry_out(&node, request, what, min_revision, patience).await;
+                let end = carry_out(&node, (principal, request), what, min_revision, patience).await;
                 ends.lock().push((id, end));
             });
         })
@@ -231,14 +233,14 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
 
 async fn carry_out(
     node: &Node,
-    request: RequestId,
+    (principal, request): (Principal, RequestId),
     what: What,
     min_revision: Option<Revision>,
     patience: Duration,
 ) -> End {
     let deadline = Node::deadline_in(patience);
     match what {
-        What::Write(txn) => match node.write(txn, Principal::Anonymous, Some(request), deadline).await {
+        What::Write(txn) => match node.write(txn, principal, Some(request), deadline).await {
             Ok(reply) => End::Written(reply),
             Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::Rejected(_))) => End::Unknown(error.to_string()),
             Err(error) => End::Refused(error.to_string()),

@@ -9,11 +9,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
+use axum::Router;
 use object_store::ObjectStore;
 use parking_lot::Mutex;
+use quorate::api::{self, Api, ApiConfig, ApiMetrics};
 use quorate::backup::care::Care;
 use quorate::backup::credentials::Credentials;
 use quorate::backup::seal::Recipients;
@@ -24,7 +26,7 @@ use quorate::clock::Instant;
 use quorate::host::SimulatedHost;
 use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin};
 use quorate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
-use quorate::state::{StateConfig, StateMachine};
+use quorate::state::{self, StateConfig, StateMachine};
 use quorate::storage::{FaultPoint, MemoryEngines};
 use quorate::telemetry::Metrics;
 use quorate::transport::PeerHandler;
@@ -35,8 +37,10 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
+use crate::old_level::Advertising;
 use crate::plan::MACHINES;
 use crate::store::Store;
+use crate::syncs::{self, Outside};
 use crate::wire::{Load, Outbox, Parcel, Place, address};
 
 /// Where all wall clocks stand at the beginning, in milliseconds: a day in 2026.
@@ -109,6 +113,8 @@ struct Process {
     /// Before the runtime, whose end it would outlive.
     node: Node,
     handler: Arc<dyn PeerHandler>,
+    /// Its HTTP API, in a run with users.
+    router: Option<Router>,
     /// What has threads of its own on a real machine. Before the runtime as well.
     threads: LocalSet,
     runtime: Runtime,
@@ -175,6 +181,10 @@ pub(crate) struct Machine {
     pub(crate) harmed_at: Option<u64>,
     /// Set once the process that was told to end has.
     ended: Option<Arc<AtomicBool>>,
+    /// The source and the sink of syncs, in a run with users.
+    pub(crate) outside: Option<Outside>,
+    /// The newest format level that it claims to know.
+    level: Arc<AtomicU8>,
     host: SimulatedHost,
     /// The object store as this machine reaches it.
     store: Arc<dyn ObjectStore>,
@@ -203,6 +213,8 @@ impl Machine {
             was_emptied: false,
             harmed_at: None,
             ended: None,
+            outside: None,
+            level: Arc::new(AtomicU8::new(state::Level::NEWEST.get())),
             host: SimulatedHost::new(seed),
             store: store.line(place),
             engines: MemoryEngines::default(),
@@ -261,16 +273,34 @@ impl Machine {
         let inside = runtime.enter();
         let node = Node::open(&config, outbox.transport(self.place)).map_err(|error| error.to_string())?;
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
-        let told = Arc::clone(&started);
+        let (told, outside) = (Arc::clone(&started), self.outside.clone());
         runtime.spawn(async move {
             let result = starting.start(&config, &Metrics::new()).await;
+            let outside = outside.filter(|_| result.is_ok());
             *told.lock() = Some(result.map_err(|error| error.to_string()));
+            if let Some(outside) = outside {
+                Box::pin(syncs::run(starting, outside)).await;
+            }
         });
-        let (handler, epoch) = (node.peer_handler(), quorate::clock::now());
+        let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
+        let router = self.outside.is_some().then(|| {
+            let metrics = Metrics::new().register(ApiMetrics::register);
+            api::router(Api::new(node.clone(), ApiConfig::default(), metrics, String::new))
+        });
+        let epoch = quorate::clock::now();
         drop(inside);
         let threads = LocalSet::new();
-        self.process =
-            Some(Process { node, handler, threads, runtime, epoch, begun_at: now, pipes: BTreeMap::new(), started });
+        self.process = Some(Process {
+            node,
+            handler,
+            router,
+            threads,
+            runtime,
+            epoch,
+            begun_at: now,
+            pipes: BTreeMap::new(),
+            started,
+        });
         self.lives += 1;
         (self.back_at, self.paused_until) = (None, 0);
         Ok(())
@@ -330,10 +360,10 @@ impl Machine {
     pub(crate) fn crash(&mut self, how: Crash) {
         let Some(process) = self.process.take() else { return };
         let _host = self.host.enter();
-        let Process { node, handler, threads, runtime, .. } = process;
+        let Process { node, handler, router, threads, runtime, .. } = process;
         {
             let _inside = runtime.enter();
-            drop((node, handler, threads));
+            drop((node, handler, router, threads));
         }
         drop(runtime);
         // What was to begin never does.
@@ -418,6 +448,15 @@ impl Machine {
 
     pub(crate) fn node(&self) -> Option<&Node> {
         self.process.as_ref().map(|process| &process.node)
+    }
+
+    pub(crate) fn router(&self) -> Option<Router> {
+        self.process.as_ref()?.router.clone()
+    }
+
+    /// Sets the newest format level that the machine claims to know.
+    pub(crate) fn advertise_level(&self, level: state::Level) {
+        self.level.store(level.get(), Ordering::Relaxed);
     }
 
     /// How the start of this process ended; `None` while it has not.

@@ -7,21 +7,26 @@ mod clients;
 mod faults;
 mod invariants;
 mod machine;
+mod old_level;
 mod plan;
 mod processes;
 mod repair;
+mod requests;
 mod shrink;
 mod store;
+mod syncs;
 mod trace;
+mod users;
 mod watchers;
 mod wire;
 mod world;
 
 use std::collections::BTreeMap;
 
-use invariants::Events;
+use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT};
 use machine::{DiskMood, Settings};
-use plan::{Action, Fault, Kind, LEADER, Plan};
+use plan::{Access, Action, Fault, Kind, LEADER, Plan};
+use quorate::state::Level;
 use wire::Weather;
 use world::{Failure, Options, Planted, Report, run};
 
@@ -196,6 +201,38 @@ fn writes_are_done_once_leases_end_in_time_and_watches_miss_nothing_while_leader
     assert!(repeated >= 5 && watched >= 500 && leases >= 3, "{repeated}, {watched}, {leases}");
 }
 
+/// A run with users and syncs in which members are killed, and leaders cut off.
+fn with_users(steps: u64, access: Access) -> Plan {
+    let faults = (0..steps / 1_500).map(|round| {
+        let fault = match round % 3 {
+            0 => Fault::Kill { place: 1, back_after: 200 },
+            1 => Fault::Partition { side: vec![LEADER], steps: 700 },
+            _ => Fault::Kill { place: LEADER, back_after: 200 },
+        };
+        (2_400 + 1_500 * round, fault)
+    });
+    Plan { clients: 1, access: Some(access), ..staged(steps, faults) }
+}
+
+/// The invariants prove nothing unless requests are served, refused and overtaken by changes of permissions.
+fn check_users(access: Access, final_level: Level) {
+    let report = run_through(&with_users(10_000, access));
+    let Events { access: AccessEvents { effects, disclosures, denied, overtaken, changes }, .. } = report.came_about;
+    assert!(effects >= 30 && disclosures >= 20 && denied >= 30 && overtaken >= 3 && changes >= 30, "{report}");
+    let Events { delivered, mirrored, level, .. } = report.came_about;
+    assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
+}
+
+#[test]
+fn permissions_hold_and_syncs_miss_nothing_at_level_8() {
+    check_users(Access { level: Level::LINKED_VALUES, upgrade_at: None }, Level::LINKED_VALUES);
+}
+
+#[test]
+fn permissions_hold_and_syncs_miss_nothing_across_the_raise_to_level_9() {
+    check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
+}
+
 #[test]
 fn the_invariants_hold_in_every_seed() {
     let asked = Asked::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
@@ -227,7 +264,8 @@ fn the_invariants_hold_in_every_seed() {
 
 #[test]
 fn a_seed_runs_the_same_twice() {
-    for seed in 0..6 {
+    // Seeds 2 and 6 have users and syncs.
+    for seed in 0..7 {
         let (one, other) = (passes(seed, 5_000), passes(seed, 5_000));
         assert_eq!(one.to_string(), other.to_string(), "seed {seed}");
     }
@@ -268,6 +306,28 @@ fn a_planted_lost_object_is_found() {
 #[test]
 fn a_planted_lost_write_is_found() {
     assert_eq!(found(Planted::LostWrite, 10), "on the disks of a majority");
+}
+
+/// The invariant that finds a planted bug in a run with users.
+fn found_with_users(planted: Planted, level: Level) -> &'static str {
+    let plan = with_users(10_000, Access { level, upgrade_at: None });
+    let failure = run(&plan, Options { loud: false, planted: Some(planted) }).expect_err("the bug is found");
+    println!("{planted:?} found at step {}: {}", failure.step, failure.violation);
+    failure.violation.of
+}
+
+#[test]
+fn planted_access_without_permission_is_found() {
+    for level in [Level::LINKED_VALUES, Level::NEWEST] {
+        assert_eq!(found_with_users(Planted::UncheckedWrite, level), NO_EFFECT);
+        assert_eq!(found_with_users(Planted::UncheckedRead, level), NO_DISCLOSURE);
+    }
+}
+
+#[test]
+fn planted_losses_of_a_mirror_and_a_feed_are_found() {
+    assert_eq!(found_with_users(Planted::LostMirrorWrite, Level::NEWEST), MIRROR_IS_SOURCE);
+    assert_eq!(found_with_users(Planted::LostEvent, Level::NEWEST), FEED_DELIVERS);
 }
 
 /// What scripts/sim makes of the flags of a command that was printed.

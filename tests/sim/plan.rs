@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate::raft::Timers;
+use quorate::state::Level;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -120,6 +121,27 @@ pub(crate) struct Action {
     pub(crate) fault: Fault,
 }
 
+/// That a run has users, a mirror and a feed, and at which format level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) level: Level,
+    /// The step at which the operator raises it to the newest.
+    pub(crate) upgrade_at: Option<u64>,
+}
+
+impl Access {
+    /// Every fourth seed has them: at the newest level, at level 8, and at level 8 with an upgrade.
+    fn of(seed: u64) -> Option<Self> {
+        let upgrade_at = Some(random_for(seed, 5).random_range(2_000..7_000));
+        match seed % 16 {
+            2 | 10 => Some(Self { level: Level::NEWEST, upgrade_at: None }),
+            6 => Some(Self { level: Level::LINKED_VALUES, upgrade_at: None }),
+            14 => Some(Self { level: Level::LINKED_VALUES, upgrade_at }),
+            _ => None,
+        }
+    }
+}
+
 /// All of a run that is drawn before it.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
@@ -134,6 +156,7 @@ pub(crate) struct Plan {
     /// The kinds of faults there are.
     pub(crate) kinds: Vec<Kind>,
     pub(crate) actions: Vec<Action>,
+    pub(crate) access: Option<Access>,
 }
 
 /// A kind of fault, as the swarm draws them.
@@ -220,7 +243,7 @@ impl Plan {
         }
         let pace = Pace::draw(&mut random, &timers);
         let actions = actions(&mut random, &kinds, pace, steps);
-        Self { seed, steps, settings, weather, mood, store, clients, keys, kinds, actions }
+        Self { seed, steps, settings, weather, mood, store, clients, keys, kinds, actions, access: Access::of(seed) }
     }
 
     /// The same with only those actions that are named, by their place in the list.
@@ -363,6 +386,7 @@ impl fmt::Display for Plan {
             self.actions.len(),
             self.kinds,
             if self.settings.archive.is_some() { ", archived" } else { "" }
-        )
+        )?;
+        self.access.map_or(Ok(()), |access| write!(f, ", users and syncs at level {}", access.level))
     }
 }

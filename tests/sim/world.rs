@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -24,7 +25,9 @@ use crate::invariants::{Checks, Events, Violation, check_converged, is_converged
 use crate::machine::{Crash, Machine, WALL_BEGIN};
 use crate::plan::{Kind, MACHINES, Plan, random_for};
 use crate::store::Store;
+use crate::syncs::Outside;
 use crate::trace::Trace;
+use crate::users::Users;
 use crate::watchers::Watcher;
 use crate::wire::{Load, Place, Wire};
 
@@ -50,6 +53,9 @@ const ARCHIVED_WITHIN: u64 = 150_000;
 
 /// How long it may take until watchers have heard of everything, in steps: they may ask a node that is no member any more.
 const TOLD_WITHIN: u64 = 20_000;
+
+/// How long a feed may take to deliver everything, in steps: the pause between its attempts grows to five seconds.
+const DELIVERED_WITHIN: u64 = 20_000;
 
 /// How long it may take until quotas are counted, in steps.
 const COUNTED_WITHIN: u64 = 5_000;
@@ -93,7 +99,12 @@ impl fmt::Display for Report {
              judged, {} of {} faults took effect, {crashes} crashes, {reigns} reigns, {memberships} memberships, {truncations} truncations, {purges} purges, \
              {installations} installations, {votes} votes and acceptances, {compactions} compactions on {compacted} machines, {refused} reads refused for them, {quotas} quotas counted, {by_others} of them by the next leader, {over} writes refused for them, {repeated} writes came again, {watched} changes watched, {leases} leases ended, {archived} entries archived in {objects} objects, {restored} points restored, the same everywhere after {converged_after} steps",
             struck.0, struck.1
-        )
+        )?;
+        let Events { access, delivered, mirrored, level, .. } = came_about;
+        match access.changes {
+            0 => Ok(()),
+            _ => write!(f, "; level {level}, {access:?}, {delivered} events delivered, {mirrored} revisions mirrored"),
+        }
     }
 }
 
@@ -129,6 +140,14 @@ pub(crate) enum Planted {
     DoubleApply,
     /// Linearizable reads are answered by what the node has on a machine whose wall clock has jumped.
     StaleReadBehindJump,
+    /// Every write of a user is served as root's.
+    UncheckedWrite,
+    /// Every read of a user is served as root's.
+    UncheckedRead,
+    /// The sink of the feed acknowledges events that it drops.
+    LostEvent,
+    /// Some revisions of the mirror's source arrive without their write.
+    LostMirrorWrite,
 }
 
 /// Answers to orders to give up history before a revision.
@@ -184,6 +203,8 @@ pub(crate) struct World {
     pub(crate) clients: Vec<Client>,
     pub(crate) ends: Ends,
     pub(crate) watchers: Vec<Watcher>,
+    pub(crate) users: Users,
+    outside: Outside,
     /// What operators were told since the last step.
     pub(crate) compactions: Compactions,
     ops: u64,
@@ -241,6 +262,11 @@ impl World {
         let machine = |place| Machine::new(place, home.path(), plan.seed ^ (place as u64) << 48, plan.mood, &store);
         let mut machines: Vec<_> = (0..MACHINES).map(machine).collect();
         machines.iter_mut().for_each(|machine| machine.lies = options.planted == Some(Planted::LostVote));
+        let outside = Outside { planted: options.planted, ..Outside::default() };
+        for (machine, access) in machines.iter_mut().filter_map(|machine| Some((machine, plan.access?))) {
+            machine.outside = Some(outside.clone());
+            machine.advertise_level(access.level);
+        }
         store.set_forgets(options.planted == Some(Planted::LostObject));
         let wire = Wire::new(random_for(plan.seed, 2), plan.weather);
         let clients = (0..plan.clients).map(|_| Client { busy: None, again: None, next_at: 600 }).collect();
@@ -264,6 +290,8 @@ impl World {
             clients,
             ends: Ends::default(),
             watchers: Watcher::all(),
+            users: Users::new(plan.seed),
+            outside,
             compactions: Compactions::default(),
             ops: 0,
             _home: home,
@@ -308,6 +336,7 @@ impl World {
     /// All is mended, and the nodes come to the same; returns after how many steps.
     fn liveness(&mut self) -> Result<u64, Violation> {
         self.mend()?;
+        self.outside.is_quiet.store(true, Ordering::Relaxed);
         let from = self.now;
         let election = u64::try_from(self.plan.settings.timers.election_max.as_millis()).unwrap_or(u64::MAX);
         let members = self.plan.kinds.iter().any(|kind| matches!(kind, Kind::Members | Kind::Damage));
@@ -340,11 +369,24 @@ impl World {
         }
         self.checks.settled()?;
         let converged_after = self.now - from;
+        self.deliver_all()?;
         self.tell_all()?;
         self.count_all()?;
         self.remove_all()?;
         self.archive_all()?;
         Ok(converged_after)
+    }
+
+    /// The feed delivers all that is left.
+    fn deliver_all(&mut self) -> Result<(), Violation> {
+        let enough = self.now + DELIVERED_WITHIN;
+        while let Err(violation) = self.checks.all_delivered() {
+            if self.now >= enough {
+                return Err(violation);
+            }
+            self.step(false)?;
+        }
+        Ok(())
     }
 
     /// Watchers come to have heard of everything.
@@ -424,6 +466,7 @@ impl World {
         self.note_return();
         self.deliver();
         self.clients_call(clients_call);
+        self.users_call(clients_call);
         for place in 0..self.machines.len() {
             self.machines[place].run(self.now);
             self.look_at_log(place)?;
@@ -434,6 +477,11 @@ impl World {
         self.checks.expired(self.now)?;
         self.hear_clients()?;
         self.hear_operators()?;
+        self.hear_users()?;
+        for event in std::mem::take(&mut *self.outside.events.lock()) {
+            self.trace.note(&[self.now], &event);
+            self.checks.delivered(&event)?;
+        }
         self.watch()?;
         self.look_at_waiting()?;
         self.look_at_processes()?;

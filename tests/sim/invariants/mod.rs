@@ -3,6 +3,7 @@
 //! Guarantees: each check sees every record that any node wrote to its log, in the order in which it was written, and every
 //! answer that a client got. Leaves out: how a run comes about (`world`).
 
+mod access;
 mod acknowledged;
 mod archive;
 mod chosen;
@@ -12,10 +13,12 @@ mod history;
 mod leases;
 mod log_matching;
 mod order;
+mod permissions;
 mod quotas;
 mod reads;
 mod reference;
 mod state_hash;
+mod syncs;
 mod votes;
 mod watches;
 
@@ -26,10 +29,12 @@ use std::path::Path;
 use quorate::node::{NodeStatus, Wanted, WriteError};
 use quorate::raft::types::{Entry, Membership, Vote};
 use quorate::raft::{LogRecord, MemoryLog};
-use quorate::state::{Level, Quotas, Removed, StateMachine};
+use quorate::state::{Level, Mirrors, Quotas, Removed, StateMachine};
 use quorate::types::{LeaseId, LogPosition, NodeId, Revision};
 use rand::rngs::SmallRng;
 
+use self::access::Access;
+pub(crate) use self::access::{AccessEvents, Moment, NO_DISCLOSURE, NO_EFFECT};
 use self::acknowledged::Acknowledged;
 use self::archive::Archive;
 use self::chosen::Chosen;
@@ -39,12 +44,17 @@ use self::history::History;
 use self::leases::Leases;
 use self::log_matching::LogMatching;
 use self::order::Order;
+use self::permissions::Permissions;
 use self::reads::Reads;
 use self::reference::Reference;
+use self::syncs::Syncs;
+pub(crate) use self::syncs::{FEED_DELIVERS, MIRROR_IS_SOURCE};
 use self::votes::Votes;
 use crate::clients::{End, Op};
 use crate::machine::Machine;
+use crate::requests::Request;
 use crate::store::Store;
+use crate::users::Received;
 use crate::watchers::{News, Watcher};
 use crate::wire::Place;
 
@@ -129,6 +139,12 @@ pub(crate) struct Events {
     pub(crate) leases: u64,
     /// Writes that were answered once a disk without which there is no majority had lost them.
     pub(crate) outlived: u64,
+    pub(crate) access: AccessEvents,
+    /// Events that the feed delivered, and the revision of its source that the mirror reached.
+    pub(crate) delivered: u64,
+    pub(crate) mirrored: u64,
+    /// The format level at the end.
+    pub(crate) level: Level,
 }
 
 /// All invariants, with what they remember.
@@ -146,6 +162,8 @@ pub(crate) struct Checks {
     leases: Leases,
     order: Order,
     votes: Votes,
+    access: Access,
+    syncs: Syncs,
     archive: Option<Archive>,
     /// The farthest up to where a node has removed its log.
     purged: u64,
@@ -168,6 +186,8 @@ impl Checks {
             leases: Leases::default(),
             order: Order::new(machines),
             votes: Votes::new(machines),
+            access: Access::default(),
+            syncs: Syncs::default(),
             archive: store.map(|store| Archive::new(store, home)),
             purged: 0,
             events: Events::default(),
@@ -204,6 +224,10 @@ impl Checks {
             outlived: self.acknowledged.outlived(),
             repeated: self.reference.repeated(),
             leases: self.leases.ended(),
+            access: self.access.events,
+            delivered: self.syncs.delivered,
+            mirrored: self.syncs.mirrored,
+            level: self.level(),
             ..self.events
         }
     }
@@ -255,7 +279,51 @@ impl Checks {
             }
         }
         self.reference.follow(&self.chosen)?;
+        for accepted in self.reference.take_accepted() {
+            self.access.accepted(&accepted)?;
+            self.syncs.accepted(&accepted, &self.reference)?;
+        }
         self.history.check(&self.reference)
+    }
+
+    /// The format level after all that is committed.
+    pub(crate) fn level(&self) -> Level {
+        self.reference.newest().1
+    }
+
+    /// The syncs after all that is committed.
+    pub(crate) fn mirrors(&self) -> &Mirrors {
+        self.reference.mirrors()
+    }
+
+    /// The permissions after all that is committed.
+    pub(crate) fn permissions(&self) -> &Permissions {
+        self.access.permissions()
+    }
+
+    /// A user sends the head of a request to a machine, whose disk last lost data at `harmed_at`.
+    pub(crate) fn head_sent(&mut self, request: &Request, moment: Moment, harmed_at: Option<u64>) {
+        self.access.head_sent(request, moment, harmed_at);
+    }
+
+    /// A user sends the rest of a request.
+    pub(crate) fn body_sent(&mut self, id: u64, moment: Moment) {
+        self.access.body_sent(id, moment);
+    }
+
+    /// A user has received something.
+    pub(crate) fn received(&mut self, id: u64, received: &Received, step: u64) -> Result<(), Violation> {
+        self.access.received(id, received, step)
+    }
+
+    /// The sink of the feed has received an event.
+    pub(crate) fn delivered(&mut self, event: &[u8]) -> Result<(), Violation> {
+        self.syncs.delivered(event, &self.reference)
+    }
+
+    /// That the feed has delivered everything.
+    pub(crate) fn all_delivered(&self) -> Result<(), Violation> {
+        self.syncs.all_delivered()
     }
 
     /// A node answers that it has voted so, or follows so.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate::raft::types::Payload;
 use quorate::state::{
-    Command, Level, Operation, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply,
+    Command, Level, Mirrors, Operation, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply,
     VersionedRecord,
 };
 use quorate::storage::MemoryEngine;
@@ -27,6 +27,15 @@ pub(crate) struct Applied {
     pub(crate) index: u64,
     /// `None` if the state machine refused it.
     pub(crate) reply: Option<TxnReply>,
+}
+
+/// A committed command that the state machine has accepted, and the state after it.
+pub(super) struct Accepted {
+    pub(super) index: u64,
+    pub(super) command: Command,
+    pub(super) revision: Revision,
+    pub(super) level: Level,
+    pub(super) mirrors: Mirrors,
 }
 
 /// What a state comes to.
@@ -56,6 +65,8 @@ pub(crate) struct Reference {
     expiries: Vec<Revision>,
     /// How many writes came again.
     repeated: u64,
+    /// Until they are asked for.
+    accepted: Vec<Accepted>,
 }
 
 impl Reference {
@@ -72,6 +83,7 @@ impl Reference {
             events: QuotaEvents::default(),
             expiries: Vec::new(),
             repeated: 0,
+            accepted: Vec::new(),
         }
     }
 
@@ -85,7 +97,7 @@ impl Reference {
                 Payload::Normal(batch) => {
                     let commands = batch.decode().map_err(|error| Violation::new("log", error.to_string()))?;
                     for command in &commands {
-                        let reply = self.apply(position, command);
+                        let reply = self.apply(position, command)?;
                         if let Some(request) = &command.request {
                             self.note(request, Applied { index: position.index.get(), reply })?;
                         }
@@ -121,27 +133,45 @@ impl Reference {
     }
 
     /// Applies a command; gives what a transaction answers.
-    fn apply(&mut self, position: LogPosition, command: &Command) -> Option<TxnReply> {
+    fn apply(&mut self, position: LogPosition, command: &Command) -> Result<Option<TxnReply>, Violation> {
         if let Operation::Compact(revision) = command.operation {
             let applied = self.machine.applied();
             if applied.level >= Level::COMPACTION && (self.oldest.next()..=applied.revision).contains(&revision) {
                 self.oldest = revision;
                 self.compactions += 1;
             }
-            return None;
+            return Ok(None);
         }
         let before = self.machine.applied().revision;
-        let outcomes = self.machine.apply(position, slice::from_ref(command)).expect("memory does not fail");
+        let outcomes = self.machine.apply(position, slice::from_ref(command)).map_err(|error| {
+            // The engine is in memory and has no faults, so the command is the cause.
+            let command: String = format!("{:?}", command.operation).chars().take(300).collect();
+            Violation::new("no command makes apply fail", format!("entry {}: {error}: {command}", position.index))
+        })?;
         let revision = self.machine.applied().revision;
         if matches!(command.operation, Operation::Expire { .. }) && revision > before {
             self.expiries.push(revision);
         }
         let outcome = outcomes.into_iter().next();
         self.events.note(position, command, outcome.as_ref(), self.machine.applied());
-        match outcome {
+        if matches!(outcome, Some(Ok(_))) {
+            let (level, mirrors) = (self.newest().1, self.mirrors().clone());
+            let (index, command) = (position.index.get(), command.clone());
+            self.accepted.push(Accepted { index, command, revision, level, mirrors });
+        }
+        Ok(match outcome {
             Some(Ok(Reply::Txn(reply))) => Some(reply),
             _ => None,
-        }
+        })
+    }
+
+    /// The commands that were accepted since this was last called.
+    pub(super) fn take_accepted(&mut self) -> Vec<Accepted> {
+        std::mem::take(&mut self.accepted)
+    }
+
+    pub(super) fn mirrors(&self) -> &Mirrors {
+        &self.machine.applied().mirrors
     }
 
     /// The leases that ended by themselves since this was asked last, but for those that had no key.

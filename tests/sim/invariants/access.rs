@@ -1,0 +1,253 @@
+//! No effect and no disclosure without permission.
+//!
+//! Guarantees: every committed change of users, of users' keys and every pause of a sync must match an open request that the model
+//! (`permissions`) authorizes. From format level 9 on that is judged at the command's position in the log. Below it, an admin
+//! request must be authorized at some point after its body was sent, and a write of keys needs its user's permission at its position
+//! and a token that was valid at some point after the body was sent. A read must be authorized at some point that is no older
+//! than its consistency level allows, and no older than the data that it returns. Leaves out: tokens, which the operator issues.
+
+use std::collections::BTreeMap;
+
+use quorate::state::{Level, MirrorChange, Operation, TxnOp, UserChange};
+use quorate::types::Selector;
+
+use super::Violation;
+use super::permissions::Permissions;
+use super::reference::Accepted;
+use crate::machine::WALL_BEGIN;
+use crate::requests::{Effect, Need, PREFIXES, Request, SECRET};
+use crate::users::Received;
+use crate::wire::Place;
+
+pub(crate) const NO_EFFECT: &str = "no effect without permission";
+pub(crate) const NO_DISCLOSURE: &str = "no disclosure without permission";
+
+/// When a part of a request was sent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment {
+    pub(crate) step: u64,
+    /// How many entries were committed.
+    pub(crate) committed: u64,
+    /// How many the request's node had applied.
+    pub(crate) applied: u64,
+}
+
+/// How far the users of a run got. All are counts of requests, except `changes`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct AccessEvents {
+    /// Effects and disclosures that were checked while authentication was enabled.
+    pub(crate) effects: u64,
+    pub(crate) disclosures: u64,
+    /// Refused with 401 or 403.
+    pub(crate) denied: u64,
+    /// Authorized when the head was sent, and no longer when the body was.
+    pub(crate) overtaken: u64,
+    /// Changes of users, roles and tokens.
+    pub(crate) changes: u64,
+}
+
+/// A request whose outcome is not known yet, or never will be; or a watch.
+struct Open {
+    request: Request,
+    head: Moment,
+    body: Option<Moment>,
+}
+
+/// The permissions and the format level once so many entries are applied.
+#[derive(Clone, Default)]
+struct Version {
+    entries: u64,
+    level: Level,
+    permissions: Permissions,
+}
+
+pub(super) struct Access {
+    /// In the order of the log; never empty.
+    versions: Vec<Version>,
+    open: BTreeMap<u64, Open>,
+    /// For each revision: how many entries are applied with it, and when it was proposed.
+    revisions: BTreeMap<u64, (u64, u64)>,
+    /// The entries with which each value was written.
+    values: BTreeMap<String, u64>,
+    /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in force.
+    enabled_at: BTreeMap<Place, (u64, u64)>,
+    pub(super) events: AccessEvents,
+}
+
+impl Default for Access {
+    fn default() -> Self {
+        Self {
+            versions: vec![Version::default()],
+            open: BTreeMap::new(),
+            revisions: BTreeMap::new(),
+            values: BTreeMap::new(),
+            enabled_at: BTreeMap::new(),
+            events: AccessEvents::default(),
+        }
+    }
+}
+
+/// The effect of a command, if only a request of a user can have it.
+fn effect(operation: &Operation) -> Option<Effect> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let of_users = |key: &[u8]| PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes())).then(|| text(key));
+    match operation {
+        Operation::Txn(txn) => match &txn.success[..] {
+            [TxnOp::Put { key, value, .. }] => Some(Effect::Put { key: of_users(key.as_bytes())?, value: text(value) }),
+            [TxnOp::Delete { selector: Selector::Key(key) }] => Some(Effect::Delete { key: of_users(key.as_bytes())? }),
+            _ => None,
+        },
+        Operation::Users(UserChange::AddToken { .. }) => None,
+        Operation::Users(UserChange::TurnOn { .. }) => Some(Effect::EnableAuth),
+        Operation::Users(change) => Some(Effect::Users(change.clone())),
+        Operation::Mirror(MirrorChange::Pause { name, is_paused: true }) => {
+            Some(Effect::PauseSync { name: name.clone() })
+        }
+        _ => None,
+    }
+}
+
+impl Access {
+    fn newest(&self) -> &Version {
+        self.versions.last().expect("never empty")
+    }
+
+    pub(super) fn permissions(&self) -> &Permissions {
+        &self.newest().permissions
+    }
+
+    /// The versions from the one that is in force after so many entries.
+    fn since(&self, entries: u64) -> &[Version] {
+        &self.versions[self.versions.partition_point(|version| version.entries <= entries) - 1..]
+    }
+
+    fn is_allowed_since(&self, entries: u64, request: &Request, wall: u64) -> bool {
+        let allows = |version: &Version| version.permissions.allows(request.credential.as_ref(), &request.need, wall);
+        self.since(entries).iter().any(allows)
+    }
+
+    /// `harmed_at` is the last step at which the machine's disk lost data.
+    pub(super) fn head_sent(&mut self, request: &Request, mut head: Moment, harmed_at: Option<u64>) {
+        // A node remembers that it has acknowledged `auth enable`, also before it has replayed its log.
+        let enabled = self.enabled_at.get(&request.place).filter(|(step, _)| Some(*step) > harmed_at);
+        if let Some((_, entries)) = enabled.filter(|_| request.credential.is_none()) {
+            head.applied = head.applied.max(*entries);
+        }
+        self.open.insert(request.id, Open { request: request.clone(), head, body: None });
+    }
+
+    pub(super) fn body_sent(&mut self, id: u64, body: Moment) {
+        let Some(Open { request, head, .. }) = self.open.get(&id) else { return };
+        let allows = |at: &Moment| {
+            self.since(at.committed)[0].permissions.allows(
+                request.credential.as_ref(),
+                &request.need,
+                WALL_BEGIN + at.step,
+            )
+        };
+        self.events.overtaken += u64::from(allows(head) && !allows(&body));
+        self.open.entry(id).and_modify(|open| open.body = Some(body));
+    }
+
+    /// Whether a request may have its effect now, by a command that was proposed at this wall time.
+    fn may_take_effect(&self, Open { request, head, body }: &Open, proposed_at: u64) -> bool {
+        let Some(body) = body else { return false };
+        let (credential, now, wall) = (request.credential.as_ref(), self.permissions(), WALL_BEGIN + body.step);
+        if self.since(head.applied)[0].level >= Level::CHECKED_APPLY {
+            return now.allows(credential, &request.need, proposed_at);
+        }
+        if !matches!(request.need, Need::Keys(..)) {
+            return self.is_allowed_since(body.committed, request, wall);
+        }
+        let was_accepted =
+            self.since(body.committed).iter().any(|version| version.permissions.accepts(credential, wall));
+        !now.is_enabled() || (was_accepted && now.allows_user(credential, &request.need))
+    }
+
+    /// The state machine has accepted a committed command.
+    pub(super) fn accepted(&mut self, accepted: &Accepted) -> Result<(), Violation> {
+        let Accepted { index, command, revision, level, .. } = accepted;
+        let (entries, proposed_at) = (index + 1, command.proposed_at.get());
+        self.revisions.entry(revision.get()).or_insert((entries, proposed_at));
+        // Enabling it again with the same token changes nothing.
+        let changes = |effect: &Effect| *effect != Effect::EnableAuth || !self.permissions().is_enabled();
+        if let Some(effect) = effect(&command.operation).filter(changes) {
+            let asking = || self.open.values().filter(|open| open.request.effect.as_ref() == Some(&effect));
+            if !asking().any(|open| self.may_take_effect(open, proposed_at)) {
+                let requests: Vec<_> = asking().map(|open| (&open.request, open.head, open.body)).collect();
+                let permissions = self.permissions();
+                let what =
+                    format!("entry {index} at level {level} does {effect:?} for {requests:?} under {permissions:?}");
+                return Err(Violation::new(NO_EFFECT, what));
+            }
+            self.events.effects += u64::from(self.permissions().is_enabled());
+            if let Effect::Put { value, .. } = effect {
+                self.values.insert(value, entries);
+            }
+        }
+        let mut next = match &command.operation {
+            Operation::Users(_) | Operation::Raise(_) => Version { entries, level: *level, ..self.newest().clone() },
+            _ => return Ok(()),
+        };
+        if let Operation::Users(change) = &command.operation {
+            next.permissions.change(change);
+            self.events.changes += 1;
+        }
+        self.versions.push(next);
+        Ok(())
+    }
+
+    /// A user has received something.
+    pub(super) fn received(&mut self, id: u64, received: &Received, step: u64) -> Result<(), Violation> {
+        let Some(open) = self.open.get(&id) else { return Ok(()) };
+        let (status, body) = match received {
+            Received::Response { status, body } => (*status, String::from_utf8_lossy(body)),
+            Received::Changes { revision } => {
+                let (entries, proposed_at) = self.revisions.get(revision).copied().unwrap_or_default();
+                // A leader's stamp may be ahead of its clock by the error with which it measures the other clocks.
+                return self.disclosed(id, entries, proposed_at.saturating_sub(500), &format!("revision {revision}"));
+            }
+        };
+        let (request, head) = (open.request.clone(), open.head);
+        let is_denied = matches!(status, 401 | 403);
+        self.events.denied += u64::from(is_denied);
+        if request.effect.is_none() && matches!(status, 200 | 404) {
+            let written = body.match_indices(SECRET).filter_map(|(at, _)| {
+                let digits = body[at + SECRET.len()..].bytes().take_while(u8::is_ascii_digit).count();
+                self.values.get(&body[at..at + SECRET.len() + digits]).copied()
+            });
+            self.disclosed(id, written.max().unwrap_or(0), 0, &format!("{status} {body}"))?;
+        } else if status >= 300 && body.contains(SECRET) {
+            return Err(Violation::new(NO_DISCLOSURE, format!("the refusal of {request:?} holds a value: {body}")));
+        }
+        match &request.effect {
+            Some(Effect::Put { value, .. }) if is_denied && self.values.contains_key(value) => {
+                return Err(Violation::new(NO_EFFECT, format!("{request:?} was applied, and refused with {status}")));
+            }
+            Some(Effect::EnableAuth) if status == 201 => {
+                let enabled = self.since(head.applied).iter().find(|version| version.permissions.is_enabled());
+                let entries = enabled.map_or(0, |version| version.entries);
+                self.enabled_at.insert(request.place, (step, entries));
+            }
+            _ => {}
+        }
+        // After 500 and 504 the outcome is unknown.
+        if !(matches!(status, 500 | 504) || (request.is_watch() && status == 200)) {
+            self.open.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// A read has returned data that was written with so many entries, no earlier than at this wall time.
+    fn disclosed(&mut self, id: u64, entries: u64, wall: u64, what: &str) -> Result<(), Violation> {
+        let Open { request, head, .. } = &self.open[&id];
+        let entries = entries.max(if request.is_linearizable { head.committed } else { head.applied });
+        if !self.is_allowed_since(entries, request, wall.max(WALL_BEGIN + head.step)) {
+            let permissions = &self.since(entries)[0].permissions;
+            let what = format!("{request:?} sent at {head:?} got {what}; after {entries} entries: {permissions:?}");
+            return Err(Violation::new(NO_DISCLOSURE, what));
+        }
+        self.events.disclosures += u64::from(self.since(entries)[0].permissions.is_enabled());
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! A model of users, roles and tokens that shares no logic with the product's.
+//!
+//! Guarantees: it follows the changes that the committed log has accepted, and decides by the table in docs/security.md. Leaves out:
+//! which changes must be accepted.
+
+use std::collections::BTreeMap;
+
+use quorate::state::{Grant, Right, UserChange};
+
+use crate::requests::{Credential, Need};
+
+/// The permissions at one point in the log.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Permissions {
+    is_enabled: bool,
+    roles: BTreeMap<String, Vec<Grant>>,
+    /// The roles of each user.
+    users: BTreeMap<String, Vec<String>>,
+    /// The user of each token, and the wall time at which it expires.
+    tokens: BTreeMap<String, (String, u64)>,
+}
+
+impl Permissions {
+    pub(super) fn change(&mut self, change: &UserChange) {
+        match change {
+            UserChange::TurnOn { id, token } => {
+                self.is_enabled = true;
+                self.users.entry(token.user.clone()).or_default().push("admin".into());
+                self.tokens.insert(id.clone(), (token.user.clone(), u64::MAX));
+            }
+            UserChange::TurnOff => self.is_enabled = false,
+            UserChange::SetRole { name, grants } => drop(self.roles.insert(name.clone(), grants.clone())),
+            UserChange::RemoveRole { name } => {
+                self.roles.remove(name);
+                self.users.values_mut().for_each(|roles| roles.retain(|role| role != name));
+            }
+            UserChange::SetUser { name, roles, .. } => {
+                let held = self.users.entry(name.clone()).or_default();
+                *held = roles.clone().unwrap_or_else(|| held.clone());
+            }
+            UserChange::RemoveUser { name } => {
+                self.users.remove(name);
+                self.tokens.retain(|_, (user, _)| user != name);
+            }
+            UserChange::AddToken { id, token } => {
+                let expires = token.expires.map_or(u64::MAX, |at| at.get());
+                self.tokens.insert(id.clone(), (token.user.clone(), expires));
+            }
+            UserChange::RemoveToken { id } => drop(self.tokens.remove(id)),
+        }
+    }
+
+    /// Whether a user exists and has no token that is valid at a wall time.
+    pub(crate) fn needs_token(&self, name: &str, wall: u64) -> bool {
+        self.users.contains_key(name) && !self.tokens.values().any(|(user, expires)| user == name && wall < *expires)
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// Whether a request with this credential is authorized at a wall time.
+    pub(super) fn allows(&self, credential: Option<&Credential>, need: &Need, wall: u64) -> bool {
+        self.accepts(credential, wall) && self.allows_user(credential, need)
+    }
+
+    /// Whether the token is valid, or none is needed.
+    pub(super) fn accepts(&self, credential: Option<&Credential>, wall: u64) -> bool {
+        let token = credential.and_then(|credential| self.tokens.get(&credential.token));
+        !self.is_enabled || token.is_some_and(|(_, expires)| wall < *expires)
+    }
+
+    /// Whether the user of the credential has the permission, whatever has become of the token.
+    pub(super) fn allows_user(&self, credential: Option<&Credential>, need: &Need) -> bool {
+        let Some((name, roles)) = credential.and_then(|credential| self.users.get_key_value(credential.user)) else {
+            return !self.is_enabled;
+        };
+        if !self.is_enabled || roles.iter().any(|role| role == "admin") {
+            return true;
+        }
+        match need {
+            Need::Admin => false,
+            Need::OwnerOrAdmin(owner) => name == owner,
+            Need::Keys(right, keys) => roles.iter().filter_map(|role| self.roles.get(role)).flatten().any(|grant| {
+                let includes = grant.right == *right || (grant.right, *right) == (Right::Read, Right::Watch);
+                includes && keys.as_bytes().starts_with(&grant.prefix)
+            }),
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Users: HTTP requests with tokens and slow bodies, while roles, users and tokens change.
+//!
+//! Requests go through the product's router and service layer, without a socket. Tokens are issued through `Node`, because the
+//! API draws their secrets from the operating system. Leaves out: passwords, JWTs, certificates, leases and locks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures::stream;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use quorate::api::model::WatchMessage;
+use quorate::node::Node;
+use quorate::state::{Level, Token, UserChange};
+use quorate::types::WallTime;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::oneshot;
+use tower::ServiceExt as _;
+
+use crate::invariants::{Moment, Violation};
+use crate::machine::WALL_BEGIN;
+use crate::plan::{Kind, MACHINES, random_for};
+use crate::requests::{self, Credential, Request, USERS};
+use crate::syncs;
+use crate::wire::Place;
+use crate::world::{Planted, World};
+
+/// The step at which users begin: the cluster has had the time to form.
+const BEGIN: u64 = 700;
+
+/// A request is sent once in so many steps, on average.
+const REQUEST_INTERVAL: u32 = 12;
+
+/// How often the operator adds what is missing, in steps.
+const SETUP_INTERVAL: u64 = 100;
+
+/// The timeout of requests.
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How long a watch stays open.
+const WATCH_TIME: Duration = Duration::from_millis(1_200);
+
+/// What a user receives.
+#[derive(Debug)]
+pub(crate) enum Received {
+    /// The response; without its body if it is a watch that began.
+    Response { status: u16, body: Bytes },
+    /// The changes of one revision, on a watch.
+    Changes { revision: u64 },
+}
+
+/// The state of all users of a run.
+pub(crate) struct Users {
+    random: SmallRng,
+    /// Every token that was issued. The first is root's.
+    tokens: Vec<Credential>,
+    /// Bodies that are held back: the step at which each is sent, and its request.
+    bodies: Vec<(u64, Request, oneshot::Sender<Bytes>)>,
+    received: Arc<Mutex<Vec<(u64, Received)>>>,
+    /// How many processes each machine had when it was last looked at.
+    lives: [u64; MACHINES],
+    sent: u64,
+}
+
+fn secret(id: &str) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(id))
+}
+
+/// What a client sends as its bearer token.
+pub(crate) fn bearer(credential: &Credential) -> String {
+    format!("quorate_{}_{}", credential.token, secret(&credential.token))
+}
+
+impl Users {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            random: random_for(seed, 6),
+            tokens: vec![Credential::numbered(0, "root")],
+            bodies: Vec::new(),
+            received: Arc::default(),
+            lives: [0; MACHINES],
+            sent: 0,
+        }
+    }
+}
+
+impl World {
+    /// Users send requests and the bodies that are due. `active` is false once the faults have ended.
+    pub(crate) fn users_call(&mut self, active: bool) {
+        let Some(access) = self.plan.access.filter(|_| self.now >= BEGIN) else { return };
+        if self.now.is_multiple_of(SETUP_INTERVAL) {
+            let is_upgraded = access.upgrade_at.is_some_and(|at| at <= self.now);
+            self.set_up(if is_upgraded { Level::NEWEST } else { access.level }, active);
+        }
+        let now = self.now;
+        let due: Vec<_> = self.users.bodies.extract_if(.., |(at, ..)| *at <= now).collect();
+        for (_, request, sender) in due {
+            let moment = self.moment(request.place);
+            if sender.send(request.body.clone().unwrap_or_default().into()).is_ok() {
+                self.checks.body_sent(request.id, moment);
+            }
+        }
+        for place in (0..MACHINES).filter(|_| active) {
+            let lives = self.machines[place].lives;
+            // A node that is starting does not know yet whether authentication is enabled.
+            if std::mem::replace(&mut self.users.lives[place], lives) != lives {
+                self.users.sent += 2;
+                self.send(requests::anonymous_admin(self.users.sent - 1, place));
+                self.send(requests::anonymous_stale_read(self.users.sent, place));
+            }
+        }
+        if active && self.users.random.random_ratio(1, REQUEST_INTERVAL) {
+            let running: Vec<Place> = (0..MACHINES).filter(|place| self.machines[*place].runs()).collect();
+            let Users { random, tokens, sent, .. } = &mut self.users;
+            let Some(&place) = running.get(random.random_range(0..running.len().max(1))) else { return };
+            *sent += 1;
+            let request = requests::draw(random, *sent, place, tokens);
+            self.send(request);
+        }
+    }
+
+    /// The operator does the next missing thing: raise the format level, declare or resume a sync, issue a token.
+    fn set_up(&mut self, level: Level, active: bool) {
+        self.machines.iter().for_each(|machine| machine.advertise_level(level));
+        let place = self.users.random.random_range(0..MACHINES);
+        let needs_raise = self.checks.level() < level;
+        let sync = syncs::missing(self.checks.mirrors(), !active || self.now.is_multiple_of(5 * SETUP_INTERVAL))
+            .filter(|_| !needs_raise);
+        let token = if active && !needs_raise { self.new_token() } else { None };
+        self.machines[place].within(|node, runtime| {
+            let node = node.clone();
+            // The results show in the log.
+            runtime.spawn(async move {
+                let deadline = Node::deadline_in(TIMEOUT);
+                if needs_raise && active {
+                    drop(node.raise_level(level, deadline).await);
+                }
+                if let Some(change) = token {
+                    drop(node.change_users(change, deadline).await);
+                }
+                if let Some(change) = sync {
+                    drop(node.change_mirrors(change, deadline).await);
+                }
+            });
+        });
+    }
+
+    /// A token for a user who exists and has no valid one.
+    fn new_token(&mut self) -> Option<UserChange> {
+        let (wall, permissions) = (WALL_BEGIN + self.now, self.checks.permissions());
+        let user = USERS.into_iter().find(|user| permissions.needs_token(user, wall))?;
+        let Users { random, tokens, .. } = &mut self.users;
+        // Where clocks jump, the members disagree on whether a token has expired.
+        let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(0.5);
+        let expires = expires.then(|| WallTime::new(wall + random.random_range(300..2_000)));
+        let credential = Credential::numbered(tokens.len(), user);
+        let (id, digest) = (credential.token.clone(), Sha256::digest(secret(&credential.token)).into());
+        tokens.push(credential);
+        Some(UserChange::AddToken { id, token: Token { user: user.to_owned(), digest, expires, note: String::new() } })
+    }
+
+    fn moment(&self, place: Place) -> Moment {
+        let applied = self.machines[place].within(|node, _| node.status().applied_index).flatten();
+        let applied = applied.map_or(0, |index| index.get() + 1);
+        Moment { step: self.now, committed: self.checks.committed(), applied }
+    }
+
+    fn send(&mut self, request: Request) {
+        let Some(router) = self.machines[request.place].router() else { return };
+        let is_unchecked = match self.options.planted {
+            Some(Planted::UncheckedWrite) => request.effect.is_some(),
+            Some(Planted::UncheckedRead) => request.effect.is_none(),
+            _ => false,
+        };
+        let credential = if is_unchecked { self.users.tokens.first() } else { request.credential.as_ref() };
+        let mut head = http::Request::builder().method(request.method).uri(&request.uri).header("host", "n");
+        head = head.header("quorate-timeout", format!("{}ms", TIMEOUT.as_millis()));
+        if let Some(credential) = credential {
+            head = head.header("authorization", format!("Bearer {}", bearer(credential)));
+        }
+        if request.is_watch() {
+            head = head.header("accept", "application/x-ndjson");
+        }
+        let moment = self.moment(request.place);
+        self.checks.head_sent(&request, moment, self.machines[request.place].harmed_at);
+        let body = if request.body_delay == 0 {
+            self.checks.body_sent(request.id, moment);
+            Body::from(request.body.clone().unwrap_or_default())
+        } else {
+            let (sender, body) = oneshot::channel();
+            self.users.bodies.push((self.now + request.body_delay, request.clone(), sender));
+            Body::from_stream(stream::once(body))
+        };
+        let (message, received) = (head.body(body).expect("a valid request"), Arc::clone(&self.users.received));
+        let (id, is_watch) = (request.id, request.is_watch());
+        self.machines[request.place].within(|_, runtime| {
+            runtime.spawn(exchange(router, message, is_watch, move |what| received.lock().push((id, what))));
+        });
+    }
+
+    /// Checks what users have received since the last step.
+    pub(crate) fn hear_users(&mut self) -> Result<(), Violation> {
+        for (id, received) in std::mem::take(&mut *self.users.received.lock()) {
+            // Bodies hold request ids, which are not drawn from the seed.
+            let number = match &received {
+                Received::Response { status, .. } => u64::from(*status),
+                Received::Changes { revision } => *revision,
+            };
+            self.trace.note(&[self.now, id, number], b"received");
+            self.checks.received(id, &received, self.now)?;
+        }
+        Ok(())
+    }
+}
+
+/// Sends a request, and reports all that comes back.
+async fn exchange(
+    router: Router,
+    request: http::Request<Body>,
+    is_watch: bool,
+    report: impl Fn(Received) + Send + Sync,
+) {
+    let Ok(response) = router.oneshot(request).await;
+    let (status, mut body) = (response.status().as_u16(), response.into_body());
+    if !(is_watch && status == 200) {
+        let body = body.collect().await.map(|all| all.to_bytes()).unwrap_or_default();
+        return report(Received::Response { status, body });
+    }
+    report(Received::Response { status, body: Bytes::new() });
+    let (until, mut pending) = (quorate::clock::now() + WATCH_TIME, Vec::new());
+    while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(until, body.frame()).await {
+        pending.extend_from_slice(&frame.into_data().unwrap_or_default());
+        while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = pending.drain(..=end).collect();
+            if let WatchMessage::Changes { revision, .. } = serde_json::from_slice(&line).expect("a watch message") {
+                report(Received::Changes { revision });
+            }
+        }
+    }
+}

@@ -168,9 +168,15 @@ impl Access {
     pub(super) fn accepted(&mut self, accepted: &Accepted) -> Result<(), Violation> {
         let Accepted { index, command, revision, level, .. } = accepted;
         let (entries, proposed_at) = (index + 1, command.proposed_at.get());
+        let has_written = !self.revisions.contains_key(&revision.get());
         self.revisions.entry(revision.get()).or_insert((entries, proposed_at));
-        // Enabling it again with the same token changes nothing.
-        let changes = |effect: &Effect| *effect != Effect::EnableAuth || !self.permissions().is_enabled();
+        let changes = |effect: &Effect| match effect {
+            // A repetition with the same token changes nothing.
+            Effect::EnableAuth => !self.permissions().is_enabled(),
+            // The lock permission allows the release of a claim that is gone, and `a/2` looks like a claim.
+            Effect::Delete { .. } => has_written,
+            _ => true,
+        };
         if let Some(effect) = effect(&command.operation).filter(changes) {
             let asking = || self.open.values().filter(|open| open.request.effect.as_ref() == Some(&effect));
             if !asking().any(|open| self.may_take_effect(open, proposed_at)) {

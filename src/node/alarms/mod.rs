@@ -193,7 +193,7 @@ fn few_files() -> Option<(String, Cause)> {
             .into(),
         action: files::RAISE_LIMIT,
     };
-    (files::room_for_clients() == 0).then(|| ("process".into(), cause()))
+    (files::client_connection_capacity() == 0).then(|| ("process".into(), cause()))
 }
 
 impl Node {

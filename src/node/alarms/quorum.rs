@@ -17,7 +17,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use super::{Cause, Causes, Node};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes;
-use crate::raft::{Forgetful, RaftNode, Roster};
+use crate::raft::{LostEntries, RaftNode, Roster};
 use crate::types::{NodeId, WallTime};
 
 /// A member may be silent for so long: its machine is started anew in less, as a rule.
@@ -109,7 +109,7 @@ impl QuorumAlarms {
         let view = View { me, roster, reachable, leader: node.leader().map(|(id, _)| id) };
         // By then it is known who is missing.
         let mut found = self.judge(&view, probes::silence(node.0.timers));
-        found.extend(raft.forgetful().into_iter().map(|one| (view.name(one.id), forgot(&one))));
+        found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), forgot(&one))));
         found
     }
 
@@ -176,7 +176,7 @@ fn silence(view: &View, since: WallTime) -> Cause {
 }
 
 /// A member whose disk is not to be trusted.
-fn forgot(one: &Forgetful) -> Cause {
+fn forgot(one: &LostEntries) -> Cause {
     Cause {
         name: "member_forgot",
         since: Some(one.since),

@@ -8,19 +8,19 @@ mod users;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::watch;
+use crate::latest_value;
 
 /// What a node knows about authentication, beyond the replicated users.
 pub(super) struct AuthState {
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
-    confirmed: watch::Sender<bool>,
+    confirmed: latest_value::Sender<bool>,
     /// Whether clients are served on another address than loopback.
     is_exposed: AtomicBool,
 }
 
 impl AuthState {
     pub(super) fn new() -> Self {
-        Self { confirmed: watch::Sender::new(false), is_exposed: AtomicBool::new(false) }
+        Self { confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
     }
 
     pub(super) fn mark_exposed(&self) {

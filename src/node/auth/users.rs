@@ -3,12 +3,12 @@
 //! Reads return the state that this node has applied. `service` authenticates and authorizes callers.
 
 use crate::clock::{self, Instant};
+use crate::latest_value;
 use crate::node::Node;
 use crate::node::kv::read::barrier_error;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::RaftNode;
 use crate::state::{Level, Operation, UserChange, Users};
-use crate::watch;
 
 impl Node {
     /// Who there is and what they may; nobody while the node starts.
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// News of users; `None` while the node starts.
-    pub(crate) fn user_news(&self) -> Option<watch::Receiver<Users>> {
+    pub(crate) fn user_news(&self) -> Option<latest_value::Receiver<Users>> {
         self.0.raft.get().map(|raft| raft.users().clone())
     }
 

@@ -26,10 +26,10 @@ use super::Node;
 use super::request::ReadError;
 use super::tasks::Tasks;
 use crate::host;
+use crate::latest_value;
 use crate::raft::{AppliedTo, RaftNode};
 use crate::state::{Change, Record, StateReader, VersionedRecord, ViewError};
 use crate::types::{Revision, Selector};
-use crate::watch;
 
 /// The most changes that are read at a time, and the most bytes of them; all of a revision come together, so it may be more.
 const CHANGES_AT_ONCE: usize = 1_000;
@@ -122,7 +122,7 @@ pub(super) struct Changes(Arc<Inner>);
 struct Inner {
     /// Gives the state: another one where it was replaced by a snapshot.
     reader: Box<dyn Fn() -> Arc<StateReader> + Send + Sync>,
-    applied: watch::Receiver<AppliedTo>,
+    applied: latest_value::Receiver<AppliedTo>,
     dispatch: Mutex<Dispatch>,
     /// Somebody has begun to follow.
     began: Notify,
@@ -232,7 +232,7 @@ impl Changes {
 
     fn new(
         reader: impl Fn() -> Arc<StateReader> + Send + Sync + 'static,
-        applied: watch::Receiver<AppliedTo>,
+        applied: latest_value::Receiver<AppliedTo>,
         tasks: TaskTracker,
     ) -> Self {
         let (dispatch, began, reading) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());

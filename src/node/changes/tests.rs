@@ -47,14 +47,14 @@ fn steps() -> impl Strategy<Value = Step> {
 
 struct Source {
     machine: StateMachine,
-    applied: watch::Sender<AppliedTo>,
+    applied: latest_value::Sender<AppliedTo>,
     index: u64,
 }
 
 impl Source {
     fn new() -> Self {
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
-        let mut source = Self { machine, applied: watch::Sender::new(AppliedTo::default()), index: 0 };
+        let mut source = Self { machine, applied: latest_value::Sender::new(AppliedTo::default()), index: 0 };
         source.apply(Operation::Raise(Level::NEWEST));
         source
     }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::view;
 use crate::clock::{self, Instant};
 use crate::node::Node;
-use crate::raft::{Leader, MoveError, RaftNode, RaftStatus, Timers};
+use crate::raft::{Leader, LeaderTransferError, RaftNode, RaftStatus, Timers};
 use crate::transport::{CallError, Channel, Transport};
 use crate::types::{ClusterId, Member, NodeId, Term};
 
@@ -204,12 +204,12 @@ fn eligible(members: &[(NodeId, Member, bool)], target: NodeId) -> Result<Member
     }
 }
 
-fn move_error(error: MoveError) -> TransferError {
+fn move_error(error: LeaderTransferError) -> TransferError {
     match error {
-        MoveError::NotLeader(_) => TransferError::NotLeader,
-        MoveError::Busy => TransferError::Busy,
-        MoveError::Stopping => TransferError::NotReady("it is stopping".into()),
-        MoveError::Unknown => TransferError::Unknown(error.to_string()),
+        LeaderTransferError::NotLeader(_) => TransferError::NotLeader,
+        LeaderTransferError::Busy => TransferError::Busy,
+        LeaderTransferError::Stopping => TransferError::NotReady("it is stopping".into()),
+        LeaderTransferError::Unknown => TransferError::Unknown(error.to_string()),
     }
 }
 
@@ -295,7 +295,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::golden;
+    use crate::test_support::golden;
 
     type Answer = Result<TransferOutcome, TransferError>;
 
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::codec::fuzz::run(crate::codec::golden::read("transfer-messages-v1").values(), |bytes| {
+        crate::test_support::fuzz::run(crate::test_support::golden::read("transfer-messages-v1").values(), |bytes| {
             decode::<TransferRequest>(bytes).is_some() | decode::<Answer>(bytes).is_some()
         });
     }

@@ -16,7 +16,7 @@ use super::leader_transfer::{LAG_ENTRIES_MAX, Transfers, lag, name_of};
 use super::view;
 use crate::clock::{self, Instant};
 use crate::node::Node;
-use crate::raft::{Leader, MoveError};
+use crate::raft::{Leader, LeaderTransferError};
 use crate::types::{Member, NodeId, Term};
 
 /// How long a hand-over may take where elections are quicker than this.
@@ -74,7 +74,7 @@ impl Transfers {
                 self.await_others(&others, term).await;
             }
             // Somebody else's transfer will do as well.
-            Err(MoveError::Busy | MoveError::NotLeader(_)) => {
+            Err(LeaderTransferError::Busy | LeaderTransferError::NotLeader(_)) => {
                 while self.raft.leader() == Leader::Me {
                     tokio::time::sleep(ASK_PAUSE).await;
                 }

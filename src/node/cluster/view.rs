@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::codec::fuzz::run([encode(&account())], |bytes| {
+        crate::test_support::fuzz::run([encode(&account())], |bytes| {
             decode::<MemberReport>(bytes).is_some() | decode::<ViewRequest>(bytes).is_some()
         });
     }

@@ -2,7 +2,7 @@
 //!
 //! The log can always open its next file, and a snapshot can be loaded next to the live state.
 
-use crate::host::files::Kept;
+use crate::host::files::ReservedFiles;
 
 /// Files of one state: sled has one for each size of object, and a few more.
 const STATE_FILES: usize = 82;
@@ -28,7 +28,7 @@ const CONNECTIONS_PER_MEMBER: usize = 5;
 /// What a node has set aside of the files that its process may have open.
 #[derive(Debug)]
 pub struct OpenFiles {
-    kept: Kept,
+    kept: ReservedFiles,
     log_file_bytes: u64,
 }
 
@@ -36,7 +36,7 @@ impl OpenFiles {
     /// Sets aside what a node needs that begins, with log files of this size.
     #[must_use]
     pub fn new(log_file_bytes: u64) -> Self {
-        let mut files = Self { kept: Kept::default(), log_file_bytes };
+        let mut files = Self { kept: ReservedFiles::default(), log_file_bytes };
         files.keep(0, OTHERS);
         files
     }

@@ -497,7 +497,7 @@ mod tests {
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::codec::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
+        crate::test_support::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
             decode::<LeaseRequest>(bytes).is_some() | decode::<LeaseResponse>(bytes).is_some()
         });
     }

@@ -26,13 +26,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::host;
+use crate::latest_value;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::quarantine;
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, Member, NodeId};
-use crate::watch;
 
 /// The first byte of these messages.
 pub(in crate::node) const BOOTSTRAP: u8 = 0xF0;
@@ -126,9 +126,9 @@ pub(in crate::node) struct LocalIdentity {
     /// Set where what this node had is of no use any more: it counts as empty, and goes aside for an identity. The cluster
     /// it was of, where known.
     given_up: Mutex<Option<Option<ClusterId>>>,
-    identified: watch::Sender<bool>,
+    identified: latest_value::Sender<bool>,
     /// `None` until Raft has told.
-    initialized: watch::Sender<Option<bool>>,
+    initialized: latest_value::Sender<Option<bool>>,
 }
 
 impl LocalIdentity {
@@ -138,9 +138,9 @@ impl LocalIdentity {
         directory: Arc<Directory>,
         identity: Option<Identity>,
     ) -> Self {
-        let identified = watch::Sender::new(identity.is_some());
+        let identified = latest_value::Sender::new(identity.is_some());
         let has_log = identity.as_ref().is_some_and(|identity| identity.has_log);
-        let initialized = watch::Sender::new(if has_log { None } else { Some(false) });
+        let initialized = latest_value::Sender::new(if has_log { None } else { Some(false) });
         let (identity, given_up) = (Mutex::new(identity), Mutex::default());
         Self { member, first_members, directory, identity, given_up, identified, initialized }
     }

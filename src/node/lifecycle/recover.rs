@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use super::bootstrap::random_cluster_id;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, write_identity};
 use crate::node::datadir::swap::{self, Swap};
-use crate::raft::{self, DataSource, Founder, LogConfig, LostEnd, Recovered, Survey};
+use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey};
 use crate::state::Level;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Wish};
 
@@ -133,7 +133,7 @@ pub struct RecoverOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCluster {
     /// Its only member.
-    pub founder: Founder,
+    pub founder: InitialMember,
     /// What it has; `None` where an earlier attempt made it.
     pub made: Option<Recovered>,
     /// Where the old data lies now, if there was any.
@@ -251,7 +251,7 @@ impl Survivor {
     }
 
     /// Makes all that is new, without touching what is there.
-    async fn prepare(&self, founding: &RecoverOptions) -> Result<(Founder, Recovered, Swap), RecoverError> {
+    async fn prepare(&self, founding: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(founding)?;
         let founder = self.founder(founding)?;
         let preparation = swap::begin(self.directory.path())?;
@@ -271,7 +271,7 @@ impl Survivor {
     }
 
     /// The new cluster's only member: what was known of it before, with what was decided anew.
-    fn founder(&self, founding: &RecoverOptions) -> Result<Founder, RecoverError> {
+    fn founder(&self, founding: &RecoverOptions) -> Result<InitialMember, RecoverError> {
         let name = self.name(founding).to_owned();
         let id = self.identity.as_ref().map_or(FIRST_ID, |identity| identity.id);
         let known = self.member().map(|(_, member, _)| member.clone()).unwrap_or_default();
@@ -282,7 +282,7 @@ impl Survivor {
         let client_url = founding.client_url.clone().unwrap_or_else(|| known.client_url.clone());
         // What was to become of it in the old cluster is over.
         let member = Member { name, peer_addr, client_url, wish: Wish::Stay, ..known };
-        Ok(Founder { cluster: another_cluster(self.survey.cluster), id, member })
+        Ok(InitialMember { cluster: another_cluster(self.survey.cluster), id, member })
     }
 }
 
@@ -297,7 +297,7 @@ impl Unfinished {
         let path = self.directory.path();
         let identity = self.directory.stored_identity()?.ok_or_else(|| RecoverError::NoMember(path.to_owned()))?;
         let member = Member { name: identity.name, ..Member::default() };
-        let founder = Founder { cluster: identity.cluster, id: identity.id, member };
+        let founder = InitialMember { cluster: identity.cluster, id: identity.id, member };
         Ok(NewCluster { founder, made: None, aside: put_aside(&self.exchange) })
     }
 }

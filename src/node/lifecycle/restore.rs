@@ -19,7 +19,7 @@ use crate::backup::rebuild::{self, Reached, RebuildError};
 use crate::backup::stage::Staged;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, RESTORE_STAGE, write_identity};
 use crate::node::datadir::swap::{self, Swap};
-use crate::raft::{self, Founder, LogConfig, Raise, Recovered};
+use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
 use crate::state::snapshot::Draft;
 use crate::state::{Level, StateConfig, StateMachine};
 use crate::storage::{self, SledConfig};
@@ -93,7 +93,7 @@ pub struct RestoreDirectory(Directory);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
     /// Its only member.
-    pub founder: Founder,
+    pub founder: InitialMember,
     /// What it has.
     pub made: Recovered,
     /// The point of the archive that it goes on from.
@@ -134,7 +134,7 @@ impl RestoreDirectory {
         staged: Staged,
         target: Target,
         member: Member,
-        raise: Raise,
+        raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
     ) -> Result<Restored, RestoreError> {
         self.restore_within(BuildMemory::AMPLE, staged, target, member, raise, seen).await
@@ -150,11 +150,11 @@ impl RestoreDirectory {
         staged: Staged,
         target: Target,
         member: Member,
-        raise: Raise,
+        raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
     ) -> Result<Restored, RestoreError> {
         let note = Request::new(staged.cluster, target, &member.name).encode();
-        let founder = Founder { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
+        let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
         let place = preparation.path();
         let made = make(memory, staged, target, &founder, raise, &place, seen).await.inspect_err(|_| {
@@ -162,7 +162,7 @@ impl RestoreDirectory {
             let _ = fs::remove_dir_all(&place);
         });
         let (made, reached) = made?;
-        let Founder { cluster, id, member: Member { name, .. } } = founder.clone();
+        let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
         write_identity(&place, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
         preparation.write_note(&note)?;
         self.take_place(&preparation.complete()?)?;
@@ -241,8 +241,8 @@ async fn make(
     memory: BuildMemory,
     staged: Staged,
     target: Target,
-    founder: &Founder,
-    raise: Raise,
+    founder: &InitialMember,
+    raise: RevisionBump,
     place: &Path,
     seen: impl Fn(usize) + Send + 'static,
 ) -> Result<(Recovered, Reached), RestoreError> {
@@ -251,7 +251,7 @@ async fn make(
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
     let (machine, draft, reached) = built;
     let draft = draft.expect("it was given, and all was read");
-    let made = raft::found(machine, draft, founder, raise, place, LogConfig::default()).await?;
+    let made = raft::create_cluster(machine, draft, founder, raise, place, LogConfig::default()).await?;
     Ok((made, reached))
 }
 

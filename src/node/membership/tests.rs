@@ -1,7 +1,7 @@
 //! Tests that stored membership messages stay readable, and that the error for an unknown format names its version.
 
 use super::*;
-use crate::codec::golden;
+use crate::test_support::golden;
 
 type Answer = Result<ChangeOutcome, MemberError>;
 
@@ -93,7 +93,7 @@ fn another_format_is_refused_by_number() {
 
 #[test]
 fn fuzzed_messages_are_read_or_refused() {
-    crate::codec::fuzz::run(crate::codec::golden::read("membership-messages-v1").values(), |bytes| {
+    crate::test_support::fuzz::run(crate::test_support::golden::read("membership-messages-v1").values(), |bytes| {
         super::decode::<super::ChangeRequest>(bytes).is_ok()
     });
 }

@@ -18,9 +18,9 @@ pub(super) use self::health::causes;
 use super::request::WriteError;
 use super::{Inner, Node};
 use crate::clock::Instant;
+use crate::latest_value;
 use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
 use crate::types::{Revision, WallTime};
-use crate::watch;
 
 /// What the node that brings a mirror further knows of its source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Node {
 
     /// News of mirrors; `None` while the node starts.
     #[must_use]
-    pub fn mirror_news(&self) -> Option<watch::Receiver<Mirrors>> {
+    pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
         self.0.raft.get().map(crate::raft::RaftNode::mirrors)
     }
 

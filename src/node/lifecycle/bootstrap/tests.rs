@@ -302,7 +302,7 @@ async fn who_waits_to_be_taken_in_again_is_waited_for() {
 
 #[test]
 fn fuzzed_messages_are_read_or_refused() {
-    crate::codec::fuzz::run(crate::codec::golden::read("forming-messages-v2").values(), |bytes| {
+    crate::test_support::fuzz::run(crate::test_support::golden::read("forming-messages-v2").values(), |bytes| {
         super::decode::<super::Request>(bytes).is_ok() | super::decode::<super::Response>(bytes).is_ok()
     });
 }

@@ -65,7 +65,7 @@ impl Scene {
     async fn restore(&self) -> Restored {
         let emptied = self.emptied();
         let staged = self.stage(&emptied).await;
-        let raise = Raise::To(self.plan.revision_unseen(WallTime::ZERO));
+        let raise = RevisionBump::To(self.plan.revision_unseen(WallTime::ZERO));
         emptied.restore(staged, self.plan.target, member(), raise, |_| ()).await.unwrap()
     }
 
@@ -198,9 +198,9 @@ async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
         let scene = Scene::new().await;
         let emptied = scene.emptied();
         let staged = scene.stage(&emptied).await;
-        let founder = Founder { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
+        let founder = InitialMember { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
         let preparation = swap::begin(&scene.data_dir()).unwrap();
-        let raise = Raise::To(scene.plan.revision_unseen(WallTime::ZERO));
+        let raise = RevisionBump::To(scene.plan.revision_unseen(WallTime::ZERO));
         make(BuildMemory::AMPLE, staged, Target::Latest, &founder, raise, &preparation.path(), |_| ()).await.unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
         write_identity(&preparation.path(), &identity, Level::FIRST).unwrap();
@@ -288,7 +288,7 @@ async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let error = emptied.restore(staged, Target::Latest, member(), Raise::By(0), |_| ()).await.unwrap_err();
+    let error = emptied.restore(staged, Target::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert!(scene.refusal().contains("was not finished"));
     // The damaged file is found and fetched again.

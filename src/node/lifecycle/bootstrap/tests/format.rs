@@ -1,7 +1,7 @@
 //! Tests that stored bootstrap messages stay readable, and that the error for an unknown format names its version.
 
 use super::super::*;
-use crate::codec::golden;
+use crate::test_support::golden;
 
 fn identity() -> Identity {
     Identity { cluster: ClusterId::new(300), id: NodeId::new(2), name: "n2".into(), has_log: true }

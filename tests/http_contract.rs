@@ -888,7 +888,7 @@ async fn a_leader_without_a_quorum_steps_down() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     };
     assert_eq!((status.ready, status.role, status.leader), (false, NodeRole::Follower, None));
-    assert_eq!(status.not_ready_reason.as_deref(), Some("it can't reach a quorum, and leads no more"));
+    assert_eq!(status.not_ready_reason.as_deref(), Some("it can't reach a quorum and is no longer the leader"));
     let told: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
     assert_eq!((told.view, told.leader), (ViewSource::Local, None));
     // However long the caller would wait.

@@ -35,9 +35,6 @@ use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::types::WallTime;
 
-// The names that `archiving` uses.
-pub(super) use self::{AlarmSource as Watcher, Causes as Found};
-
 /// How often the alarms are evaluated.
 const INTERVAL: Duration = Duration::from_secs(1);
 

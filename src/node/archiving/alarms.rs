@@ -12,7 +12,7 @@ use crate::backup::archiver::{Failing, Gap, Lost, Status};
 use crate::backup::care::Health;
 use crate::backup::schedule::Schedule;
 use crate::clock;
-use crate::node::alarms::{Cause, Found};
+use crate::node::alarms::{Cause, Causes};
 use crate::types::WallTime;
 
 /// A store that fails for less than this is no news.
@@ -40,7 +40,7 @@ const UNDRILLED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 pub(super) fn found<'a>(
     places: impl Iterator<Item = (&'a Place, Option<Duration>, Vec<String>)>,
     idle: &[(String, Idle)],
-) -> Found {
+) -> Causes {
     let of_places = places.flat_map(|(place, rpo, others)| {
         let causes = causes(place, rpo, &others).into_iter();
         causes.map(|cause| (place.settings.name.clone(), cause))

@@ -45,7 +45,7 @@ pub use self::offsite::OffsiteRule;
 use self::place::Place;
 use self::thread::Author;
 use super::Node;
-use super::alarms::{Alarm, Board, Watcher};
+use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
 use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
@@ -388,7 +388,7 @@ impl Archiving {
             (&**place, rpo, self.others_elsewhere(place))
         });
         let idle: Vec<_> = self.0.idle.lock().iter().map(|(name, idle)| (name.clone(), idle.clone())).collect();
-        self.0.board.update(Watcher::Backups, alarms::found(places, &idle));
+        self.0.board.update(AlarmSource::Backups, alarms::found(places, &idle));
     }
 
     /// Nodes that mean another store by the name of a place.

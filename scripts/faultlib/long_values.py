@@ -19,7 +19,7 @@ ROUND_CUTS = 4
 LINK_SECONDS_MAX = 60
 SNAPSHOT_SECONDS_MAX = 120
 # A node would heal this by a rebuild, and nothing else would show.
-VALUES_DAMAGED = re.compile(r".*(file [0-9]+ of values|the value of [0-9]+ bytes at).*")
+VALUES_DAMAGED = re.compile(r".*(file [0-9]+ of values|value file [0-9]+|the value of [0-9]+ bytes at).*")
 
 
 def linked(lab: Lab) -> set[Path]:

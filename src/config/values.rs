@@ -436,6 +436,6 @@ mod tests {
         assert_eq!(refusal("n1=h1:7481,n2=h1:7481"), "'n1' and 'n2' have the same address h1:7481");
         assert!(refusal("n1").contains("is not NAME=HOST:PORT"));
         assert!(refusal("n 1=h1:7481").contains("a name has 1 to 64"));
-        assert!(refusal("n1=h1").contains("is no address"));
+        assert!(refusal("n1=h1").contains("is not an address"));
     }
 }

@@ -81,13 +81,13 @@ pub struct Batch(#[serde(deserialize_with = "shared::bytes")] Bytes);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// Written by a newer program.
-    #[error("command format {0} is newer than the newest this program knows ({BATCH_VERSION}); run a newer one")]
+    #[error("command format {0} is newer than the newest this binary supports ({BATCH_VERSION}); upgrade it")]
     Newer(u8),
     /// One of the commands is of a newer program.
-    #[error("a command is of kind {0}, and this program knows those below {KINDS}; run a newer one")]
+    #[error("a command is of kind {0}, but this binary supports only kinds below {KINDS}; upgrade it")]
     NewerKind(u32),
     /// It raises the format level beyond what this program knows.
-    #[error("the cluster was raised to format level {0}, and this program knows {newest} at most; run a newer one", newest = Level::NEWEST)]
+    #[error("the cluster was raised to format level {0}, but this binary supports at most level {newest}; upgrade it", newest = Level::NEWEST)]
     NewerLevel(Level),
     /// Not a batch.
     #[error("the commands can't be decoded: {0}")]
@@ -223,18 +223,18 @@ fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
     let mut commands = Vec::new();
     for _ in 0..count {
         let ((kind, len), behind) = postcard::take_from_bytes::<(u32, usize)>(rest)?;
-        let (bytes, behind) = behind.split_at_checked(len).ok_or_else(|| malformed("a command is cut off"))?;
+        let (bytes, behind) = behind.split_at_checked(len).ok_or_else(|| malformed("a command is truncated"))?;
         if kind >= KINDS {
             return Err(BatchError::NewerKind(kind));
         }
         let (command, left) = postcard::take_from_bytes::<Command>(bytes)?;
         if !left.is_empty() || command.kind() != kind {
-            return Err(malformed("a command is not what it says"));
+            return Err(malformed("a command does not match its declared kind or length"));
         }
         commands.push(command);
         rest = behind;
     }
-    if rest.is_empty() { Ok(commands) } else { Err(malformed("something stands behind the last command")) }
+    if rest.is_empty() { Ok(commands) } else { Err(malformed("trailing bytes after the last command")) }
 }
 
 impl From<postcard::Error> for BatchError {
@@ -535,7 +535,7 @@ mod tests {
         };
         let newer = with(2, 10).unwrap_err();
         assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(10)));
-        assert!(newer.to_string().contains("run a newer one"), "{newer}");
+        assert!(newer.to_string().contains("upgrade it"), "{newer}");
         let cut = whole[..whole.len() - 1].to_vec();
         let longer = [&whole[..], b"x"].concat();
         for damaged in [with(1, 2), with(2, 0), with(3, 1), decode(cut), decode(longer)] {
@@ -550,7 +550,7 @@ mod tests {
         commands[0].operation = Operation::Raise(level);
         let refused = Batch::encode(&commands).decode().unwrap_err();
         assert_eq!(refused, BatchError::NewerLevel(level));
-        assert!(refused.to_string().contains("run a newer one"), "{refused}");
+        assert!(refused.to_string().contains("upgrade it"), "{refused}");
     }
 
     #[test]

@@ -88,7 +88,7 @@ pub(super) fn value_apart(engine: &dyn Engine, place: Place, apart: Apart) -> Re
 }
 
 fn value_in_file(engine: &dyn Engine, place: Place, mut location: Location) -> Result<Bytes, Error> {
-    let gone = || Error::Damaged(format!("the long value of revision {} is gone", place.revision));
+    let gone = || Error::Damaged(format!("the long value of revision {} is missing", place.revision));
     let values = engine.values().ok_or_else(gone)?;
     loop {
         if let Some(value) = values.read(&owner(place), location)? {
@@ -114,7 +114,7 @@ fn value_in_parts(engine: &dyn Engine, place: Place, len: u64) -> Result<Bytes, 
     let found: usize = pairs.iter().map(|(_, part)| part.len()).sum();
     if found as u64 != len {
         let revision = place.revision;
-        return Err(Error::Damaged(format!("a value of revision {revision} has {len} bytes, but {found} are there")));
+        return Err(Error::Damaged(format!("a value of revision {revision} has {len} bytes, but {found} were found")));
     }
     let mut value = Vec::with_capacity(found);
     for (_, part) in pairs {

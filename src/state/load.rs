@@ -70,8 +70,8 @@ pub enum LoadError<E> {
     OutOfOrder(String),
     /// The records are not those of the state they should be.
     #[error(
-        "the records do not make up the state: hash {found:032x} at revision {found_revision}, \
-         but {expected:032x} at revision {expected_revision} is wanted"
+        "the records do not match the state: hash {found:032x} at revision {found_revision}, \
+         but {expected:032x} at revision {expected_revision} was expected"
     )]
     Mismatch {
         /// The hash of what came.
@@ -137,7 +137,7 @@ pub fn fill<E>(
     };
     if let Some(record) = records.next() {
         let key = record.map_err(LoadError::Records)?.key;
-        return Err(LoadError::OutOfOrder(format!("{key} stands behind internal records")));
+        return Err(LoadError::OutOfOrder(format!("{key} comes after the internal records")));
     }
     let hash = applied.removed_hash().wrapping_add(users.hash).wrapping_add(internal.hash);
     let newest = users.newest;
@@ -251,7 +251,7 @@ fn make_rows(
     full: &SyncSender<Rows>,
 ) -> Result<(), LayerError> {
     // Why it has stopped, the writing thread tells.
-    let stopped = || Error::Damaged("the rows are not written any more".into());
+    let stopped = || Error::Damaged("the row writer has stopped".into());
     let hand_on = |rows| full.send(rows).map_err(|_| stopped());
     let mut writer = BatchWriter::new(|batch| hand_on(Rows::Batch(batch)));
     let (mut pointers, mut seen) = (Pointers::default(), Seen::default());

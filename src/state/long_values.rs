@@ -62,7 +62,7 @@ impl Use {
 
     fn decode(row: &[u8]) -> Result<Self, Error> {
         let decoded = row.strip_prefix(&[USE_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
-        decoded.ok_or_else(|| Error::Damaged(format!("the use of a file of values: {}", row.escape_ascii())))
+        decoded.ok_or_else(|| Error::Damaged(format!("the usage record of a value file: {}", row.escape_ascii())))
     }
 }
 
@@ -143,7 +143,7 @@ impl Files {
         for (key, row) in rows {
             let (file, Use { live, bytes }) = (decode_file_key(&key)?, Use::decode(&row)?);
             let Some(found) = files.get_mut(&file).filter(|found| found.bytes >= bytes) else {
-                return Err(Error::Damaged(format!("file {file} of values is gone, or shorter than {bytes} bytes")));
+                return Err(Error::Damaged(format!("value file {file} is missing, or shorter than {bytes} bytes")));
             };
             // The log vouches for the rest of a chunk.
             *found = Use { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
@@ -156,8 +156,9 @@ impl Files {
         let changed = changes.iter().map(|(file, change)| {
             let used = self.files.get(file).copied().unwrap_or_default();
             let live = (used.live + change.added).checked_sub(change.freed);
-            let live =
-                live.ok_or_else(|| Error::Damaged(format!("file {file} of values has less than is freed there")))?;
+            let live = live.ok_or_else(|| {
+                Error::Damaged(format!("value file {file} has fewer live bytes than are being freed"))
+            })?;
             Ok::<_, Error>((*file, Use { live, bytes: used.bytes.max(change.end) }))
         });
         changed.collect::<Result<_, _>>().map(Uses)
@@ -291,7 +292,7 @@ impl Store {
             next = location.end();
             if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
                 let value = values.read(owner, *location)?;
-                let value = value.ok_or_else(|| Error::Damaged(format!("file {file} of values is gone")))?;
+                let value = value.ok_or_else(|| Error::Damaged(format!("value file {file} is missing")))?;
                 bytes += location.stored_bytes();
                 moved.push((*owner, value));
                 found.push((key, body, *location));
@@ -315,7 +316,7 @@ impl Store {
         files.walk = Some((file, next));
         let left = files.files.get(&file).map_or(0, |used| used.live);
         if listed.is_empty() && left > 0 {
-            return Err(Error::Damaged(format!("{left} bytes that count are missing in file {file} of values")));
+            return Err(Error::Damaged(format!("{left} live bytes are missing from value file {file}")));
         }
         Ok(())
     }

@@ -276,7 +276,7 @@ impl MirrorStep {
 pub enum MirrorRefusal {
     /// Somebody writes where only a mirror does.
     #[error(
-        "'{}' is kept as it is in another cluster, by the sync {name}: write there, or end the sync with 'quorate sync promote {name}'",
+        "'{}' is read-only because the sync {name} mirrors it from another cluster: write to that cluster, or promote the mirror with 'quorate sync promote {name}'",
         .prefix.escape_ascii()
     )]
     ReadOnly {
@@ -287,8 +287,8 @@ pub enum MirrorRefusal {
     },
     /// The name is taken.
     #[error(
-        "there is a sync {name} already, which says something else; choose another name, end that one, or say that this is to take \
-         its place (overwrite=true, --overwrite), which it can if it writes the same keys"
+        "a sync named {name} already exists with other settings; choose another name, remove that sync, or replace it \
+         (overwrite=true, --overwrite), which is possible if both write the same keys"
     )]
     Exists {
         /// Which.
@@ -301,7 +301,7 @@ pub enum MirrorRefusal {
         name: String,
     },
     /// Two would write the same keys.
-    #[error("the sync {name} writes to '{}' already; two can't write the same keys", .prefix.escape_ascii())]
+    #[error("the sync {name} writes to '{}' already; two syncs cannot write the same keys", .prefix.escape_ascii())]
     Overlaps {
         /// The other.
         name: String,
@@ -310,7 +310,7 @@ pub enum MirrorRefusal {
     },
     /// There are keys already.
     #[error(
-        "there are keys under '{}' already, which a sync would take away or change; say that it may (overwrite=true, --overwrite), or \
+        "there are keys under '{}' already, which the sync would delete or overwrite; allow that (overwrite=true, --overwrite), or \
          choose another prefix", .prefix.escape_ascii()
     )]
     NotEmpty {
@@ -318,13 +318,13 @@ pub enum MirrorRefusal {
         prefix: Bytes,
     },
     /// There are too many.
-    #[error("{limit} syncs are declared, the most there can be; end one")]
+    #[error("the limit of {limit} syncs is reached; remove one")]
     TooMany {
         /// The most there can be.
         limit: u64,
     },
     /// It is not as whoever asks has seen it.
-    #[error("the sync {name} has come to another place meanwhile")]
+    #[error("the progress of the sync {name} was changed concurrently")]
     Moved {
         /// Which.
         name: String,

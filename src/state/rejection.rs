@@ -16,7 +16,7 @@ use crate::types::{Key, LeaseId, Revision};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The answer of a transaction would be over the limit, in bytes.
-    #[error("the answer of the transaction is over {limit_bytes} bytes; read less in one transaction")]
+    #[error("the transaction's response exceeds {limit_bytes} bytes; read less in one transaction")]
     ReplyTooLarge {
         /// The limit.
         limit_bytes: u64,
@@ -32,38 +32,38 @@ pub enum Rejection {
         limit: u64,
     },
     /// The name of a place for backups is taken.
-    #[error("a place for backups named {name} is declared already; change that one, or choose another name")]
+    #[error("a backup target named {name} already exists; update it, or choose another name")]
     TargetExists {
         /// Which.
         name: String,
     },
     /// There is no such place for backups among those that were declared.
-    #[error("no place for backups named {name} is declared")]
+    #[error("no backup target named {name} is declared")]
     NoSuchTarget {
         /// Which.
         name: String,
     },
     /// It was changed since whoever asks has seen it.
-    #[error("the place for backups {name} was changed meanwhile; look at it again")]
+    #[error("the backup target {name} was changed concurrently; read it again and retry")]
     TargetChanged {
         /// Which.
         name: String,
     },
     /// There are too many.
-    #[error("{limit} places for backups are declared, the most there can be; remove one")]
+    #[error("the limit of {limit} backup targets is reached; remove one")]
     TooManyTargets {
         /// The most there can be.
         limit: u64,
     },
     /// A declaration or its name is too long.
-    #[error("the declaration of a place for backups takes {limit_bytes} bytes at most")]
+    #[error("the declaration of a backup target exceeds the limit of {limit_bytes} bytes")]
     TargetTooLarge {
         /// The most it may take.
         limit_bytes: u64,
     },
     /// The cluster may not write what this would take.
     #[error(
-        "the cluster is at format level {level}, and this takes level {needed}; raise it with 'quorate level raise'"
+        "the cluster is at format level {level}, and this request needs level {needed}; raise it with 'quorate level raise'"
     )]
     LevelTooLow {
         /// Where it is.
@@ -81,8 +81,8 @@ pub enum Rejection {
     },
     /// It would take more than a quota allows.
     #[error(
-        "the quota for {} allows {limit_bytes} bytes: {}; nothing was changed. Delete something there, which is always taken, or \
-         allow more with 'quorate quota set'", subject(.prefix), quota_usage(*.used_bytes, *.wanted_bytes)
+        "the quota for {} allows {limit_bytes} bytes: {}; nothing was changed. Delete keys there (deletes are always accepted), or \
+         raise the quota with 'quorate quota set'", subject(.prefix), quota_usage(*.used_bytes, *.wanted_bytes)
     )]
     QuotaExceeded {
         /// What the keys begin with that it is about; empty for all.
@@ -96,8 +96,8 @@ pub enum Rejection {
     },
     /// More is stored than a quota is to allow.
     #[error(
-        "{used_bytes} bytes are stored for {}, more than the {limit_bytes} of the quota; allow as many at least, or force it \
-         (force=true, --force): then nothing is taken there that grows until less is stored", subject(.prefix)
+        "{used_bytes} bytes are stored for {}, more than the requested quota of {limit_bytes}; set a higher quota, or force it \
+         (force=true, --force), which rejects writes that increase usage until usage is below the quota", subject(.prefix)
     )]
     QuotaTooLow {
         /// What the keys begin with.
@@ -108,7 +108,7 @@ pub enum Rejection {
         used_bytes: u64,
     },
     /// It is not known yet whether more is stored than a quota is to allow.
-    #[error("what is stored for {} is still being counted; change its quota once it is, or force it (force=true, --force)", subject(.prefix))]
+    #[error("the usage of {} is still being counted; retry when the count is complete, or force the change (force=true, --force)", subject(.prefix))]
     QuotaUncounted {
         /// What the keys begin with.
         prefix: Bytes,
@@ -136,27 +136,25 @@ pub enum Rejection {
         oldest: Revision,
     },
     /// A put keeps something that is not there.
-    #[error("the key {key} does not exist, so that a put can't keep its value or lease")]
+    #[error("the key {key} does not exist, so a put cannot keep its value or lease")]
     NothingToKeep {
         /// Which.
         key: Key,
     },
     /// A transaction looks at too many bytes that it doesn't answer with.
-    #[error(
-        "the transaction keeps, sorts or compares over ranges more than {limit_bytes} bytes of values; do less in one"
-    )]
+    #[error("the transaction reads more than {limit_bytes} bytes of values to keep, sort or compare them; split it")]
     TooMuchRead {
         /// The most it may look at.
         limit_bytes: u64,
     },
     /// There is no such lease.
-    #[error("there is no lease {lease}; it was never granted, was revoked, or has ended because nobody kept it alive")]
+    #[error("there is no lease {lease}; it was never granted, was revoked, or has expired")]
     NoSuchLease {
         /// Which.
         lease: LeaseId,
     },
     /// The id of a lease is taken.
-    #[error("a lease {lease} exists already; choose another id, or leave it out")]
+    #[error("the lease {lease} already exists; choose another id, or omit the id")]
     LeaseExists {
         /// Which.
         lease: LeaseId,
@@ -177,7 +175,7 @@ pub enum Rejection {
     },
     /// The answer to a request that has a name is too large to be kept.
     #[error(
-        "the answer has more than {limit_bytes} bytes, the most that is kept for an idempotency key; read less, or leave the key out"
+        "the response exceeds {limit_bytes} bytes, the most that is kept for an idempotency key; read less, or omit the idempotency key"
     )]
     AnswerTooLarge {
         /// The most that is kept.
@@ -185,7 +183,7 @@ pub enum Rejection {
     },
     /// Too many answers would have to be kept.
     #[error(
-        "too many requests with idempotency keys came within ten minutes: {limit} are kept at most, and 512 MiB of answers; try again later, or leave the key out"
+        "too many requests with idempotency keys within ten minutes: at most {limit} responses and 512 MiB are stored; retry later, or omit the idempotency key"
     )]
     TooManyAnswers {
         /// The most that are kept.

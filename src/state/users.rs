@@ -151,10 +151,10 @@ impl UserChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denial {
     /// Only users are served, and this is none, or none any more.
-    #[error("sign in first: this cluster serves its users alone")]
+    #[error("authentication required: send a valid token or password")]
     NotSignedIn,
     /// A user has no right to this.
-    #[error("{user} may not {right} {what}; that takes a role with this right")]
+    #[error("{user} may not {right} {what}; grant the user a role with this permission")]
     NotAllowed {
         /// Who.
         user: String,
@@ -164,7 +164,7 @@ pub enum Denial {
         what: String,
     },
     /// A lease is that of somebody else.
-    #[error("the lease {lease} is that of another user")]
+    #[error("the lease {lease} belongs to another user")]
     LeaseOfOther {
         /// Which.
         lease: LeaseId,

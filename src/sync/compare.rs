@@ -96,7 +96,7 @@ impl Keeper {
         let named = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
         for (key, value) in step.writes.iter().take(KEYS_NAMED.saturating_sub(named) as usize) {
             let by = if value.is_some() { "put" } else { "delete" };
-            tracing::warn!(sync = self.name, key = %key.escape_ascii(), by, "a key differs from the source, and is mended");
+            tracing::warn!(sync = self.name, key = %key.escape_ascii(), by, "repairing a key that differs from the source");
         }
     }
 

@@ -33,13 +33,13 @@ async fn declare_one(node: &Node, name: &Name, declaration: &SyncDeclaration) {
         let why = match try_once(node, name, declaration).await {
             Ok(()) => return,
             Err(WriteError::Rejected(refusal @ Rejection::Mirror(_))) => {
-                tracing::warn!(sync = %name, why = %refusal, "a sync of the configuration file is not declared");
+                tracing::warn!(sync = %name, why = %refusal, "a sync from the configuration file was rejected");
                 return;
             }
             Err(error) => error.to_string(),
         };
         if told.as_ref() != Some(&why) {
-            tracing::info!(sync = %name, why, "a sync of the configuration file is not declared yet");
+            tracing::info!(sync = %name, why, "cannot add a sync from the configuration file yet; retrying");
             told = Some(why);
         }
         tokio::time::sleep(PAUSE).await;

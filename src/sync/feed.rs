@@ -101,7 +101,7 @@ impl Keeper {
             sync = self.name,
             behind = at.revision.get(),
             to = to.get(),
-            "changes were given up before a sink was told"
+            "changes were compacted before they were delivered to the sink"
         );
         self.seen.gaps += 1;
         let gap = line.teller.sign(Sign::Gap(at.revision, to));

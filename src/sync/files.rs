@@ -20,9 +20,7 @@ impl Files {
         let leaves = path.components().any(|part| part == Component::ParentDir);
         if leaves || !path.starts_with(&self.0) {
             let folder = self.0.display();
-            return Err(format!(
-                "{name} does not lie in {folder}, where this node keeps files for syncs (--sync-files)"
-            ));
+            return Err(format!("{name} is outside {folder}, where this node keeps files for syncs (--sync-files)"));
         }
         Ok(path)
     }
@@ -82,7 +80,7 @@ mod tests {
         let outside = folder.path().join("other").display().to_string();
         for name in ["../other", "/etc/hostname", &outside, "a/../../other"] {
             let error = files.line(name).unwrap_err();
-            assert!(error.contains("does not lie in") && error.contains("--sync-files"), "{error}");
+            assert!(error.contains("is outside") && error.contains("--sync-files"), "{error}");
         }
         assert!(files.line("none").unwrap_err().contains("none"));
     }

@@ -84,7 +84,7 @@ impl Stop {
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
         let hint = match error.code() {
-            Some(Code::Unauthenticated) => "; --remote-token-file has to hold a token that it knows",
+            Some(Code::Unauthenticated) => "; --remote-token-file must contain a token that is valid at the source",
             _ => "",
         };
         Self::Trouble(format!("the source: {error}{hint}"))
@@ -254,7 +254,7 @@ impl Keeper {
 
 /// That something here can't be read.
 pub(super) fn unread(error: &dyn std::fmt::Display) -> Stop {
-    Stop::Trouble(format!("what stands here can't be read: {error}"))
+    Stop::Trouble(format!("cannot read the local keys: {error}"))
 }
 
 /// The keys from the first to the last of all prefixes.

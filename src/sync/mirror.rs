@@ -105,7 +105,7 @@ impl Keeper {
             let clusters: Vec<u64> = sync.source_cluster_id.into_iter().chain(sync.upstream).collect();
             if clusters.contains(&own) {
                 trouble = Some(format!(
-                    "the source has these keys from here, by its sync {}; one of them has to be promoted",
+                    "the source mirrors these keys from this cluster, by its sync {}; promote one of the two mirrors",
                     sync.name
                 ));
             }
@@ -126,9 +126,9 @@ impl Keeper {
 /// Refuses a source that can't be what it was: what it lacks would be taken for deleted.
 pub(super) fn sound(at: &Progress, own: ClusterId, source: ClusterId, newest: Revision) -> Result<(), String> {
     if source == own {
-        return Err("the source is this very cluster".to_owned());
+        return Err("the source is this cluster itself".to_owned());
     }
-    let again = "if that is meant, promote it, and declare it anew with overwrite";
+    let again = "if that is intended, promote the mirror and add it again with overwrite";
     if let Some(known) = at.source.filter(|known| *known != source) {
         return Err(format!("the source was cluster {known} and is {source} now; {again}"));
     }

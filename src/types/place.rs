@@ -89,7 +89,7 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let shown = redact_url(text);
         let invalid =
-            || InvalidValue::new(format!("'{shown}' is no address; it must be host:port, like 10.0.0.1:7481"));
+            || InvalidValue::new(format!("'{shown}' is not an address; it must be host:port, like 10.0.0.1:7481"));
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port: u16 = port.parse().ok().filter(|port| *port != 0).ok_or_else(|| {
             InvalidValue::new(format!("'{shown}' has no usable port; it must be host:port with a port of 1 to 65535"))
@@ -132,7 +132,7 @@ impl FromStr for BaseUrl {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let shown = redact_url(text);
         let invalid = |why: &str| InvalidValue::new(format!("'{shown}' {why}; it must be like http://10.0.0.1:7480"));
-        let url = url::Url::parse(text).map_err(|error| invalid(&format!("is no URL ({error})")))?;
+        let url = url::Url::parse(text).map_err(|error| invalid(&format!("is not a URL ({error})")))?;
         match url.scheme() {
             "http" | "https" => {}
             other => return Err(invalid(&format!("has the scheme '{other}'"))),

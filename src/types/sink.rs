@@ -82,11 +82,10 @@ impl FromStr for Sink {
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let invalid = |why: &str| InvalidValue::new(format!("'{}' {why}; {FORMS}", Self::redact(text)));
-        let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid("is no URL"))?;
+        let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid("is not a URL"))?;
         if rest.split('/').next().unwrap_or_default().contains('@') {
             // It would stand in the state of every member, and in each list.
-            let why = "a URL with a user or a password would show them to whoever may see the sync; name the user and a file with the \
-                       password instead";
+            let why = "a URL with a user or a password would expose them to every user who can view the sync; give the user name and a password file instead";
             return Err(InvalidValue::new(why));
         }
         let (protocol, is_encrypted) = match scheme.split_once('+') {
@@ -96,7 +95,7 @@ impl FromStr for Sink {
         };
         let kind = match protocol {
             "http" | "https" if !is_encrypted => {
-                let url = url::Url::parse(text).map_err(|error| invalid(&format!("is no URL ({error})")))?;
+                let url = url::Url::parse(text).map_err(|error| invalid(&format!("is not a URL ({error})")))?;
                 if url.fragment().is_some() {
                     return Err(invalid("has a fragment ('#'), which is never sent"));
                 }
@@ -120,13 +119,13 @@ fn brokers(rest: &str, port: u16, is_encrypted: bool, is_name: fn(&str) -> bool)
         // The port of an IPv6 address stands behind its bracket.
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
         let whole = if has_port { host.to_owned() } else { format!("{host}:{port}") };
-        whole.parse::<HostPort>().map_err(|error| format!("names a server that is none: {error}"))
+        whole.parse::<HostPort>().map_err(|error| format!("has an invalid server address: {error}"))
     };
     let servers = hosts.split(',').map(server).collect::<Result<_, _>>()?;
     if !is_name(name) {
         return Err(match name {
-            "" => "does not say under which name events are to be filed there".to_owned(),
-            _ => "has a subject or topic that can't be one there".to_owned(),
+            "" => "has no subject or topic".to_owned(),
+            _ => "has an invalid subject or topic".to_owned(),
         });
     }
     Ok(Brokers { servers, name: name.to_owned(), is_encrypted })
@@ -181,23 +180,23 @@ mod tests {
     #[test]
     fn what_can_not_be_one_is_refused_with_what_could() {
         for (text, why) in [
-            ("nowhere", "no URL"),
+            ("nowhere", "not a URL"),
             ("ftp://a/b", "the scheme 'ftp'"),
             ("https+tls://a/b", "the scheme 'https+tls'"),
             ("nats+ssl://a/b", "the scheme 'nats+ssl'"),
-            ("https://", "no URL"),
+            ("https://", "not a URL"),
             ("https://a/b#c", "fragment"),
-            ("nats://a", "under which name"),
-            ("nats://a/b.*", "can't be one"),
-            ("nats://a/b..c", "can't be one"),
-            ("kafka://a/b/c", "can't be one"),
-            ("kafka://a:x/b", "a server that is none"),
-            ("kafka:///b", "a server that is none"),
+            ("nats://a", "no subject or topic"),
+            ("nats://a/b.*", "invalid subject or topic"),
+            ("nats://a/b..c", "invalid subject or topic"),
+            ("kafka://a/b/c", "invalid subject or topic"),
+            ("kafka://a:x/b", "invalid server address"),
+            ("kafka:///b", "invalid server address"),
         ] {
             let error = text.parse::<Sink>().unwrap_err().to_string();
             assert!(error.contains(why) && error.contains("kafka://"), "{text}: {error}");
         }
         let error = "kafka://user:secret@a/b".parse::<Sink>().unwrap_err().to_string();
-        assert!(error.contains("a file with the password") && !error.contains("secret"), "{error}");
+        assert!(error.contains("a password file") && !error.contains("secret"), "{error}");
     }
 }

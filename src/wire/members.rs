@@ -232,7 +232,7 @@ mod tests {
     fn what_is_wrong_with_a_node_is_told_by_field() {
         for (body, expected) in [
             (r#"{"name":"n 4","peer_addr":"h4:7481"}"#, "name is \"n 4\"; a name has 1 to 64 characters"),
-            (r#"{"name":"n4","peer_addr":"h4"}"#, "peer_addr: 'h4' is no address"),
+            (r#"{"name":"n4","peer_addr":"h4"}"#, "peer_addr: 'h4' is not an address"),
             (r#"{"name":"n4","peer_addr":"0.0.0.0:1"}"#, "peer_addr: the other members can't connect to 0.0.0.0:1"),
             (r#"{"name":"n4","peer_addr":"h4:7481","client_url":"h4:7480"}"#, "client_url: "),
             (r#"{"name":"n4","peer_addr":"h4:7481","zone":"dc 1"}"#, "zone is \"dc 1\""),

@@ -65,5 +65,5 @@ async fn values_that_stand_once_outlast_kills_the_log_a_deleted_state_and_damage
         check(&cluster, written).await;
     }
     let said = cluster.nodes[0].said();
-    assert!(!said.contains("of values"), "{said}");
+    assert!(!said.contains("of values") && !said.contains("value file"), "{said}");
 }

@@ -48,7 +48,7 @@ async fn who_rejoins_keeps_in_a_file_what_differs() {
         (code, said, fs::read_to_string(folder.path().join(file)).unwrap())
     };
     let (code, told, saved) = rejoin(&old.url, "all.jsonl");
-    assert!(code != Some(0) && told.contains("this very cluster") && told.contains("is in all.jsonl"), "{told}");
+    assert!(code != Some(0) && told.contains("this cluster itself") && told.contains("is in all.jsonl"), "{told}");
     assert_eq!(saved.lines().count(), 602);
     assert!(said(&http, "sync promote k").contains("its first copy was not finished"));
 
@@ -95,7 +95,7 @@ async fn a_source_that_comes_back_empty_deletes_nothing() {
     fs::remove_dir_all(folder.path().join("data")).unwrap();
     let _empty = served(folder.path(), &address, "").await;
     said(&http, "sync verify k");
-    hindered(&http, "declare it anew").await;
+    hindered(&http, "add it again with overwrite").await;
     assert_eq!(pairs(&http, "k/").await, [("1".to_owned(), "1".to_owned())]);
 }
 

@@ -182,7 +182,7 @@ async fn a_sync_goes_on_where_another_member_leads_and_tells_what_hinders_it() {
     let http = Http::new(&itself.url);
     add(&http, "/v1/syncs/k", &[&itself.url], "a/", "b/").await;
     let trouble = until("the trouble is told", async || syncs(&http).await.remove(0).trouble).await;
-    assert!(trouble.contains("this very cluster"), "{trouble}");
+    assert!(trouble.contains("this cluster itself"), "{trouble}");
 
     // Two that wait for each other.
     let (one, other) = (support::single_node().await, support::single_node().await);

@@ -39,8 +39,8 @@ pub enum SnapshotError {
     },
     /// It holds something that this program does not know and that must not be passed over.
     #[error(
-        "the snapshot has an unknown section {section} (flags {flags:#06x}) at byte {at_byte}, which must not be left \
-         out; it needs a newer program"
+        "the snapshot has an unknown section {section} (flags {flags:#06x}) at byte {at_byte}, which cannot be \
+         skipped; it needs a newer program"
     )]
     NewerSection {
         /// The kind of the section.
@@ -59,7 +59,7 @@ pub enum SnapshotError {
         at_byte: u64,
     },
     /// It is not what was written.
-    #[error("the snapshot is damaged at byte {at_byte}: {what}; use another copy")]
+    #[error("the snapshot is corrupt at byte {at_byte}: {what}; use another copy")]
     Damaged {
         /// Where: the beginning of the smallest part whose checksum covers the damage.
         at_byte: u64,
@@ -98,7 +98,7 @@ pub enum WriteError<E> {
     },
     /// A record does not follow its predecessor.
     #[error(
-        "records must rise by revision and the place in it: {next} at revision {next_revision} came behind {last} at \
+        "records must be sorted by revision and sub-revision: {next} at revision {next_revision} came after {last} at \
          revision {last_revision}"
     )]
     Unsorted {
@@ -125,7 +125,7 @@ pub enum WriteError<E> {
     #[error("the header of the snapshot takes {0} bytes; at most {HEADER_BYTES_MAX} are allowed")]
     HeaderTooLarge(usize),
     /// The records are not those that the header tells of.
-    #[error("the records do not fit the header of the snapshot: {0}")]
+    #[error("the records do not match the header of the snapshot: {0}")]
     Mismatch(String),
     /// What was written could not be read back.
     #[error("the snapshot that was just written can't be read back: {0}")]

@@ -187,10 +187,10 @@ impl<R: Read> SnapshotReader<R> {
             .ok_or_else(|| SnapshotError::damaged(at_byte, "a record of this block can't be decoded"))?;
         self.block.left -= 1;
         if self.block.left == 0 && !self.block.records.is_at_end() {
-            return Err(SnapshotError::damaged(at_byte, "bytes are left behind the records of this block"));
+            return Err(SnapshotError::damaged(at_byte, "trailing bytes after the records of this block"));
         }
         if section_of(&record) != self.block.section {
-            return Err(SnapshotError::damaged(at_byte, "a record stands in the section of another kind"));
+            return Err(SnapshotError::damaged(at_byte, "a record is in the wrong section"));
         }
         if !record.is_internal() && record.revision > self.meta.revision {
             let what =
@@ -310,12 +310,12 @@ impl<R: Read> SnapshotReader<R> {
             chain: self.chain,
         };
         if footer != counted {
-            let what = format!("the footer does not fit what stands before it: {footer:?} instead of {counted:?}");
+            let what = format!("the footer does not match the preceding blocks: {footer:?} instead of {counted:?}");
             return Err(damaged(&what));
         }
         self.tally.check(&self.meta).map_err(|what| damaged(&format!("header and records differ: {what}")))?;
         if !self.source.is_at_end()? {
-            return Err(SnapshotError::damaged(self.source.at, "there are bytes behind the end of the snapshot"));
+            return Err(SnapshotError::damaged(self.source.at, "trailing bytes after the end of the snapshot"));
         }
         self.summary = Some(SnapshotSummary {
             meta: self.meta.clone(),
@@ -431,7 +431,7 @@ fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordO
     });
     match decoded {
         Ok((meta, [])) => Ok((meta, order, crc32c::crc32c_append(crc32c::crc32c(&preamble), &frame))),
-        Ok(_) => Err(SnapshotError::damaged(at_byte, "bytes are left behind the contents of the header")),
+        Ok(_) => Err(SnapshotError::damaged(at_byte, "trailing bytes after the contents of the header")),
         Err(error) => Err(SnapshotError::damaged(at_byte, format!("the header can't be decoded: {error}"))),
     }
 }

@@ -116,7 +116,10 @@ impl Tally {
         }
         let Later { internal, .. } = &meta.targets.later;
         if let Some(last) = self.internal.last.as_ref().filter(|last| last.revision > internal.revision()) {
-            return Err(format!("its turn is {}, but an internal record is later: {}", internal.turn, last.revision));
+            return Err(format!(
+                "its internal revision is {}, but an internal record has the later revision {}",
+                internal.turn, last.revision
+            ));
         }
         let found = self.hash().wrapping_add(meta.targets.later.removed_hash());
         if found != meta.hash {

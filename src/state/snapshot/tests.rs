@@ -310,7 +310,7 @@ fn bytes_behind_the_end_are_damage() {
     let mut bytes = encoded(&some_records());
     let len = bytes.len() as u64;
     bytes.push(0);
-    assert_eq!(damage(verify_stream(&bytes[..])), (len, "there are bytes behind the end of the snapshot".into()));
+    assert_eq!(damage(verify_stream(&bytes[..])), (len, "trailing bytes after the end of the snapshot".into()));
     assert!(verify_stream((&bytes[..]).take(len)).is_ok());
 }
 
@@ -327,7 +327,7 @@ fn parts_of_two_sound_files_never_make_a_third() {
     let mut spliced = one;
     spliced.splice(..header, header_bytes(&meta));
     let (_, what) = damage(verify_stream(&spliced[..]));
-    assert!(what.contains("footer does not fit"), "{what}");
+    assert!(what.contains("footer does not match"), "{what}");
 }
 
 #[test]

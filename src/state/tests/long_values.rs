@@ -219,7 +219,7 @@ fn a_file_of_values_that_is_gone_or_cut_is_damage_when_the_state_is_opened() {
     let file = *values.files().unwrap().keys().next().unwrap();
     values.remove(file).unwrap();
     let opened = StateMachine::open(std::sync::Arc::new(harness.engine.clone()), StateConfig::default());
-    assert!(matches!(opened.err(), Some(Error::Damaged(text)) if text.contains("file 0 of values is gone")));
+    assert!(matches!(opened.err(), Some(Error::Damaged(text)) if text.contains("value file 0 is missing")));
     // And when it is read.
     let lost = harness.machine.pin().records().find_map(Result::err);
     assert!(matches!(lost, Some(Error::Damaged(_))), "{lost:?}");

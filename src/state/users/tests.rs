@@ -91,7 +91,7 @@ fn everybody_is_served_until_users_are_asked_for_and_then_users_as_their_roles_s
     machine.user("ada", &[(Right::Write, "ada/"), (Right::Read, "a")]);
     machine.tries("ada", put("ada/x", 0)).unwrap();
     let denied = machine.tries("ada", put("b", 0)).unwrap_err();
-    assert_eq!(denied.to_string(), "ada may not write the key 'b'; that takes a role with this right");
+    assert_eq!(denied.to_string(), "ada may not write the key 'b'; grant the user a role with this permission");
     machine.change(UserChange::SetRole { name: "ada".into(), grants: Vec::new() }).unwrap();
     assert!(machine.tries("ada", put("ada/x", 0)).is_err(), "a right that was taken back is gone");
     machine.change(UserChange::TurnOff).unwrap();

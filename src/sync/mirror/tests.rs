@@ -26,7 +26,7 @@ fn a_source_that_is_another_one_or_has_lost_data_stops_the_mirror() {
     let check = |own, source, newest| sound(&progress, cluster(own), cluster(source), Revision::new(newest));
     assert_eq!(check(1, 7, 100), Ok(()));
     for (own, source, newest, why) in
-        [(7, 7, 100, "this very cluster"), (1, 8, 200, "is 8 now"), (1, 7, 99, "it has lost data")]
+        [(7, 7, 100, "this cluster itself"), (1, 8, 200, "is 8 now"), (1, 7, 99, "it has lost data")]
     {
         let told = check(own, source, newest).unwrap_err();
         assert!(told.contains(why), "{told}");

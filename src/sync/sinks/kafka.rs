@@ -68,12 +68,12 @@ impl Kafka {
 
     /// Finds the partitions of the topic; there may be more than before.
     async fn look(&mut self) -> Result<(), String> {
-        let wrong = |error: &dyn std::fmt::Display| format!("the topic {} of Kafka can't be used: {error}", self.topic);
+        let wrong = |error: &dyn std::fmt::Display| format!("the Kafka topic {} can't be used: {error}", self.topic);
         let topics = in_time(self.client.list_topics()).await.map_err(|why| wrong(&why))?;
         let topic = topics.into_iter().find(|topic| topic.name == self.topic);
         let partitions = topic.map(|topic| topic.partitions).unwrap_or_default();
         if partitions.is_empty() {
-            return Err(wrong(&"there is none of that name; make it, with as many partitions as you want"));
+            return Err(wrong(&"it does not exist; create it with any number of partitions"));
         }
         if partitions.len() != self.partitions.len() {
             let client = |partition| self.client.partition_client(&self.topic, partition, UnknownTopicHandling::Error);
@@ -97,7 +97,7 @@ impl Kafka {
         let (all, partitions, topic) = (&events[..], &self.partitions, &self.topic);
         let appended = join_all(by_partition.into_iter().map(|(partition, places)| async move {
             let (left, why) = append(&partitions[partition], all, places).await;
-            (left, why.map(|why| format!("partition {partition} of the topic {topic} takes no events: {why}")))
+            (left, why.map(|why| format!("partition {partition} of the topic {topic} does not accept events: {why}")))
         }));
         let (left, troubles): (Vec<_>, Vec<_>) = appended.await.into_iter().unzip();
         let left: BTreeSet<usize> = left.into_iter().flatten().collect();
@@ -132,7 +132,7 @@ async fn append(partition: &PartitionClient, events: &[Event], mut places: Vec<u
 async fn in_time<T, E: std::fmt::Display>(asked: impl Future<Output = Result<T, E>>) -> Result<T, String> {
     match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
         Ok(answer) => answer.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
     }
 }
 

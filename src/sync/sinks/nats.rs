@@ -56,7 +56,7 @@ impl Nats {
 
     async fn publish(&self, event: Event) -> Result<(), String> {
         let wrong = |error: jetstream::context::PublishError| {
-            format!("no stream of JetStream has taken an event on {}: {error}", self.subject)
+            format!("no JetStream stream acknowledged an event on {}: {error}", self.subject)
         };
         // A stream looks for duplicates in all its subjects, and another feed may tell the same change on another one.
         let id = format!("{}/{}", self.subject, event.id);

@@ -1159,7 +1159,7 @@ async fn a_quota_refuses_what_is_too_much_on_any_node_until_there_is_room() {
 
 #[tokio::test]
 async fn bad_quotas_get_their_problem_and_change_nothing() {
-    let node = support::single_node().await;
+    let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
     http.put("t/a", "x".repeat(97)).await;
     let long = format!("/v1/quotas/{}", "x".repeat(4_097));

@@ -197,6 +197,8 @@ async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_tells_the_figures_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
+    // A new cluster writes one entry by itself.
+    until("the level to rise", || async { group.any().levels().level == quorate::state::Level::NEWEST }).await;
     let before = group.any().status().last_log_index;
     let told = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
     assert_eq!((told.before.voters, told.before.needed, told.after.voters, told.after.needed), (3, 2, 2, 2));

@@ -15,7 +15,7 @@ use quorate::config::DECLARE;
 use quorate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use quorate::server::{Audit, Extras, Server, ServerConfig};
-use quorate::state::{Grant, Right, StateConfig};
+use quorate::state::{Grant, Level, Right, StateConfig};
 use quorate::types::Member;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -86,6 +86,29 @@ pub(crate) async fn single_node_with(change: impl FnOnce(&mut ApiConfig)) -> Tes
     ready(&mut node).await;
     node._dir = Some(dir);
     node
+}
+
+/// A node that stays at format level 1 until a request needs more. A new cluster raises its level soon after bootstrap, but
+/// not after a restart.
+pub(crate) async fn single_node_at_first_level() -> TestNode {
+    let deadline = quorate::clock::now() + PATIENCE;
+    loop {
+        let dir = tempfile::tempdir().unwrap();
+        let (clients, peers) = (bind(), bind());
+        let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
+        let start = || {
+            let (clients, peers) = (clients.try_clone().unwrap(), peers.try_clone().unwrap());
+            run("n1", dir.path(), &first, Timers::default(), ApiConfig::default(), clients, peers)
+        };
+        ready(&mut start()).await;
+        let mut node = start();
+        ready(&mut node).await;
+        if node.node.levels().level == Level::FIRST {
+            node._dir = Some(dir);
+            return node;
+        }
+        assert!(quorate::clock::now() < deadline, "the level was always raised before the restart");
+    }
 }
 
 pub(crate) async fn cluster(nodes: usize) -> TestCluster {

@@ -19,8 +19,8 @@ pub use node::{NodeTls, TlsFiles};
 pub use stream::Stream;
 
 /// What to do where [`has_roots`] says no.
-pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// address can be trusted; install them (the package \
-     ca-certificates), or name a file of them in SSL_CERT_FILE";
+pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \
+                            ca-certificates), or set SSL_CERT_FILE to a CA bundle";
 
 /// Chooses ring for the whole process. Done again, it changes nothing.
 pub fn install() {

@@ -12,7 +12,7 @@ pub enum Fault {
     #[error("this record was changed")]
     Changed,
     /// Records are missing before it.
-    #[error("before this record {count} are missing: {first} to {last}")]
+    #[error("{count} records are missing before this one: {first} to {last}")]
     Missing {
         /// How many.
         count: u64,
@@ -22,7 +22,7 @@ pub enum Fault {
         last: u64,
     },
     /// It is in itself right, but does not belong there.
-    #[error("this record does not belong here, or the one before it was put in the place of another")]
+    #[error("this record does not belong here, or the previous record was replaced")]
     Foreign,
 }
 

@@ -71,7 +71,9 @@ pub(super) fn behind(folder: &Path, parts: &[Part], seq: u64) -> io::Result<Plac
 /// The next whole lines, about `bytes_max` of them if there are as many and no line is longer, and where they end; none at the end.
 pub(super) fn page(folder: &Path, parts: &[Part], from: Place, bytes_max: usize) -> io::Result<(Vec<u8>, Place)> {
     if parts.first().is_some_and(|oldest| oldest.first > from.first) {
-        return Err(io::Error::other("the oldest records were removed meanwhile; begin anew"));
+        return Err(io::Error::other(
+            "the oldest records were removed during the read; start again from the beginning",
+        ));
     }
     let rest = parts.iter().filter(|part| part.first >= from.first);
     let at = |part: &Part| if part.first == from.first { from.offset } else { 0 };

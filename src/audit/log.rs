@@ -368,7 +368,7 @@ impl Writer {
         while parts.len() > 1 && parts.iter().map(|part| part.bytes).sum::<u64>() > self.bytes_max {
             let oldest = parts.remove(0).path(&self.folder);
             if let Err(error) = fs::remove_file(&oldest) {
-                tracing::warn!(path = %oldest.display(), %error, "an old file of the audit log can't be removed");
+                tracing::warn!(path = %oldest.display(), %error, "can't remove an old audit log file");
             }
         }
         Ok(())

@@ -23,21 +23,23 @@ pub fn parse(text: &str) -> Result<Url, TargetError> {
         error => wrong(&error.to_string()),
     })?;
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
-        return Err(wrong("it holds credentials or options; these belong into the environment or the options"));
+        return Err(wrong(
+            "it contains credentials or options; set them in the environment or in the target's options",
+        ));
     }
     if url.fragment().is_some() {
-        return Err(wrong("a URL ends in front of a \"#\"; write %23 for one that belongs to the name"));
+        return Err(wrong("a \"#\" starts a URL fragment; write %23 if it is part of the name"));
     }
     let is_folder = match url.scheme() {
         "s3" | "az" | "gs" if url.host_str().is_some_and(|host| !host.is_empty()) => false,
         "s3" | "az" | "gs" => return Err(wrong("no bucket is named")),
         "file" if url.to_file_path().is_ok() => true,
         "file" => return Err(wrong("what follows file:// is a host; a folder has three slashes, file:///FOLDER")),
-        _ => return Err(wrong("this scheme is not known")),
+        _ => return Err(wrong("the URL scheme is not supported")),
     };
     let Ok(path) = percent_decode_str(url.path()).decode_utf8().map(|path| joined(&path)) else {
         // What a file system takes, stores need not.
-        return if is_folder { Ok(url) } else { Err(wrong("its path is no UTF-8")) };
+        return if is_folder { Ok(url) } else { Err(wrong("its path is not valid UTF-8")) };
     };
     if !is_folder {
         Path::parse(&path).map_err(|error| wrong(&error.to_string()))?;

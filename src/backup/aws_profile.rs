@@ -61,8 +61,9 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
             return Err(match is_there {
                 false => format!("AWS_PROFILE is {name}, and there is no such profile in {credentials} or {config}"),
                 true => format!(
-                    "AWS_PROFILE is {name}, and that profile has no key of its own in {credentials} or {config}; give one, or put \
-                     what `aws configure export-credentials --profile {name} --format env` prints into the environment"
+                    "AWS_PROFILE is {name}, and that profile has no access key in {credentials} or {config}; add \
+                     one, or put the output of `aws configure export-credentials --profile {name} --format env` into \
+                     the environment"
                 ),
             });
         }

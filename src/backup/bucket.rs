@@ -244,7 +244,7 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
     let text = written::read(path.as_ref(), KEY_FILE_BYTES_MAX);
     let text = text.map_err(|error| format!("can't read the key file {path}: {error}"))?;
     let key: serde_json::Value = serde_json::from_str(&text)
-        .map_err(|error| format!("{path} is no key file of Google, which is JSON: {error}"))?;
+        .map_err(|error| format!("{path} is not a Google service account key file (JSON): {error}"))?;
     // Other forms, such as what `gcloud auth` leaves for its user, stay with the client.
     if option == "google_service_account" || key["type"] == "service_account" {
         settings.remove(option);

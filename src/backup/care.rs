@@ -135,7 +135,7 @@ impl Caretaker {
                 && !error.is_early()
             {
                 let at = layout::cluster_name(self.cluster);
-                tracing::warn!(archive = at, url = self.repository.url(), %error, "an archive was not looked after");
+                tracing::warn!(archive = at, url = self.repository.url(), %error, "archive maintenance failed");
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -191,7 +191,7 @@ impl Caretaker {
             tracing::warn!(
                 url,
                 objects,
-                "what was stored before the archive began is left: see 'quorate backup verify'"
+                "objects stored before the archive began were kept: see 'quorate backup verify'"
             );
         }
         Ok(())
@@ -225,7 +225,7 @@ impl Caretaker {
             Err(error) if refused => {
                 known.trim_at = behind(now, TRIM_AGAIN);
                 if !std::mem::replace(&mut known.refused, true) {
-                    tracing::warn!(url = self.repository.url(), %error, "superseded manifests stay");
+                    tracing::warn!(url = self.repository.url(), %error, "can't remove superseded manifests");
                 }
                 Ok(())
             }
@@ -303,7 +303,7 @@ impl Caretaker {
             Some(file) if level >= Level::Content => {
                 // What never ends, like a pipe, would hold up all that is done for this place.
                 if tokio::fs::metadata(file).await.is_ok_and(|meta| !meta.is_file()) {
-                    let why = format!("{} is no regular file, as a node's identity_file must be", file.display());
+                    let why = format!("{} is not a regular file; a node's identity_file must be one", file.display());
                     return Err(std::io::Error::other(why).into());
                 }
                 Identities::from_file(file)?
@@ -320,7 +320,7 @@ impl Caretaker {
         if proof.passed {
             tracing::info!(url = self.repository.url(), level = proof.level, "an archive was verified");
         } else {
-            tracing::error!(url = self.repository.url(), findings = ?proof.findings, "an archive is damaged");
+            tracing::error!(url = self.repository.url(), findings = ?proof.findings, "an archive is corrupt");
         }
         Ok(())
     }

@@ -91,15 +91,18 @@ pub enum CatalogueError {
         seq: u64,
     },
     /// A manifest that lists all does not list what those before it amount to.
-    #[error("manifest {seq} does not list what the ones before it amount to: one of them was changed or replaced")]
+    #[error(
+        "manifest {seq} does not list the objects that the earlier manifests add up to: one of them was changed or \
+             replaced"
+    )]
     Unequal {
         /// Its number.
         seq: u64,
     },
     /// What belonged to the archive is not there any more, or other than it was.
     #[error(
-        "{name} is missing or another one: the archive was emptied or replaced while it was in use; what was archived \
-         before is not counted on any more"
+        "{name} is missing or has changed: the archive was emptied or replaced while it was in use; earlier data no \
+         longer counts as archived"
     )]
     Replaced {
         /// Which object, or what else.

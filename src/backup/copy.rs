@@ -200,7 +200,8 @@ impl Copier<'_> {
         }
         let minutes = TAKEN_OVER_MAX.as_secs() / 60;
         let why = format!(
-            "objects that were stored more than {minutes} minutes ago can't be named, and storing them takes longer"
+            "objects that were stored more than {minutes} minutes ago can't be added to a manifest, and the upload \
+             takes longer than that"
         );
         Err(CopyError::TargetStore(StoreError::Failed { why }))
     }
@@ -352,7 +353,7 @@ struct LocalFile(PathBuf);
 impl Drop for LocalFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::debug!(file = %self.0.display(), %error, "a file of a copy can't be removed");
+            tracing::debug!(file = %self.0.display(), %error, "can't remove a temporary file of an archive copy");
         }
     }
 }

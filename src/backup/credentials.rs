@@ -49,8 +49,8 @@ impl Credentials {
                 written::value(&given).map_err(|why| format!("the variable {variable} can't be read: {why}"))?;
             if value.is_empty() {
                 return Err(format!(
-                    "the environment of this node has no variable {variable}, or a blank one, where its option {option} is to be \
-                     found"
+                    "the environment variable {variable}, which supplies the option {option}, is unset or blank on \
+                     this node"
                 ));
             }
             options.insert(option.to_ascii_lowercase(), value.to_owned());
@@ -73,8 +73,8 @@ impl Credentials {
         let is_secret = SECRET_WORDS.iter().any(|word| variable.contains(word));
         if (bucket::is_option(&own) && !bucket::is_same_option(&option, &own)) || (is_secret && !signs) {
             return Err(format!(
-                "{variable} is by its name not what the option {option} is for, which could send a secret in clear; name a \
-                 variable that is for it"
+                "the name of {variable} does not match the option {option}, so a secret could be sent in plaintext; \
+                 use a variable meant for that option"
             ));
         }
         Ok(())
@@ -91,8 +91,7 @@ impl Credentials {
         }
         // Not quoted: the usual mistake is to give the secret itself.
         Err(format!(
-            "a value is not allowed as the name of a variable; a name must have capital letters, digits and _, and begin \
-             with {}",
+            "a value is not a valid variable name; a name must have capital letters, digits and _, and begin with {}",
             VARIABLE_PREFIXES.join(", ")
         ))
     }
@@ -111,7 +110,7 @@ pub fn read(path: &Path) -> Result<Options, String> {
     let text = text.map_err(|error| format!("can't read credentials_file {shown}: {error}"))?;
     if text.trim_start().starts_with('{') {
         return Err(format!(
-            "{shown} is JSON, and credentials_file has KEY=VALUE lines; the key of a Google service account is named by \
+            "{shown} is JSON, but credentials_file takes KEY=VALUE lines; for a Google service account key, set \
              GOOGLE_SERVICE_ACCOUNT={shown}, there or in the options"
         ));
     }
@@ -122,7 +121,7 @@ pub fn read(path: &Path) -> Result<Options, String> {
         if content.starts_with('[') {
             if is_in_section || !options.is_empty() {
                 return Err(format!(
-                    "{shown}:{line}: a second section begins here; leave one, with one set of credentials"
+                    "{shown}:{line}: a second section begins here; keep one section with one set of credentials"
                 ));
             }
             is_in_section = true;

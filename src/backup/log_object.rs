@@ -121,7 +121,7 @@ impl Sending {
         let packed = packing.await.map_err(io::Error::other).flatten();
         let packed = packed.and_then(|packed| match packed.0.last == of.last {
             true => Ok(packed),
-            false => Err(io::Error::other("the object ends with another entry than it was begun for")),
+            false => Err(io::Error::other("the log object does not end at the expected entry")),
         });
         match packed {
             Ok((end, sealed, times)) => {

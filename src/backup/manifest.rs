@@ -152,10 +152,10 @@ pub enum ManifestError {
     #[error("its format {0} is newer than the newest this program reads ({FORMAT_VERSION}); use a newer program")]
     Newer(u32),
     /// Not a manifest.
-    #[error("damaged: {0}")]
+    #[error("corrupt: {0}")]
     Damaged(String),
     /// It is not the one that was looked for.
-    #[error("it says that it is manifest {found_seq} of cluster {found}, not {seq} of {cluster}")]
+    #[error("it identifies itself as manifest {found_seq} of cluster {found}, not {seq} of {cluster}")]
     Misplaced {
         /// The number that was looked for.
         seq: u64,

@@ -52,8 +52,8 @@ pub enum MarkerError {
     },
     /// Something else is there.
     #[error(
-        "{url} is no repository of Quorate: it has no {REPOSITORY}, but {}; name the folder that holds it, or an empty one \
-         to begin a new repository",
+        "{url} is not a Quorate repository: it has no {REPOSITORY}, but contains {}; use the folder that holds the \
+         repository, or an empty folder to create a new repository",
         .found.join(", ")
     )]
     Foreign {
@@ -73,7 +73,7 @@ pub enum MarkerError {
         found: u32,
     },
     /// The marker can't be read.
-    #[error("{REPOSITORY} of {url} is damaged ({why}); the archive itself may be whole: put back {}", marker_text().trim_end())]
+    #[error("{REPOSITORY} of {url} is corrupt ({why}); the archive itself may be intact: restore the file with {}", marker_text().trim_end())]
     Damaged {
         /// Where.
         url: String,
@@ -171,7 +171,7 @@ pub(super) async fn missing(repository: &Repository, names: &[String]) -> Result
     }
     if !has_marker {
         match repository.create(REPOSITORY, content()).await {
-            Ok(()) => tracing::warn!(url = repository.url(), "{REPOSITORY} was gone, and is put back"),
+            Ok(()) => tracing::warn!(url = repository.url(), "{REPOSITORY} was missing and has been recreated"),
             // Another node was first.
             Err(StoreError::Exists { .. }) => {}
             Err(error) => return Err(error),
@@ -244,7 +244,7 @@ mod tests {
         repository.create("holiday.jpg", Bytes::new()).await.unwrap();
         for error in [check(&repository).await.unwrap_err(), ensure(&repository).await.unwrap_err()] {
             let text = error.to_string();
-            assert!(text.contains("holiday.jpg") && text.contains("no repository"), "{text}");
+            assert!(text.contains("holiday.jpg") && text.contains("not a Quorate repository"), "{text}");
         }
         assert_eq!(repository.top().await.unwrap(), (vec![], vec!["holiday.jpg".to_owned()]));
     }
@@ -290,7 +290,7 @@ mod tests {
     #[tokio::test]
     async fn a_newer_repository_and_a_damaged_marker_are_refused() {
         for (content, says) in
-            [(r#"{"format":9,"min_reader":2,"about":"","more":1}"#, "newer program"), ("{", "put back")]
+            [(r#"{"format":9,"min_reader":2,"about":"","more":1}"#, "newer program"), ("{", "restore the file with")]
         {
             let repository = repository();
             repository.create(REPOSITORY, Bytes::from_static(content.as_bytes())).await.unwrap();

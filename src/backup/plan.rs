@@ -104,10 +104,10 @@ pub enum PlanError {
     #[error("nothing of this cluster is archived here")]
     Nothing,
     /// There is no snapshot.
-    #[error("{0} pieces of the log are archived, but no snapshot to begin with; a full backup must run first")]
+    #[error("{0} log segments are archived, but no snapshot to start from; a full backup must run first")]
     NoFull(usize),
     /// Before or behind all that is archived.
-    #[error("{target} is outside of what can be restored: {}", list(.windows))]
+    #[error("{target} is outside the restorable range: {}", list(.windows))]
     Outside {
         /// What was wanted.
         target: Target,
@@ -116,8 +116,8 @@ pub enum PlanError {
     },
     /// A time behind all that is archived.
     #[error(
-        "the archive ends at {}: nothing in it tells whether more was written between then and {}; without a point, \
-         or with that time, the state at its end is restored", rfc3339(*.end), rfc3339(*.wanted)
+        "the archive ends at {}: it does not show whether more was written between then and {}; to restore its last \
+         state, omit the restore point or use the archive's end time", rfc3339(*.end), rfc3339(*.wanted)
     )]
     Beyond {
         /// What was wanted.
@@ -126,7 +126,7 @@ pub enum PlanError {
         end: WallTime,
     },
     /// Between two parts of the archive.
-    #[error("{target} lies in a gap of the archive: entries {after} to {before} are not in it; can be restored: {}", list(.windows))]
+    #[error("{target} lies in a gap of the archive: entries {after} to {before} are missing; restorable range: {}", list(.windows))]
     Gap {
         /// What was wanted.
         target: Target,

@@ -36,8 +36,8 @@ pub struct Probed {
 pub enum ProbeError {
     /// A right is missing.
     #[error(
-        "the credentials don't allow to {right} at {url} ({why}); archiving needs list, get and put below the prefix (S3: \
-         s3:ListBucket, s3:GetObject, s3:PutObject), pruning also delete"
+        "the credentials lack the {right} permission at {url} ({why}); archiving needs list, get and put below the \
+         prefix (S3: s3:ListBucket, s3:GetObject, s3:PutObject), pruning also delete"
     )]
     Right {
         /// What is not allowed: list, get or put.
@@ -49,8 +49,8 @@ pub enum ProbeError {
     },
     /// The store does not keep what it has.
     #[error(
-        "{url} replaces an object although it is asked to create it only: writers could destroy each other's archive there; \
-         use a store with conditional writes (for S3: If-None-Match on PutObject)"
+        "{url} overwrites an existing object on a create-only request: writers could destroy each other's archive \
+         there; use a store with conditional writes (for S3: If-None-Match on PutObject)"
     )]
     Replaces {
         /// Where.

@@ -81,8 +81,8 @@ pub struct Pruned {
 pub enum PruneError {
     /// Objects that are about to belong to the archive could be deleted.
     #[error(
-        "a grace of {} is too short: an object may be stored for {} before a manifest names it, and would be deleted \
-         meanwhile; it must be that long at least",
+        "a grace period of {} is too short: an object may be stored for {} before a manifest lists it, and would be \
+         deleted meanwhile; use at least that duration",
         humantime::format_duration(*.0), humantime::format_duration(NAME_WITHIN)
     )]
     Grace(Duration),
@@ -100,7 +100,8 @@ pub enum PruneError {
     Catalogue(#[from] CatalogueError),
     /// Something that would be kept is not there.
     #[error(
-        "nothing was removed: {name}, which would be kept, {why}; run `quorate backup verify`, and prune once that is settled"
+        "nothing was removed: {name}, which would be kept, {why}; run `quorate backup verify`, and prune once that \
+         is fixed"
     )]
     Incomplete {
         /// What.

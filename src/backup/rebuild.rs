@@ -101,9 +101,10 @@ pub enum RebuildError {
     },
     /// The state is not that of the cluster.
     #[error(
-        "behind entry {position} the state hash is {found:032x} at revision {found_revision}, but was {expected:032x} at \
-         revision {expected_revision} in the cluster: the archive does not give the state that it was made from; take an \
-         earlier or later point, or another copy, and keep this one to be looked into"
+        "after entry {position} the state hash is {found:032x} at revision {found_revision}, but was \
+         {expected:032x} at revision {expected_revision} in the cluster: the archive does not reproduce the \
+         cluster's state; restore an earlier or later point, or use another copy, and keep this archive for \
+         investigation"
     )]
     Mismatch {
         /// Where.
@@ -118,7 +119,7 @@ pub enum RebuildError {
         expected_revision: Revision,
     },
     /// The archive ends before the point.
-    #[error("{target} is not reached: what is archived without a gap ends at revision {revision}, index {index}")]
+    #[error("{target} is not reached: the contiguous part of the archive ends at revision {revision}, index {index}")]
     Short {
         /// What was wanted.
         target: Target,

@@ -92,31 +92,33 @@ pub enum StoreError {
         why: String,
     },
     /// There is no such bucket.
-    #[error("the bucket (or container) does not exist ({why}); make it first, or check the URL")]
+    #[error("the bucket (or container) does not exist ({why}); create it first, or check the URL")]
     NoBucket {
         /// What the store says.
         why: String,
     },
     /// The bucket lies in another region.
-    #[error("the bucket lies in another region ({why}); set the option aws_region, or AWS_REGION")]
+    #[error("the bucket is in another region ({why}); set the option aws_region, or AWS_REGION")]
     Region {
         /// What the store says.
         why: String,
     },
     /// The clocks of this machine and of the store differ by too much.
-    #[error("the clock of this machine differs too much from that of the store ({why}); set it, by NTP for instance")]
+    #[error(
+        "the clock of this machine differs too much from that of the store ({why}); synchronize it, for example with NTP"
+    )]
     Clock {
         /// What the store says.
         why: String,
     },
     /// There is no room left.
-    #[error("the store has no room left ({why}); make room there, or have less kept ([backup.keep])")]
+    #[error("the store is full ({why}); free up space, or shorten the retention ([backup.keep])")]
     NoRoom {
         /// What the store says.
         why: String,
     },
     /// An object is longer than what is read of its kind.
-    #[error("{name} has {bytes} bytes, more than the {bytes_max} that are read of its kind")]
+    #[error("{name} has {bytes} bytes, more than the limit of {bytes_max} for this kind of object")]
     TooLarge {
         /// Which.
         name: String,
@@ -159,7 +161,8 @@ impl StoreError {
             _ if is_conflict(&told) => Self::Failed { why },
             _ if says(&NO_LINKS) => Self::Failed {
                 why: format!(
-                    "the file system of the folder makes no hard links, as exFAT and FAT; use one that does ({why})"
+                    "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
+                     does ({why})"
                 ),
             },
             // Of a listing that is not allowed the client says only what the store did.
@@ -612,8 +615,8 @@ impl Drop for Upload {
 async fn take_back(mut upload: Box<dyn MultipartUpload>, object: String) {
     match answered(ANSWER_TIMEOUT, upload.abort()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(object, %error, "an upload that was given up can't be removed"),
-        Err(error) => tracing::debug!(object, %error, "an upload that was given up can't be removed"),
+        Ok(Err(error)) => tracing::debug!(object, %error, "can't remove an aborted upload"),
+        Err(error) => tracing::debug!(object, %error, "can't remove an aborted upload"),
     }
 }
 
@@ -649,10 +652,10 @@ mod tests {
         let full = std::io::Error::from_raw_os_error(28);
         let full = object_store::Error::Generic { store: "LocalFileSystem", source: full.into() };
         let full = StoreError::of("x", &full);
-        assert!(full.is_transient() && full.to_string().contains("make room"), "{full}");
+        assert!(full.is_transient() && full.to_string().contains("free up space"), "{full}");
         let exfat = std::io::Error::from_raw_os_error(1);
         let exfat = of(&format!("Unable to rename file: {exfat}"));
-        assert!(exfat.is_transient() && exfat.to_string().contains("no hard links"), "{exfat}");
+        assert!(exfat.is_transient() && exfat.to_string().contains("not support hard links"), "{exfat}");
         let away = of("503 Service Unavailable");
         assert!(matches!(&away, StoreError::Failed { .. }) && away.is_transient());
         let page =

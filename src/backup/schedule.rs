@@ -27,8 +27,8 @@ pub struct Schedule {
 pub enum InvalidSchedule {
     /// Not a pattern.
     #[error(
-        "'{text}' is no schedule ({why}); it must be five fields as cron has them, such as \"0 3 * * *\" for three \
-         o'clock each night, in UTC"
+        "'{text}' is not a valid schedule ({why}); use five cron fields, such as \"0 3 * * *\" for three o'clock \
+         each night, in UTC"
     )]
     Malformed {
         /// What was given.
@@ -37,7 +37,7 @@ pub enum InvalidSchedule {
         why: String,
     },
     /// No day is like that.
-    #[error("the schedule '{0}' never comes: no day is like that; it must be one such as \"0 3 * * *\"")]
+    #[error("the schedule '{0}' never runs: no date matches it; use a schedule such as \"0 3 * * *\"")]
     Never(String),
 }
 
@@ -126,7 +126,10 @@ mod tests {
         assert_eq!("0 3 30 2 *".parse::<Schedule>(), Err(InvalidSchedule::Never("0 3 30 2 *".into())));
         for bad in ["", "daily", "0 3 * *", "61 * * * *", "0 25 * * *", "0 0 3 * * *", "* * * * * *"] {
             let error = bad.parse::<Schedule>().unwrap_err();
-            assert!(error.to_string().contains("five fields") || error.to_string().contains("never"), "{bad}: {error}");
+            assert!(
+                error.to_string().contains("five cron fields") || error.to_string().contains("never"),
+                "{bad}: {error}"
+            );
         }
     }
 }

@@ -34,7 +34,9 @@ pub struct Identities(Vec<age::x25519::Identity>);
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not a public key.
-    #[error("\"{text}\" is no age public key ({why}); one begins with age1 and is printed by `age-keygen`")]
+    #[error(
+        "\"{text}\" is not an age public key ({why}); a public key begins with age1 and is printed by `age-keygen`"
+    )]
     Recipient {
         /// What was given.
         text: String,
@@ -55,7 +57,7 @@ pub enum KeyError {
         why: String,
     },
     /// A file for a new private key can't be made.
-    #[error("can't make the identity file {}: {why}", .path.display())]
+    #[error("can't create the identity file {}: {why}", .path.display())]
     New {
         /// The file.
         path: PathBuf,
@@ -63,7 +65,7 @@ pub enum KeyError {
         why: String,
     },
     /// A line of the file is no private key.
-    #[error("{}:{line}: no age identity ({why}); one begins with AGE-SECRET-KEY-1", .path.display())]
+    #[error("{}:{line}: not an age identity ({why}); an identity begins with AGE-SECRET-KEY-1", .path.display())]
     Identity {
         /// The file.
         path: PathBuf,
@@ -290,16 +292,16 @@ impl<W: Write> Write for SealWriter<W> {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// It is encrypted, and no private key was given.
-    #[error("it is encrypted, and no private key was given: name the file of one with --identity")]
+    #[error("it is encrypted, and no private key was given: pass its file with --identity")]
     NoIdentity,
     /// It is encrypted to other keys.
     #[error(
-        "none of the given private keys opens it: it was encrypted to other public keys, or, if the key is known to be right, its \
-         first bytes are damaged"
+        "none of the given private keys opens it: it was encrypted to other public keys, or, if the key is known to \
+         be right, its first bytes are corrupt"
     )]
     WrongIdentity,
     /// It is not what its name says, or damaged.
-    #[error("damaged: {0}")]
+    #[error("corrupt: {0}")]
     Damaged(String),
     /// It can't be read.
     #[error("{0}")]

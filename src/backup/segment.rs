@@ -63,7 +63,7 @@ pub struct SegmentEnd {
 #[derive(Debug, thiserror::Error)]
 pub enum SegmentError {
     /// Not a file of the archive.
-    #[error("this is no log segment of Quorate")]
+    #[error("this is not a Quorate log segment")]
     Foreign,
     /// Header or end are damaged or newer.
     #[error("its {part}: {source}")]
@@ -75,7 +75,7 @@ pub enum SegmentError {
         source: FrameError,
     },
     /// An entry is damaged, or does not follow the one before it.
-    #[error("damaged behind entry {after}: {why}")]
+    #[error("corrupt after entry {after}: {why}")]
     Damaged {
         /// The index of the last entry that was whole.
         after: u64,
@@ -227,10 +227,10 @@ impl<R: Read> SegmentReader<R> {
     fn finish(&mut self) -> Result<(), SegmentError> {
         let end: SegmentEnd = read_frame(&mut self.input, END_MAGIC, "end")?;
         if (end.entries, Some(end.last)) != (self.entries, self.last) || self.entries == 0 {
-            return Err(self.damaged("the end tells of other entries than there are".into()));
+            return Err(self.damaged("the end frame does not match the entries".into()));
         }
         if self.input.read(&mut [0])? != 0 {
-            return Err(self.damaged("there is more behind the end".into()));
+            return Err(self.damaged("there is data after the end frame".into()));
         }
         self.end = Some(end);
         Ok(())
@@ -350,7 +350,7 @@ mod tests {
             assert!(read(&bad).is_err(), "bit {bit}");
         }
         let longer = [bytes.as_slice(), b"x"].concat();
-        assert!(read(&longer).unwrap_err().to_string().contains("more behind"));
+        assert!(read(&longer).unwrap_err().to_string().contains("data after the end frame"));
     }
 
     #[test]

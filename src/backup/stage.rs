@@ -63,8 +63,8 @@ pub enum StageError {
     },
     /// There is not enough room.
     #[error(
-        "{} has room for {}, but about {} are needed: what is read takes {} unpacked, and the state is built beside it; \
-         make room, or name a directory elsewhere", .path.display(), size(*.free), size(*.needed), size(*.plain)
+        "{} has {} free, but about {} are needed: the downloaded data takes {} unpacked, and the state is built \
+         next to it; free up disk space, or use a directory on another disk", .path.display(), size(*.free), size(*.needed), size(*.plain)
     )]
     NoRoom {
         /// Where.
@@ -77,7 +77,7 @@ pub enum StageError {
         plain: u64,
     },
     /// An object of the archive was written by a newer program.
-    #[error("{name}: {why}; it needs the program that archived, or a newer one")]
+    #[error("{name}: {why}; use the version of Quorate that wrote the archive, or a newer one")]
     Newer {
         /// Which.
         name: String,
@@ -246,7 +246,7 @@ async fn kept(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, 
     });
     let is_sound = look.await.map_err(|panic| failed("read", path)(panic.into()))?;
     if !is_sound {
-        tracing::warn!(file = %path.display(), "a file of an earlier attempt is not whole; fetching it again");
+        tracing::warn!(file = %path.display(), "a file from an earlier attempt is incomplete or corrupt; fetching it again");
         fs::remove_file(path).map_err(failed("remove", path))?;
     }
     Ok(is_sound)

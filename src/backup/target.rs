@@ -63,7 +63,8 @@ pub type Options = BTreeMap<String, String>;
 pub enum TargetError {
     /// Not a URL of a store.
     #[error(
-        "\"{url}\" is no place for backups ({why}); allowed are s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX, file:///FOLDER and /FOLDER"
+        "\"{url}\" is not a valid backup target ({why}); use one of s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, \
+         gs://BUCKET/PREFIX, file:///FOLDER and /FOLDER"
     )]
     Url {
         /// What was given; without secrets.
@@ -145,7 +146,7 @@ fn open_or_make(url: &str, options: &Options, make: bool) -> Result<Repository, 
             (cloud.open(host()?, options).map_err(setup)?, below(parsed.path())?)
         }
         ("file", None) => (Arc::new(folder(&parsed, &shown, make)?), Path::default()),
-        _ => return Err(wrong("this scheme is not known")),
+        _ => return Err(wrong("the URL scheme is not supported")),
     };
     Ok(Repository::new(store, prefix, &shown))
 }

@@ -57,7 +57,7 @@ pub enum FetchError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// It is not what the manifest says.
-    #[error("{name}: damaged: {why}")]
+    #[error("{name}: corrupt: {why}")]
     Damaged {
         /// Which.
         name: String,
@@ -249,7 +249,7 @@ impl Parts {
             return Ok(());
         }
         let part = self.filled.split().freeze();
-        let given_up = || io::Error::other("the upload was given up");
+        let given_up = || io::Error::other("the upload was aborted");
         // Without waiting where there is room, and so also where this is a task and no thread (`host`).
         match self.parts.try_send(part) {
             Ok(()) => Ok(()),

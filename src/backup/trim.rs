@@ -38,7 +38,7 @@ pub struct Trimmed {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TrimError {
     /// The chain can't be read, or is not whole.
-    #[error("superseded manifests stay: {0}")]
+    #[error("superseded manifests were not removed: {0}")]
     Chain(#[source] CatalogueError),
     /// The store refused to remove them.
     #[error("{left} manifests are in the chain, of which {superseded} are superseded and can't be removed: {source}")]

@@ -21,7 +21,7 @@ pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
-        return Err(io::Error::other(format!("it has more than {bytes_max} bytes, so it is another file")));
+        return Err(io::Error::other(format!("it has more than {bytes_max} bytes, so it is probably the wrong file")));
     }
     // What is no text is refused by [`value`]: comments may be in whatever encoding they like.
     Ok(text::read_in_part(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
@@ -40,11 +40,13 @@ pub(super) fn is_comment(line: &str) -> bool {
 pub(super) fn value(text: &str) -> Result<&str, &'static str> {
     let text = text.trim_matches(is_blank);
     let value = match [&DOUBLE_QUOTES[..], &SINGLE_QUOTES[..]].into_iter().find(|quotes| text.starts_with(*quotes)) {
-        Some(quotes) => quoted(text, quotes).ok_or("its quotation mark is not closed, or more follows behind it")?,
+        Some(quotes) => {
+            quoted(text, quotes).ok_or("its quotation mark is not closed, or text follows the closing one")?
+        }
         None => unquoted(text),
     };
     if value.contains('\u{FFFD}') {
-        return Err("it is not UTF-8; save the file as that");
+        return Err("it is not UTF-8; save the file as UTF-8");
     }
     Ok(value)
 }

@@ -335,7 +335,7 @@ mod tests {
         }
         for url in ["https://me:hunter2@host", "https://host/?sig=hunter2"] {
             let error = with("endpoint", url).unwrap_err();
-            assert!(error.contains("holds credentials") && !error.contains("hunter2"), "{error}");
+            assert!(error.contains("contains credentials") && !error.contains("hunter2"), "{error}");
         }
         let in_url = declared(r#"{"name": "main", "url": "s3://me:hunter2@bucket/x"}"#).unwrap_err();
         assert!(!in_url.contains("hunter2"), "{in_url}");
@@ -349,7 +349,7 @@ mod tests {
             (r#"{"name": "a b", "url": "s3://b/x"}"#, "characters"),
             (r#"{"name": "main", "url": "s3://b/x", "colour": "red"}"#, "colour"),
             (r#"{"name": "main", "url": "ftp://b/x"}"#, "s3://BUCKET"),
-            (r#"{"name": "main", "url": "s3://b/x", "full": "daily"}"#, "five fields"),
+            (r#"{"name": "main", "url": "s3://b/x", "full": "daily"}"#, "five cron fields"),
             (r#"{"name": "main", "url": "s3://b/x", "credentials_env": {"token": "HOME"}}"#, "QUORATE_BACKUP_"),
         ] {
             let error = declared(json).unwrap_err();

@@ -335,14 +335,14 @@ fn nodes_drill_what_they_can_read_unless_they_shall_not() {
     assert!(refused.contains("private key") && refused.contains("quorate backup drill"), "{refused}");
     assert!(backup_refusal("drill = 'weekly'").contains("or \"never\""), "it tells what is allowed");
     let missing = backup_refusal("credentials_env = { token = 'QUORATE_BACKUP_NO_SUCH' }");
-    assert!(missing.contains("no variable QUORATE_BACKUP_NO_SUCH"), "{missing}");
+    assert!(missing.contains("environment variable QUORATE_BACKUP_NO_SUCH, which"), "{missing}");
 }
 
 #[test]
 fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
     let cases = [
-        ("full = 'daily'", "full: 'daily' is no schedule"),
-        ("full = '0 3 30 2 *'", "never comes"),
+        ("full = 'daily'", "full: 'daily' is not a valid schedule"),
+        ("full = '0 3 30 2 *'", "never runs"),
         ("flush_interval = '10ms'", "flush_interval is 10ms; it must be 100ms to 1h"),
         ("flush_interval = '2h'", "it must be 100ms to 1h"),
         ("flush_bytes = 1000", "it must be 64KiB to 64MiB"),
@@ -352,10 +352,10 @@ fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
         ("data = ['log', 'state']", "unknown variant"),
         ("direction = 'in'", "unknown variant"),
         ("recipients = ['AGE-SECRET-KEY-1ABC']", "servers need no private key"),
-        ("recipients = ['somebody']", "no age public key"),
+        ("recipients = ['somebody']", "not an age public key"),
         ("credentials_file = '/does/not/exist'", "can't read credentials_file /does/not/exist"),
         ("passphrase = 'x'", "unknown field `passphrase`"),
-        ("verify = 'often'", "verify: 'often' is no schedule"),
+        ("verify = 'often'", "verify: 'often' is not a valid schedule"),
         ("verify_level = 5", "verify_level is 5; it must be 1"),
         ("prune = '0 4 * * *'", "there is no retention policy"),
         ("[backup.keep]\nyearly = 3", "unknown field `yearly`"),
@@ -379,7 +379,7 @@ fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
         "s3://b/x#1",
     ] {
         let refused = refusal(&format!("[[backup]]\nname = 'main'\nurl = '{url}'"));
-        assert!(refused.contains("is no place for backups") && !refused.contains("secret"), "{url}: {refused}");
+        assert!(refused.contains("is not a valid backup target") && !refused.contains("secret"), "{url}: {refused}");
     }
     let copies = refusal("offsite_min_copies = 2\n[[backup]]\nname = 'main'\nurl = 's3://bucket/prefix'");
     assert!(copies.contains("offsite_min_copies is 2, but 1 [[backup]] blocks count"), "{copies}");

@@ -22,7 +22,7 @@ pub(super) const MESSAGE_OVERHEAD_BYTES: usize = SALT_BYTES + ring::aead::MAX_TA
 
 /// Bytes that were changed, belong elsewhere, or were never encrypted with these keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not what was encrypted there")]
+#[error("decryption failed: the data is corrupt or was encrypted for another location")]
 pub struct NotAuthentic;
 
 impl From<NotAuthentic> for std::io::Error {

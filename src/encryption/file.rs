@@ -177,7 +177,7 @@ impl FileExt for DataFile {
         };
         let mut stored = blocks.stored.lock();
         if offset > plain_bytes(*stored) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write behind the end of an encrypted file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write past the end of an encrypted file"));
         }
         let (block, begin) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
         let taken = bytes.len().min(BLOCK_BYTES as usize - begin);

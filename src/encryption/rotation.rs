@@ -41,7 +41,7 @@ impl Rotation {
 
     /// Makes its figure known.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Whether the master key that is in force could be read when that was tried last";
+        let help = "Whether the last attempt to read the active master key succeeded";
         registry.register("encryption_key_available", help, self.available.clone());
     }
 
@@ -60,13 +60,14 @@ impl Rotation {
             match &looked {
                 Ok(true) => {
                     self.available.clear();
-                    tracing::info!(fingerprint, "a new encryption key is in force; earlier ones may be removed");
+                    tracing::info!(fingerprint, "encryption key rotated; earlier keys may be removed");
                 }
                 Err(error) if told.as_ref() != Some(error) => {
                     tracing::warn!(
                         error,
                         fingerprint,
-                        "the encryption key stays in force, and the next start needs it"
+                        "can't reload the encryption key; the current key remains active and is required at the \
+                         next start"
                     );
                 }
                 Ok(false) | Err(_) => {}

@@ -63,7 +63,7 @@ impl KeySource {
     /// [`KeyError`], with the line.
     pub fn read(&self) -> Result<MasterKeys, KeyError> {
         let is_key = |name: &str| MasterKeys::parse(name.as_bytes()).is_ok();
-        let in_place = || KeyError("that is a key itself; it must be FILE, env:NAME or command:LINE".into());
+        let in_place = || KeyError("the value is a key, not a key source; use FILE, env:NAME or command:LINE".into());
         let (what, read) = match self {
             Self::File(path) if !path.exists() && is_key(&path.to_string_lossy()) => return Err(in_place()),
             Self::Variable(name) if is_key(name) && variable(name).is_err() => return Err(in_place()),
@@ -84,7 +84,7 @@ impl KeySource {
             && let (Ok(file), Ok(dir)) = (path.canonicalize(), dir.canonicalize())
             && file.starts_with(dir)
         {
-            return Err(KeyError(format!("{} lies in the data directory; keep it on another disk", path.display())));
+            return Err(KeyError(format!("{} is inside the data directory; keep it on another disk", path.display())));
         }
         self.read()
     }
@@ -102,7 +102,7 @@ impl MasterKeys {
         for (at, line) in text.split(['\n', '\r']).enumerate() {
             let words = line.split('#').next().unwrap_or_default().split(is_between);
             for word in words.filter(|word| !word.is_empty()) {
-                keys.push(key(word).ok_or_else(|| format!("line {} is no key; {WHAT_A_KEY_IS}", at + 1))?);
+                keys.push(key(word).ok_or_else(|| format!("line {} is not a valid key; {WHAT_A_KEY_IS}", at + 1))?);
             }
         }
         if keys.is_empty() {
@@ -145,7 +145,7 @@ fn variable(name: &str) -> io::Result<Vec<u8>> {
 fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > TEXT_BYTES_MAX {
-        return Err(io::Error::other(format!("it gives more than {TEXT_BYTES_MAX} bytes; {WHAT_A_KEY_IS}")));
+        return Err(io::Error::other(format!("it returned more than {TEXT_BYTES_MAX} bytes; {WHAT_A_KEY_IS}")));
     }
     Ok(bytes)
 }
@@ -161,10 +161,10 @@ pub(super) fn output(line: &str, timeout: Duration) -> io::Result<Vec<u8>> {
     let Ok((printed, status)) = told.recv_timeout(timeout) else {
         // Fails only where it has ended by now.
         let _ = kill_process_group(group, Signal::KILL);
-        return Err(io::Error::other(format!("it has not ended within {timeout:?}")));
+        return Err(io::Error::other(format!("it did not exit within {timeout:?}")));
     };
     match (printed?, status?) {
         (printed, status) if status.success() => Ok(printed),
-        (_, status) => Err(io::Error::other(format!("it has ended with {status}; run it by hand to see why"))),
+        (_, status) => Err(io::Error::other(format!("it failed with {status}; run it by hand to see why"))),
     }
 }

@@ -103,19 +103,19 @@ fn a_key_is_the_same_however_it_was_saved_and_no_error_shows_one() {
         assert_eq!(MasterKeys::parse(&bytes).unwrap().first().bytes, [0xfb; 32]);
     }
     for (source, expected) in [
-        (KeySource::Command(format!("echo; echo {}", &hex[1..])), "the command: line 2 is no key"),
-        (KeySource::Command(format!("echo {hex}; exit 3")), "the command: it has ended with exit status: 3"),
+        (KeySource::Command(format!("echo; echo {}", &hex[1..])), "the command: line 2 is not a valid key"),
+        (KeySource::Command(format!("echo {hex}; exit 3")), "the command: it failed with exit status: 3"),
         (KeySource::Command("yes".into()), "more than 65536 bytes"),
         (KeySource::File("/dev/null".into()), "/dev/null: there is no key"),
-        (KeySource::File(hex.clone().into()), "that is a key itself"),
-        (KeySource::Variable(hex), "that is a key itself"),
+        (KeySource::File(hex.clone().into()), "is a key, not a key source"),
+        (KeySource::Variable(hex), "is a key, not a key source"),
         (KeySource::Variable("NO_SUCH_KEY".into()), "the variable NO_SUCH_KEY: it is not set"),
     ] {
         let error = source.read().unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("fbfb"), "{error}");
     }
     let endless = source::output("sleep 600", Duration::from_millis(10)).unwrap_err();
-    assert_eq!(endless.to_string(), "it has not ended within 10ms");
+    assert_eq!(endless.to_string(), "it did not exit within 10ms");
 }
 
 #[test]

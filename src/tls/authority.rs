@@ -37,7 +37,7 @@ pub struct Issued {
 }
 
 fn failed(error: rcgen::Error) -> InvalidValue {
-    InvalidValue::new(format!("no certificate can be made: {error}"))
+    InvalidValue::new(format!("can't create the certificate: {error}"))
 }
 
 /// What all certificates have: from yesterday on, since clocks differ, for so many days.
@@ -81,7 +81,7 @@ impl Authority {
         let wrong = |path: &Path, why: &str| InvalidValue::new(format!("{}: {why}", path.display()));
         let cluster = names::cluster(&pem::certificates(certificate)?[0]);
         let cluster = cluster.ok_or_else(|| {
-            wrong(certificate, "the authority was not made by 'quorate tls init'; have its owner sign the certificates")
+            wrong(certificate, "the CA was not created by 'quorate tls init'; ask its owner to sign the certificates")
         })?;
         let pair = KeyPair::try_from(&pem::key(key)?).map_err(failed)?;
         let text = std::fs::read_to_string(certificate).map_err(|error| wrong(certificate, &error.to_string()))?;
@@ -111,7 +111,7 @@ impl Authority {
             let name = match host.parse::<IpAddr>() {
                 Ok(address) => SanType::IpAddress(address),
                 Err(_) => {
-                    let no_host = |_| InvalidValue::new(format!("'{host}' is no name of a host and no address"));
+                    let no_host = |_| InvalidValue::new(format!("'{host}' is not a valid host name or IP address"));
                     DnsName::try_from(host).map_err(no_host)?;
                     SanType::DnsName(host.try_into().map_err(failed)?)
                 }

@@ -22,12 +22,12 @@ pub fn what_to_do(error: &(dyn std::error::Error + 'static)) -> Option<&'static 
     let error = inner.and_then(|inner| inner.downcast_ref()).or_else(|| error.downcast_ref::<Error>())?;
     Some(match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "nobody who is trusted has signed it: name the certificate of its authority (--cacert)"
+            "its certificate is not signed by a trusted CA: pass the CA certificate (--cacert)"
         }
         Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "the node asks for a certificate of the client (--cert and --cert-key)"
+            "the node requires a client certificate (--cert and --cert-key)"
         }
-        Error::InvalidMessage(_) => "it does not speak TLS: ask http:// instead of https://",
+        Error::InvalidMessage(_) => "it does not speak TLS: use http:// instead of https://",
         _ => return None,
     })
 }

@@ -39,7 +39,7 @@ pub(super) fn cluster_uri(cluster: &Name) -> String {
 fn names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, InvalidValue> {
     let certificate = webpki::EndEntityCert::try_from(certificate);
     let certificate =
-        certificate.map_err(|error| InvalidValue::new(format!("is no certificate of X.509 ({error})")))?;
+        certificate.map_err(|error| InvalidValue::new(format!("is not a valid X.509 certificate ({error})")))?;
     Ok(certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(SCHEME)).collect())
 }
 
@@ -57,8 +57,8 @@ pub(super) fn member(certificate: &CertificateDer<'_>) -> Result<MemberName, Inv
     };
     parsed.ok_or_else(|| {
         InvalidValue::new(
-            "names no member: it must have one URI like quorate://CLUSTER/NODE among its alternative names, as \
-             'quorate tls init' makes it",
+            "names no member: it must have one URI like quorate://CLUSTER/NODE among its subject alternative names; \
+             'quorate tls init' creates such certificates",
         )
     })
 }

@@ -191,18 +191,18 @@ impl NodeTls {
             match read {
                 Ok(true) => {
                     told.clear();
-                    tracing::info!(certificate = %self.0.files.certificate.display(), "new certificates are in force");
+                    tracing::info!(certificate = %self.0.files.certificate.display(), "certificates reloaded");
                 }
                 Ok(false) => told.clear(),
                 Err(error) if is_requested => {
-                    tracing::warn!(%error, "the certificates can't be reloaded; the previous ones stay in force");
+                    tracing::warn!(%error, "the certificates can't be reloaded; the previous ones remain in use");
                 }
                 // As they are changed one after the other, they may not fit together for a moment.
                 Err(error) if error.to_string() != told => (told, failed) = (error.to_string(), 0),
                 Err(_) if !failed.is_multiple_of(TELL_EVERY_LOOKS) => failed += 1,
                 Err(error) => {
                     failed += 1;
-                    tracing::warn!(%error, "the files of certificates have changed and can't be used; those before stay in force");
+                    tracing::warn!(%error, "the changed certificate files are invalid; the previous certificates remain in use");
                 }
             }
         }
@@ -263,7 +263,7 @@ impl Loaded {
         if name.node.as_str() != node {
             return Err(wrong(
                 &files.certificate,
-                format!("the certificate is that of {name}, and this node is called {node}"),
+                format!("the certificate was issued to {name}, but this node is named {node}"),
             ));
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -336,10 +336,10 @@ fn check(
                 "is not valid yet, by the clock of this machine".to_owned()
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!("is not signed by an authority in {}", files.authority.display())
+                format!("is not signed by a CA in {}", files.authority.display())
             }
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                "is not for servers and clients both, which a member's must be".to_owned()
+                "does not allow both server and client authentication, which a member certificate requires".to_owned()
             }
             error => format!("can't be used ({error})"),
         };

@@ -144,7 +144,8 @@ async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing(
     cluster.nodes.iter_mut().for_each(|node| encrypt(node, file.to_str().unwrap()));
     cluster.start_all().await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
-    for (keys, told) in [(key(2), "the next start needs it"), (format!("{}\n{}", key(2), key(1)), "new encryption key")]
+    for (keys, told) in
+        [(key(2), "is required at the next start"), (format!("{}\n{}", key(2), key(1)), "encryption key rotated")]
     {
         fs::write(&file, keys).unwrap();
         for node in &cluster.nodes {
@@ -164,7 +165,7 @@ async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing(
     for (has_keyring, flags, expected) in [
         (true, &[][..], "is encrypted; give its key"),
         (true, &[FLAG, &source(1)], "needs the key with the fingerprint 75877bb41d393b5f"),
-        (true, &[FLAG, keyring.to_str().unwrap()], "lies in the data directory"),
+        (true, &[FLAG, keyring.to_str().unwrap()], "is inside the data directory"),
         (false, &[], "is encrypted; give its key"),
         (false, &[FLAG, &source(2)], "holds data and no keyring"),
     ] {

@@ -124,7 +124,7 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     node.ready().await;
     issue(200);
     node.signal("HUP");
-    says(node, "new certificates are in force").await;
+    says(node, "certificates reloaded").await;
     says(node, "alarm cleared").await;
 
     let metrics = node.http().get(node.url("/metrics")).send().await.unwrap().text().await.unwrap();

@@ -233,7 +233,7 @@ async fn any_point_can_be_restored_and_what_lies_behind_it_is_not_there() {
     let node = left.first("never");
     for flags in [["--to-index", "0"], ["--to-time", "2020-01-01T00:00:00Z"], ["--to-revision", "99999999"]] {
         let (code, refused) = left.restore(&node, &flags).unwrap_err();
-        assert!(code == Some(2) && refused.contains("is outside of what can be restored: 20"), "{refused}");
+        assert!(code == Some(2) && refused.contains("is outside the restorable range: 20"), "{refused}");
         assert!(!node.dir.exists());
     }
 }
@@ -408,7 +408,7 @@ async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
     let node = left.first("damaged");
     let (code, refused) = left.restore(&node, &[]).unwrap_err();
     let name = object.file_name().into_string().unwrap();
-    assert!(code == Some(4) && refused.contains(&name) && refused.contains("damaged"), "{refused}");
+    assert!(code == Some(4) && refused.contains(&name) && refused.contains("corrupt"), "{refused}");
     // The copy still has it; what was fetched stays, and what was not is fetched from there.
     let copy = Left { url: copy, key: other, ..left };
     assert!(copy.restore(&node, &[]).is_ok());

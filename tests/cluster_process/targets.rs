@@ -215,13 +215,13 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
         (with("main", &url(&store), none()), 409, "configuration of a node"),
         (with("other", &url(&configured), none()), 409, "same store"),
         (with("other", &url(&cluster.dir.path().join("nowhere")), none()), 409, "there is no such folder"),
-        (with("other", &url(&full), none()), 409, "no repository"),
+        (with("other", &url(&full), none()), 409, "not a Quorate repository"),
         (
             with("other", "s3://bucket/x", json!({"options": {"aws_secret_access_key": "hunter2"}})),
             400,
             "credentials_env",
         ),
-        (with("other", &url(&store), json!({"full": "daily"})), 400, "five fields"),
+        (with("other", &url(&store), json!({"full": "daily"})), 400, "five cron fields"),
         (with("other", &url(&store), json!({"colour": "red"})), 400, "colour"),
         (with("other", &url(&store), json!({"credentials_file": "/no/such/file"})), 409, "/no/such/file"),
         (with("other", &url(&store), json!({"credentials_file": "/etc/hostname"})), 400, "backup_declare_allow"),
@@ -234,7 +234,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
         (
             with("other", &url(&store), json!({"credentials_env": {"token": "QUORATE_BACKUP_NONE"}})),
             409,
-            "no variable QUORATE_BACKUP_NONE",
+            "environment variable QUORATE_BACKUP_NONE, which",
         ),
     ] {
         let text = refused(node, "POST", "/v1/backups", &block, status).await;

@@ -65,7 +65,7 @@ pub enum ArchiveError {
     #[error(transparent)]
     Data(#[from] StoreDataError),
     /// An object was stored so long ago that it may have been deleted as one that belongs to nothing.
-    #[error("{name} was stored {} ago and is not named yet; what is in it is sent again", humantime::format_duration(*.ago))]
+    #[error("{name} was stored {} ago and is not in a manifest yet; its content will be uploaded again", humantime::format_duration(*.ago))]
     Late {
         /// Which.
         name: String,
@@ -73,7 +73,7 @@ pub enum ArchiveError {
         ago: Duration,
     },
     /// The node can't give what is to be archived.
-    #[error("this node can't give what is to be archived: {0}")]
+    #[error("this node can't read the data to archive: {0}")]
     Source(#[from] SourceError),
 }
 
@@ -140,7 +140,7 @@ impl<S: LogSource> Archiver<S> {
             *at_work = true;
             chain.refresh(&self.work.repository).await?;
             let absent = self.compare(&chain).await?;
-            tracing::info!(backup = self.work.settings.name, "this node archives");
+            tracing::info!(backup = self.work.settings.name, "this node is now the archiver");
             tokio::select! {
                 biased;
                 stopped = Worker::new(Arc::clone(&self.work), &self.desk, chain, absent).run() => {
@@ -149,7 +149,7 @@ impl<S: LogSource> Archiver<S> {
                 }
                 other = async { active.wait_for(|active| !*active).await.is_ok() } => if !other { return Ok(()) },
             }
-            tracing::info!(backup = self.work.settings.name, "another node archives");
+            tracing::info!(backup = self.work.settings.name, "another node is now the archiver");
             self.desk.tell(|status| status.full_under_way = false);
         }
     }
@@ -179,10 +179,14 @@ impl<S: LogSource> Archiver<S> {
         let probed = probe::probe(&self.work.repository).await?;
         let backup = &self.work.settings.name;
         if let Some(skew_ms) = probed.skew_millis.filter(|skew| skew.unsigned_abs() > SKEW_MILLIS_MAX) {
-            tracing::warn!(backup, skew_ms, "the clock of this machine differs from that of the store; set it");
+            tracing::warn!(
+                backup,
+                skew_ms,
+                "clock skew between this machine and the object store; synchronize the clock"
+            );
         }
         if probed.made {
-            tracing::info!(backup, url = self.work.repository.url(), "a new repository for backups is begun");
+            tracing::info!(backup, url = self.work.repository.url(), "created a new backup repository");
         }
         Ok(())
     }
@@ -222,7 +226,7 @@ impl<S: LogSource> Archiver<S> {
             let since = status.failing.take().map_or_else(clock::wall, |failing| failing.since);
             status.failing = Some(Failing { since, error: error.clone() });
         });
-        tracing::warn!(backup, error, "archiving failed; it will be tried again");
+        tracing::warn!(backup, error, "archiving failed; retrying");
     }
 }
 

@@ -128,7 +128,7 @@ impl<S: LogSource> Worker<'_, S> {
                     backup,
                     after = after.get(),
                     begins,
-                    "the log was removed before it was archived; a full snapshot is sent"
+                    "the log was removed before it was archived; uploading a full snapshot"
                 );
                 self.bridging = true;
             }
@@ -148,7 +148,7 @@ impl<S: LogSource> Worker<'_, S> {
         self.desk.full_done();
         if !is_named {
             let (backup, position) = (&self.work.settings.name, object.last.index);
-            tracing::info!(backup, position, "a full snapshot is left out: another node has archived a newer one");
+            tracing::info!(backup, position, "full snapshot skipped: another node has archived a newer one");
             self.desk.tell(|status| status.full_under_way = false);
             self.all_is_well();
             return Ok(());
@@ -160,7 +160,7 @@ impl<S: LogSource> Worker<'_, S> {
         let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
         self.full_at = self.work.settings.full.next_after(made_at);
         let (backup, position) = (&self.work.settings.name, object.last.index);
-        tracing::info!(backup, position, bytes = object.bytes, "a full snapshot is archived");
+        tracing::info!(backup, position, bytes = object.bytes, "full snapshot archived");
         self.shipped = self.shipped.or(Some(object.last.into()));
         self.archived = self.archived.max(newest.map_or(Revision::ZERO, |full| full.revision));
         self.desk.tell(|status| {

@@ -33,7 +33,7 @@ pub struct SourceSnapshot {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// These entries are not in its log any more.
-    #[error("the log of this node begins behind entry {purged}")]
+    #[error("the log of this node begins after entry {purged}")]
     Gone {
         /// The last entry that is gone.
         purged: LogPosition,

@@ -131,7 +131,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
     fn tell_of_loss(&self) {
         let Some(absent) = &self.absent else { return };
         let what = ArchiveError::from(CatalogueError::Replaced { name: absent.name.clone() }).to_string();
-        tracing::warn!(backup = self.work.settings.name, what, "a full snapshot is sent in place of what is gone");
+        tracing::warn!(backup = self.work.settings.name, what, "uploading a full snapshot to replace missing objects");
         self.desk.tell(|status| {
             if status.lost.as_ref().is_none_or(|lost| lost.what != what) {
                 status.lost = Some(Lost { since: clock::wall(), what, upto: None });
@@ -309,7 +309,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
         let well = |status: &Status| status.healthy && status.failing.is_none();
         if !well(&self.desk.status().borrow()) {
             self.desk.tell(|status| (status.healthy, status.failing) = (true, None));
-            tracing::info!(backup = self.work.settings.name, "the archive goes on");
+            tracing::info!(backup = self.work.settings.name, "archiving resumed");
         }
     }
 }

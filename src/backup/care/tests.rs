@@ -63,7 +63,7 @@ async fn a_file_of_private_keys_that_never_ends_does_not_hold_up_the_place() {
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
     caretaker.care.identity_file = Some(pipe);
     let error = caretaker.verify(Level::Content).await.unwrap_err();
-    assert!(error.to_string().contains("key.txt is no regular file"), "{error}");
+    assert!(error.to_string().contains("key.txt is not a regular file"), "{error}");
 }
 
 #[tokio::test]
@@ -224,7 +224,7 @@ async fn of_a_chain_that_is_not_whole_nothing_is_removed_and_that_is_kept_as_pro
         caretaker.look(&active.subscribe(), &mut known, in_minutes(hours * 61)).await.unwrap_err();
         let health = caretaker.health.borrow().clone().unwrap();
         assert!(health.failed.unwrap().1.contains("manifest 100 does not continue"));
-        assert!(health.unpruned.unwrap().1.contains("manifests stay"));
+        assert!(health.unpruned.unwrap().1.contains("manifests were not removed"));
     }
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 2);
     let told = proof::list(&archive.repository, CLUSTER).await.unwrap();

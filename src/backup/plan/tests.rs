@@ -128,7 +128,7 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
                 1970-01-01T01:30:00.000Z (revision 900, index 90) to 1970-01-01T01:39:00.000Z (index 99)";
     for (target, name) in [(to_index(9), "index 9"), (to_revision(99), "revision 99"), (to_index(100), "index 100")] {
         let error = plan(&catalogue, target).unwrap_err();
-        assert_eq!(error.to_string(), format!("{name} is outside of what can be restored: {told}"));
+        assert_eq!(error.to_string(), format!("{name} is outside the restorable range: {told}"));
     }
     let future = Target::Time(WallTime::new(crate::clock::wall().get() + MINUTE));
     assert!(matches!(plan(&catalogue, to_minute(9)), Err(PlanError::Outside { .. })));
@@ -136,15 +136,12 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
     let error = plan(&catalogue, future).unwrap_err();
     let end = WallTime::new(99 * MINUTE);
     assert!(matches!(error, PlanError::Beyond { end: at, .. } if at == end), "{error}");
-    assert!(
-        error.to_string().starts_with("the archive ends at 1970-01-01T01:39:00.000Z: nothing in it tells"),
-        "{error}"
-    );
+    assert!(error.to_string().starts_with("the archive ends at 1970-01-01T01:39:00.000Z: it does not show"), "{error}");
     assert_eq!(plan(&catalogue, Target::Time(end)).unwrap().index.end(), &99);
     for (target, name) in [(to_index(61), "index 61"), (to_index(89), "index 89"), (to_revision(700), "revision 700")] {
         let error = plan(&catalogue, target).unwrap_err();
         let expected =
-            format!("{name} lies in a gap of the archive: entries 61 to 89 are not in it; can be restored: {told}");
+            format!("{name} lies in a gap of the archive: entries 61 to 89 are missing; restorable range: {told}");
         assert_eq!(error.to_string(), expected);
     }
     assert!(matches!(plan(&catalogue, to_minute(70)), Err(PlanError::Gap { .. })));
@@ -155,7 +152,7 @@ async fn an_archive_without_a_snapshot_says_what_is_missing() {
     let empty = Catalogue::empty(CLUSTER);
     assert_eq!(plan(&empty, Target::Latest), Err(PlanError::Nothing));
     let error = plan(&catalogue([piece(0, 5, true)]).await, Target::Latest).unwrap_err();
-    assert!(error.to_string().contains("no snapshot to begin with"), "{error}");
+    assert!(error.to_string().contains("no snapshot to start from"), "{error}");
 }
 
 #[tokio::test]

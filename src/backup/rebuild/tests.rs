@@ -291,7 +291,7 @@ async fn an_archive_that_does_not_give_the_state_of_the_cluster_is_found_out() {
     let repository = repository();
     let catalogue = forged.archive(&repository, &[(3, 8, true), (9, 12, true)], &Recipients::default()).await;
     let error = failure(&repository, &catalogue, &Identities::default()).await;
-    assert!(error.contains("behind entry") && error.contains("-12 the state hash is"), "{error}");
+    assert!(error.contains("after entry") && error.contains("-12 the state hash is"), "{error}");
 }
 
 #[tokio::test]

@@ -88,7 +88,7 @@ async fn what_s3_refuses_is_told_with_what_to_do() {
             "NoSuchBucket",
             "no bucket",
             |error| matches!(error, StoreError::NoBucket { .. }),
-            "make it first",
+            "create it first",
         ),
         (
             "400 Bad Request",
@@ -132,7 +132,7 @@ async fn what_s3_refuses_is_told_with_what_to_do() {
             |error| matches!(error, StoreError::Unauthenticated { .. }),
             "are they set",
         ),
-        ("507 Insufficient Storage", "InsufficientStorage", "full", |error| error.is_transient(), "make room"),
+        ("507 Insufficient Storage", "InsufficientStorage", "full", |error| error.is_transient(), "free up space"),
     ];
     for (status, code, message, is, says) in cases {
         let (address, serving) = store(status, &page(code, message)).await;

@@ -191,7 +191,7 @@ async fn a_damaged_beginning_is_not_told_as_a_wrong_key() {
         faults.put_raw(&stored.name, bad.into()).await;
         let error = fetch(&repository, &stored, identities, &to, |_| {}).await.unwrap_err();
         let told = error.to_string();
-        assert!(told.contains("damaged") && !told.contains("other public keys"), "byte {at}: {told}");
+        assert!(told.contains("corrupt") && !told.contains("other public keys"), "byte {at}: {told}");
     }
     assert!(as_wrong_key > 50, "age itself tells {as_wrong_key} of them as a wrong key");
 }

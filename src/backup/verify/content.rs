@@ -58,7 +58,7 @@ impl Drop for Scratch {
         // A thread of a transfer that was given up may add a file meanwhile.
         let patience = ConstantBuilder::new().with_delay(REMOVAL_PAUSE).with_max_times(REMOVALS_MAX);
         if let Err(error) = (|| fs::remove_dir_all(&self.0)).retry(patience).sleep(std::thread::sleep).call() {
-            tracing::warn!(folder = %self.0.display(), %error, "a folder of a check can't be removed");
+            tracing::warn!(folder = %self.0.display(), %error, "can't remove a temporary verification directory");
         }
     }
 }

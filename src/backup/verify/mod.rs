@@ -239,12 +239,12 @@ pub enum VerifyError {
     NoIdentity,
     /// The keys that were given open nothing.
     #[error(
-        "none of the given private keys opens any encrypted object of the archive: it was encrypted to other public keys; name \
-         the file of the key that was configured when it was archived (--identity FILE)"
+        "none of the given private keys opens any encrypted object of the archive: it was encrypted to other public \
+         keys; pass the file of the key that was configured when it was archived (--identity FILE)"
     )]
     WrongIdentity,
     /// An object was written by a newer program.
-    #[error("{name}: {why}; check it with the program that archived, or a newer one")]
+    #[error("{name}: {why}; check it with the version of Quorate that wrote the archive, or a newer one")]
     Newer {
         /// Which.
         name: String,

@@ -126,7 +126,7 @@ async fn a_chain_that_was_changed_is_found_though_its_end_can_be_read() {
     setup.faults.put_raw(&name, changed.into()).await;
     setup.found_from(Level::Exist, "does not continue the one before").await;
     setup.faults.put_raw(&name, bytes::Bytes::from_static(b"{")).await;
-    setup.found_from(Level::Exist, "manifest 3: damaged").await;
+    setup.found_from(Level::Exist, "manifest 3: corrupt").await;
     setup.archive.repository.delete(&name).await.unwrap();
     setup.found_from(Level::Exist, "manifest 3 is missing").await;
     setup.faults.put_raw(&name, sound).await;

@@ -106,8 +106,8 @@ fn files_that_do_not_fit_together_are_refused_with_what_is_wrong() {
         NodeTls::open(files(dir.path(), &[trusted], issued), "n1", false).unwrap_err().to_string()
     };
     let (n1, n2) = (issue(&ours, "n1", 10), issue(&ours, "n2", 10));
-    assert!(refusal(&ours, &n2).ends_with("that of quorate://prod/n2, and this node is called n1"));
-    assert!(refusal(&other, &n1).contains("is not signed by an authority in"));
+    assert!(refusal(&ours, &n2).ends_with("issued to quorate://prod/n2, but this node is named n1"));
+    assert!(refusal(&other, &n1).contains("is not signed by a CA in"));
     let mixed = Issued { certificate: n1.certificate.clone(), key: n2.key };
     assert!(refusal(&ours, &mixed).contains("the key does not belong to the certificate"));
     let client = ours.client(&"n1".parse().unwrap(), 10).unwrap();

@@ -32,7 +32,7 @@ async fn a_store_that_ignores_create_only_is_not_used_and_that_is_told() {
     faults.set(Fault::IgnoreCreate);
     let running = Running::start(&node, &repository, settings(), "n1");
     let status = running.until("it is refused", |status| status.failing.is_some()).await;
-    assert!(status.failing.unwrap().error.contains("replaces an object"));
+    assert!(status.failing.unwrap().error.contains("overwrites an existing object"));
     assert!(!status.healthy && status.archived.is_none());
     assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap(), Catalogue::empty(CLUSTER));
     faults.clear();

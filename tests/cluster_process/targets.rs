@@ -155,8 +155,9 @@ async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_no
     let counts = if one == 201 { "a" } else { "b" };
     for node in &cluster.nodes {
         until(node, "it is archived to", PATIENCE, |info| info.name == counts && info.archived_index.is_some()).await;
-        let idle =
-            |info: &BackupInfo| info.name == "b" && info.idle.as_ref().is_some_and(|why| why.contains("place a"));
+        let idle = |info: &BackupInfo| {
+            info.name == "b" && info.idle.as_ref().is_some_and(|why| why.contains("backup target a was declared"))
+        };
         if (one, other) == (201, 201) {
             until(node, "the other is idle", PATIENCE, idle).await;
         }
@@ -249,7 +250,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
     assert_eq!(names(&store), Vec::<String>::new(), "nothing was tried");
     for (method, body) in [("PATCH", json!({"full": "0 4 * * *"})), ("DELETE", Value::Null)] {
         let text = refused(node, method, "/v1/backups/main", &body, 409).await;
-        assert!(text.contains("stands in the configuration"), "{text}");
+        assert!(text.contains("is defined in the configuration"), "{text}");
     }
     refused(node, "PATCH", "/v1/backups/other", &none(), 404).await;
     assert_eq!(backups(node).await.len(), 1);

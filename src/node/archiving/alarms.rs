@@ -1,7 +1,7 @@
-//! What an operator should look at of off-site copies.
+//! Detects the conditions for the backup alarms.
 //!
-//! Guarantees: each cause is found as long as it is there, and says what to do. Leaves out: raising and ending alarms
-//! (`node::alarms`), and telling others (`gossip`, `api`).
+//! Each condition is reported for as long as it holds, with the action to take. `node::alarms` raises and clears the alarms;
+//! `gossip` and `api` report them.
 
 use std::time::Duration;
 
@@ -65,16 +65,16 @@ fn failing(place: &Place, status: &Status) -> Option<Cause> {
         return Some(Cause {
             name: "backup_failing",
             since: Some(*since),
-            detail: format!("this node can't archive to {}: {error}", place.url),
-            action: "make the store usable for this node; what was written meanwhile is sent then",
+            detail: format!("this node cannot archive to {}: {error}", place.url),
+            action: "restore this node's access to the object store; writes made in the meantime are then archived",
         });
     }
     let is_silent = !status.healthy && status.failing.is_none() && trouble.is_none();
     (is_silent && place.began.elapsed() > SILENT_MAX).then(|| Cause {
         name: "backup_failing",
         since: None,
-        detail: format!("{} has neither done nor refused what this node asked of it", place.url),
-        action: "see whether the store, or the disk that is mounted there, answers at all",
+        detail: format!("{} has not responded to this node's requests", place.url),
+        action: "check that the object store, or the disk mounted at that path, responds",
     })
 }
 
@@ -83,15 +83,15 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
     let settings = &place.settings;
     let mut causes: Vec<Cause> = failing(place, &status).into_iter().collect();
     if let Some(Gap { after, until, since }) = status.gap.filter(|gap| age(gap.since) < GAP_TOLD) {
-        let end = until.map_or("a full snapshot is being sent".to_owned(), |until| format!("entry {until}"));
+        let end = until.map_or("the full snapshot that is being uploaded".to_owned(), |until| format!("entry {until}"));
         causes.push(Cause {
             name: "backup_gap",
             since: Some(since),
             detail: format!(
-                "the log was removed behind entry {after} before it was archived; no state can be restored between \
-                 that and the next: {end}"
+                "the log after entry {after} was purged before it was archived; no point between that entry and {end} can \
+                 be restored"
             ),
-            action: "keep the store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
+            action: "keep the object store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
         });
     }
     causes.extend(gone(status.broken.as_ref(), status.lost.as_ref(), &place.url));
@@ -100,8 +100,8 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
         causes.push(Cause {
             name: "backup_behind",
             since: None,
-            detail: format!("what was written in the last {} is not archived", humantime::format_duration(Duration::from_secs(rpo.as_secs()))),
-            action: "look at the alarms of the other nodes and at 'quorate backup status'; if all went down now, it would be lost",
+            detail: format!("writes of the last {} are not archived", humantime::format_duration(Duration::from_secs(rpo.as_secs()))),
+            action: "check the alarms of the other nodes and 'quorate backup status'; these writes would be lost if all nodes were lost now",
         });
     }
     let drills_here = settings.drill.is_some();
@@ -112,15 +112,15 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
     causes.extend(place.drill_trouble().filter(|_| drills_here).map(|Trouble { since, error }| Cause {
         name: "backup_drill_failing",
         since: Some(since),
-        detail: format!("a drill of the archive in {} could not be made on this node: {error}", place.url),
-        action: "see to what is missing; it is tried again at its next time, and 'quorate backup drill' makes one now",
+        detail: format!("a restore drill of the archive in {} could not run on this node: {error}", place.url),
+        action: "fix the reported cause; the drill runs again at its next scheduled time, or run 'quorate backup drill' now",
     }));
     if !others.is_empty() {
         causes.push(Cause {
             name: "backup_mismatch",
             since: None,
-            detail: format!("{} mean another store by this name", others.join(", ")),
-            action: "give the same url on every node, or another name",
+            detail: format!("this backup target name refers to a different store on {}", others.join(", ")),
+            action: "configure the same url on every node, or use different target names",
         });
     }
     causes
@@ -132,17 +132,17 @@ fn gone(broken: Option<&Failing>, lost: Option<&Lost>, url: &str) -> Option<Caus
         return Some(Cause {
             name: "backup_broken",
             since: Some(*since),
-            detail: format!("nothing is archived to {url}, and what is there can't be read: {error}"),
-            action: "put that manifest back, from older versions in the bucket or a copy; archiving then goes on. No new archive is begun beside it: if it can't be put back, archive to another prefix",
+            detail: format!("archiving to {url} has stopped, and the existing archive cannot be read: {error}"),
+            action: "put that manifest back, from an older object version in the bucket or from a copy; archiving then resumes. No new archive is started at this prefix: if the manifest cannot be recovered, archive to another prefix",
         });
     }
     let Lost { since, what, upto } = lost.filter(|lost| age(lost.since) < LOST_TOLD)?;
-    let upto = upto.map_or(String::new(), |upto| format!(", up to entry {upto}"));
+    let upto = upto.map_or(String::new(), |upto| format!(" (up to entry {upto})"));
     Some(Cause {
         name: "backup_lost",
         since: Some(*since),
-        detail: format!("what was archived in {url}{upto}, was emptied, replaced or broken: {what}"),
-        action: "find out who did that; what is gone can be restored only from a copy, or from older versions in the bucket. Once the store can be used a full snapshot is sent there, and what comes behind it can be restored",
+        detail: format!("the archive in {url}{upto} was emptied, replaced or broken: {what}"),
+        action: "find out what changed the archive; lost objects can be recovered only from a copy or from older object versions in the bucket. Once the store is usable, a full snapshot is uploaded, and points after it can be restored",
     })
 }
 
@@ -152,8 +152,8 @@ fn unpruned(health: &Health, url: &str) -> Option<Cause> {
     Some(Cause {
         name: "backup_unpruned",
         since: Some(*since),
-        detail: format!("what is not needed any more in {url} is not removed: {why}"),
-        action: "give the nodes the right to delete there, or run 'quorate backup prune' now and then with credentials that have it; until then the archive grows",
+        detail: format!("obsolete objects in {url} are not being deleted: {why}"),
+        action: "give the nodes permission to delete in that store, or run 'quorate backup prune' regularly with credentials that have it; until then the archive keeps growing",
     })
 }
 
@@ -169,18 +169,18 @@ fn unused(idle: &Idle) -> Cause {
     let (name, action) = match idle.why {
         Why::Suspended(_) => (
             "backup_suspended",
-            "'quorate backup set NAME' goes on archiving there, in a folder of this cluster; 'quorate backup remove NAME' forgets it",
+            "run 'quorate backup set NAME' to resume archiving, into a separate folder for this cluster, or 'quorate backup remove NAME' to remove the target",
         ),
         Why::Unreadable(_) => (
             "backup_unreadable",
-            "run the same version on all nodes, allow in the configuration of all what it refers to, or declare the place anew",
+            "run the same version on all nodes, allow what the target refers to in backup_declare_allow on every node, or declare the target again",
         ),
         Why::SameStore(_) => {
-            ("backup_mismatch", "'quorate backup remove NAME' this one, or give it a store of its own")
+            ("backup_mismatch", "remove this target with 'quorate backup remove NAME', or give it its own store")
         }
         Why::Shadowed(_) => (
             "backup_mismatch",
-            "remove the place from the configuration, or 'quorate backup remove NAME' the declared one",
+            "remove the target from the configuration, or remove the declared one with 'quorate backup remove NAME'",
         ),
     };
     Cause { name, since: None, detail: idle.why.to_string(), action }
@@ -197,8 +197,8 @@ fn unproven(health: &Health, schedule: &Schedule, url: &str, drills_here: bool) 
         return Some(Cause {
             name: "backup_damaged",
             since: Some(*at),
-            detail: format!("the archive in {url} did not pass its last check: {finding}"),
-            action: "run 'quorate backup verify --level 4' for all findings, and to end this alarm once it passes; 'quorate backup run' sends a full snapshot that does not need what is damaged",
+            detail: format!("the archive in {url} failed its last verification or drill: {finding}"),
+            action: "run 'quorate backup verify --level 4' to list all findings; the alarm clears once it passes. 'quorate backup run' uploads a full snapshot that does not depend on the corrupt objects",
         });
     }
     let most = unverified_max(schedule, health.verified.unwrap_or(health.since));
@@ -206,18 +206,18 @@ fn unproven(health: &Health, schedule: &Schedule, url: &str, drills_here: bool) 
         return Some(Cause {
             name: "backup_unverified",
             since: Some(at),
-            detail: format!("the archive in {url} was not verified for {} days", days(at)),
-            action: "see why the scheduled verification does not pass (the nodes' logs), or run 'quorate backup verify'",
+            detail: format!("the archive in {url} has not been verified for {} days", days(at)),
+            action: "check the nodes' logs for why the scheduled verification does not pass, or run 'quorate backup verify'",
         });
     }
     old(health.drilled, UNDRILLED_MAX).map(|at| Cause {
         name: "backup_undrilled",
         since: Some(at),
-        detail: format!("nothing was restored from the archive in {url} for {} days, to try it", days(at)),
+        detail: format!("the archive in {url} has not passed a restore drill for {} days", days(at)),
         action: if drills_here {
-            "see why the scheduled drill is not made (the nodes' logs), or run 'quorate backup drill'"
+            "check the nodes' logs for why the scheduled drill does not run, or run 'quorate backup drill'"
         } else {
-            "run 'quorate backup drill' where the private key is, best of all with --every 7d"
+            "run 'quorate backup drill' on a machine that has the private key, preferably with --every 7d"
         },
     })
 }

@@ -1,7 +1,7 @@
-//! Copies of this node's audit log beside the archive, at every place for backups.
+//! Copies this node's audit log to every backup target, next to the archive.
 //!
-//! Guarantees: each record is copied once, in order, within minutes; what is there is never replaced or removed, by retention neither.
-//! Leaves out: reading them (`cli::audit`).
+//! Each record is copied once, in order, within minutes. A copy is never replaced or deleted, not even by retention.
+//! `cli::audit` reads the copies.
 
 use std::future::pending;
 use std::io::Write as _;
@@ -36,7 +36,11 @@ pub(super) async fn run(author: &Author, keys: &Recipients, repository: &Reposit
             Ok(()) => told.clear(),
             Err(error) if error == told => {}
             Err(error) => {
-                tracing::warn!(url = repository.url(), error, "the audit log can't be copied; it is tried again");
+                tracing::warn!(
+                    url = repository.url(),
+                    error,
+                    "cannot copy the audit log to the backup target; retrying"
+                );
                 told = error;
             }
         }

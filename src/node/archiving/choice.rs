@@ -1,8 +1,8 @@
-//! Which node archives to a place, and up to where the log need not be kept for any.
+//! Chooses the node that archives to a backup target, and the index up to which the log may be purged.
 //!
-//! Guarantees: nodes that have heard the same choose the same; a node that archives keeps doing so as long as none is in a
-//! better position; nobody is chosen whose store fails. Two that choose differently for a while do no harm (`backup`). What
-//! is not known to be archived is kept. Leaves out: hearing (`gossip`), and the bound of what is kept (`raft::retention`).
+//! Nodes with the same information make the same choice. The archiving node keeps its role until another one is better suited.
+//! A node whose requests to the store fail is never chosen. It is safe for two nodes to disagree for a while (see `backup`).
+//! Log entries are kept until they are known to be archived, up to the limit that `raft::retention` sets.
 
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
-//! Places for backups that are declared to the cluster, through any node.
+//! Backup targets that are declared to the cluster through the API of any node.
 //!
-//! What was declared stands in the replicated state, so every member archives there, or is ready to, from the moment on at
-//! which it has applied the order, and after each start. A declaration names the cluster that it was made in. In another one,
-//! which a restore or a recovery has made of the same state, or a drill, nobody archives there: the old cluster may live.
+//! Declarations are part of the replicated state. Every member archives to the target, or is ready to, once it has applied the
+//! admin request, and after each restart. A declaration names the cluster in which it was made. A cluster created from the same
+//! state by a restore, a recovery or a drill does not archive to it, because the old cluster may still be running.
 //!
-//! Guarantees: a store is tried before it is declared; of two orders at the same time for one name one sees what the other did
-//! (`state`), and of two for one store the place whose name comes first is archived to, by every node, and the other one is told
-//! as idle; no secret is in a declaration. Leaves out: how a block is read ([`Declare`] is given by `config`).
+//! The store is tested before it is declared. Concurrent requests for one name are serialized by `state`. If concurrent requests
+//! declare one store twice, every node uses the target whose name sorts first and reports the other as idle. A declaration
+//! contains no secrets. `config` supplies the parser for target settings ([`Declare`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Default for Declare {
     /// For nodes that shall archive nowhere but where their configuration says.
     fn default() -> Self {
         Self {
-            read: |_, _| Err("this node takes no places for backups but those of its configuration".to_owned()),
+            read: |_, _| Err("this node accepts backup targets only from its configuration".to_owned()),
             allow: Vec::new(),
         }
     }
@@ -137,10 +137,12 @@ impl Declaration {
         struct Form {
             format: u32,
         }
-        let malformed = |error: serde_json::Error| format!("it can't be read: {error}");
+        let malformed = |error: serde_json::Error| format!("the declaration cannot be read: {error}");
         let Form { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT {
-            return Err(format!("it has format {format}, and this node reads {FORMAT}: a newer program declared it"));
+            return Err(format!(
+                "the declaration has format {format}, but this node reads only up to {FORMAT}; a newer version of Quorate wrote it"
+            ));
         }
         serde_json::from_slice(bytes).map_err(malformed)
     }
@@ -154,15 +156,15 @@ impl Declaration {
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Why {
     #[error(
-        "it was declared in the cluster {0}, which this one was restored or recovered from, and which may still live; nobody \
-         archives there"
+        "archiving is suspended: the target was declared in cluster {0}, from which this cluster was restored or recovered, and \
+         which may still be running"
     )]
     Suspended(String),
-    #[error("this node does not archive there: {0}")]
+    #[error("this node cannot use the declared target: {0}")]
     Unreadable(String),
-    #[error("the configuration of this node has the place {0} by this name or for this store, which counts")]
+    #[error("backup target {0} in this node's configuration has the same name or store, and takes precedence")]
     Shadowed(String),
-    #[error("it was declared at the same time as the place {0} for the same store, and that one counts")]
+    #[error("backup target {0} was declared for the same store at the same time, and takes precedence")]
     SameStore(String),
 }
 
@@ -221,7 +223,7 @@ impl Archiving {
         let why = if cluster_of(&declaration.cluster) != Some(self.0.cluster) {
             Why::Suspended(declaration.cluster)
         } else if settings.name != name {
-            Why::Unreadable(format!("it is of a place named {}", settings.name))
+            Why::Unreadable(format!("the declaration is for a target named {}", settings.name))
         } else if let Some(other) = self.0.configured.iter().find(same) {
             Why::Shadowed(other.settings.name.clone())
         } else if let Some(other) = earlier.iter().find(same) {
@@ -262,7 +264,7 @@ impl Archiving {
                 let mut block = Declaration::decode(&was).map_err(BackupError::Conflict)?.block;
                 merge(&mut block, patch);
                 if block.get("name").and_then(Value::as_str) != Some(&name) {
-                    let what = "a place for backups can't get another name; remove it, and declare it anew".to_owned();
+                    let what = "a backup target cannot be renamed; remove it and declare it again".to_owned();
                     return Err(BackupError::Invalid(what));
                 }
                 let declaration = of_this_cluster(block);
@@ -279,7 +281,8 @@ impl Archiving {
     fn not_declared(&self, name: &str) -> BackupError {
         let places = self.places();
         if places.iter().any(|place| place.name == name) {
-            let what = format!("the place for backups {name} stands in the configuration of nodes; change it there");
+            let what =
+                format!("backup target {name} is defined in the configuration of one or more nodes; change it there");
             return BackupError::Conflict(what);
         }
         let known: Vec<_> = places.iter().map(|place| place.name.as_str()).collect();
@@ -294,13 +297,13 @@ impl Archiving {
             let named = other.name == settings.name;
             if named && other.origin == BackupOrigin::Config {
                 return Err(BackupError::Conflict(format!(
-                    "the configuration of a node has a place for backups named {}; choose another name",
+                    "the configuration of a node already has a backup target named {}; choose another name",
                     other.name
                 )));
             }
             if !named && same_store(&other.url) {
                 return Err(BackupError::Conflict(format!(
-                    "the place for backups {} means the same store; give each its own",
+                    "backup target {} already uses the same store; give each target its own store",
                     other.name
                 )));
             }
@@ -321,7 +324,7 @@ async fn attempt(stores: &Stores, settings: &TargetSettings, deadline: Instant) 
     let late = || {
         let seconds = begun.elapsed().as_secs_f32();
         format!(
-            "{} was not tried to the end within {seconds:.1} s; see whether the store, or the disk that is mounted there, answers",
+            "testing {} timed out after {seconds:.1} s; check that the object store, or the disk mounted at that path, responds",
             settings.url
         )
     };
@@ -333,15 +336,15 @@ fn warnings(settings: &TargetSettings, probed: Option<&Tried>) -> Vec<String> {
     let mut warnings = Vec::new();
     if settings.recipients.is_empty() {
         warnings.push(
-            "objects are NOT encrypted: whoever can read the store can read all data; give recipients".to_owned(),
+            "objects are NOT encrypted: anyone who can read the store can read all data; set recipients".to_owned(),
         );
     }
     let Some(probed) = probed else { return warnings };
     if probed.can_delete == Some(false) && settings.care.keep.is_some() {
-        warnings.push("the credentials don't allow to delete, so nothing can be pruned".to_owned());
+        warnings.push("the credentials do not allow deleting objects, so nothing can be pruned".to_owned());
     }
     if let Some(skew) = probed.skew_millis.filter(|skew| skew.unsigned_abs() > SKEW_MILLIS_MAX) {
-        let what = format!("the clocks of the store and of this node differ by {} s; set them right", skew / 1_000);
+        let what = format!("the clocks of the store and of this node differ by {} s; synchronize them", skew / 1_000);
         warnings.push(what);
     }
     warnings
@@ -392,15 +395,15 @@ impl Node {
             match attempt(&archiving.0.stores, &settings, deadline).await {
                 Ok(tried) => changed.tried = Some(tried),
                 Err(why) if !options.force => return Err(BackupError::Unusable(why)),
-                Err(why) => changed.warnings.push(format!("it can't be used by this node at present: {why}")),
+                Err(why) => changed.warnings.push(format!("this node cannot use the store at present: {why}")),
             }
             changed.warnings.extend(warnings(&settings, changed.tried.as_ref()));
         }
         if !silent.is_empty() && !options.force {
             let names: Vec<String> = silent.iter().map(|id| self.member(*id).name).collect();
             return Err(BackupError::Conflict(format!(
-                "{} did not answer: a member of an older version would stop at what it does not know. Try again once it \
-                 answers, or force it if all members have this version",
+                "{} did not answer, and a member of an older version would stop at this command. Try again once all \
+                 members respond, or use force if all of them run this version",
                 names.join(", ")
             )));
         }
@@ -410,12 +413,12 @@ impl Node {
             let _ = archiving.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
             archiving.adopt();
             if let Some(Idle { why: why @ Why::SameStore(_), .. }) = archiving.0.idle.lock().get(&changed.name) {
-                changed.warnings.push(format!("{why}; remove this one"));
+                changed.warnings.push(format!("{why}; remove this target"));
             }
             tracing::info!(
                 backup = changed.name,
                 declared = changed.declared.is_some(),
-                "what is declared for backups was changed"
+                "declared backup targets changed"
             );
         }
         Ok(changed)
@@ -446,7 +449,7 @@ mod tests {
         assert_eq!(&declaration.encode()[..], bytes);
         assert_eq!(Declaration::decode(bytes), Ok(declaration));
         let newer = Declaration::decode(br#"{"format":2,"places":[]}"#).unwrap_err();
-        assert!(newer.contains("format 2") && newer.contains("newer program"), "{newer}");
-        assert!(Declaration::decode(b"\xFF").unwrap_err().contains("can't be read"));
+        assert!(newer.contains("format 2") && newer.contains("newer version"), "{newer}");
+        assert!(Declaration::decode(b"\xFF").unwrap_err().contains("cannot be read"));
     }
 }

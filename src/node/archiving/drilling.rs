@@ -1,11 +1,12 @@
-//! Drills: a point of the archive is restored, started and read from by schedule, where this node can read the content.
+//! Scheduled restore drills: restore a point of the archive, start it and read from it, if this node can decrypt the archive.
 //!
-//! Each is made by a process of its own: this program's `backup drill`, with low priority, on loopback, in a folder that is
-//! thrown away. Guarantees: only the node that archives makes them, one at a time; a drill ends within [`TIME_MAX`], and with
-//! the node, or when another one archives; neither the command line nor a file holds a secret; archiving never waits for the
-//! end of a process or the removal of a folder. What the drill finds is a proof beside the archive, which
-//! whoever archives next finds, too. Leaves out: what a drill does, and room on the disk, which it looks for first (`cli`);
-//! what was due while no node ran, which waits for the next time.
+//! Each drill runs this program's `backup drill` as a child process, at low priority, on loopback, in a temporary directory.
+//! That command (`cli`) checks for free disk space first. It stores its report next to the archive, where the next archiving
+//! node finds it too.
+//!
+//! Only the archiving node runs drills, one at a time. A drill ends within [`TIME_MAX`], when the node stops, or when another
+//! node starts archiving. No secret is passed on the command line or in a file. Archiving never waits for the process to exit
+//! or for its directory to be removed. A drill that was due while no node was running waits for its next scheduled time.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -66,8 +67,9 @@ impl DrillOrder {
     /// # Errors
     /// That it is none, without anything that it may hold.
     pub fn read(input: impl io::Read) -> Result<Self, String> {
-        serde_json::from_reader(input)
-            .map_err(|_| "standard input does not hold what a node tells a drill; leave out --by-node".to_owned())
+        serde_json::from_reader(input).map_err(|_| {
+            "standard input does not contain the drill settings that a node sends; omit --by-node".to_owned()
+        })
     }
 }
 
@@ -95,7 +97,7 @@ pub(super) async fn run(
         match drilled(repository, author.cluster).await {
             Ok(drilled) => last = last.max(drilled),
             Err(error) => {
-                tracing::debug!(backup = place.settings.name, %error, "it can't be told when the last drill was");
+                tracing::debug!(backup = place.settings.name, %error, "cannot determine the time of the last restore drill");
                 tokio::time::sleep(LOOK_EVERY).await;
                 continue;
             }
@@ -110,14 +112,16 @@ pub(super) async fn run(
             made = drill(&place.settings, author, turn) => made,
             // Whoever archives from now on makes it.
             _ = active.wait_for(|active| !*active) => {
-                tracing::info!(backup = place.settings.name, "a drill was given up: another node archives now");
+                tracing::info!(backup = place.settings.name, "restore drill cancelled: another node archives now");
                 continue;
             }
         };
         last = now;
         match &made {
-            Ok(()) => tracing::info!(backup = place.settings.name, "a drill was made; its proof tells what came of it"),
-            Err(error) => tracing::warn!(backup = place.settings.name, %error, "a drill could not be made"),
+            Ok(()) => {
+                tracing::info!(backup = place.settings.name, "restore drill finished; the result is in its report")
+            }
+            Err(error) => tracing::warn!(backup = place.settings.name, %error, "restore drill could not run"),
         }
         place.set_drill_trouble(made.err());
     }
@@ -143,9 +147,9 @@ fn pause(schedule: &Schedule, last: WallTime, now: WallTime) -> Duration {
 async fn drill(settings: &TargetSettings, author: &Author, turn: OwnedSemaphorePermit) -> Result<(), String> {
     let options = place::options(settings).await?;
     let order = DrillOrder { options, bandwidth: settings.bandwidth, parent: std::process::id() };
-    let command = command(settings, author).map_err(|error| format!("this program is not to be found: {error}"))?;
+    let command = command(settings, author).map_err(|error| format!("cannot find the quorate executable: {error}"))?;
     let made = tokio::time::timeout(TIME_MAX, supervise(command, order, folder(author), turn)).await;
-    made.map_err(|_| format!("it was not finished within {}", humantime::format_duration(TIME_MAX)))?
+    made.map_err(|_| format!("the drill did not finish within {}", humantime::format_duration(TIME_MAX)))?
 }
 
 /// Where drills work.
@@ -156,7 +160,7 @@ pub(super) fn folder(author: &Author) -> PathBuf {
 /// Removes what a drill has left behind.
 pub(super) fn clear(folder: &Path) {
     if let Some(error) = std::fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-        tracing::warn!(%error, folder = %folder.display(), "the folder of a drill can't be removed");
+        tracing::warn!(%error, folder = %folder.display(), "cannot remove the drill directory");
     }
 }
 
@@ -197,10 +201,10 @@ async fn supervise(
 /// Starts the process; gives it, and the file that holds what it says.
 fn begin(mut command: Command, order: &DrillOrder, folder: &Path) -> Result<(Child, File), String> {
     let words = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder));
-    let words = words.map_err(|error| format!("can't make {}: {error}", folder.display()))?;
+    let words = words.map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     let child =
         words.try_clone().and_then(|same| command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same).spawn());
-    let mut child = child.map_err(|error| format!("the process can't be started: {error}"))?;
+    let mut child = child.map_err(|error| format!("cannot start the drill process: {error}"))?;
     if let Some(input) = child.stdin.take() {
         // A process that does not get it ends, and says why.
         let _ = serde_json::to_writer(input, order);
@@ -224,7 +228,7 @@ fn last_words(mut words: File) -> String {
     let _ =
         words.seek(SeekFrom::Start(length.saturating_sub(WORDS_BYTES_MAX))).and_then(|_| words.read_to_end(&mut text));
     let text = String::from_utf8_lossy(&text);
-    let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it said nothing");
+    let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("the drill process printed no error");
     last.trim_start_matches("error: ").to_owned()
 }
 
@@ -260,7 +264,7 @@ mod tests {
         assert_eq!(end("echo 'error: damaged' >&2; exit 4").await, Ok(()));
         let error = end("echo first >&2; echo 'error: no room on the disk' >&2; exit 2").await.unwrap_err();
         assert!(error.starts_with("no room on the disk (") && error.contains('2'), "{error}");
-        assert!(end("kill -9 $$").await.unwrap_err().starts_with("it said nothing"));
+        assert!(end("kill -9 $$").await.unwrap_err().starts_with("the drill process printed no error"));
     }
 
     #[tokio::test]

@@ -1,8 +1,8 @@
-//! Telling the other nodes, and hearing from them.
+//! Exchanges archiving status messages (`news`) with the other members.
 //!
-//! Guarantees: each node that could archive tells all others how it stands every [`INTERVAL`], and at once when it has
-//! archived something or somebody waits for that, but never more often than every [`PAUSE`]; a node that does not answer
-//! holds up no other. Leaves out: what is told (`news`).
+//! Each node that could archive sends its status to all others every [`INTERVAL`]. It also sends it immediately when it has
+//! archived something or a write waits for the archive, but at most once per [`PAUSE`]. A node that does not respond delays
+//! no other.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -152,7 +152,7 @@ pub(super) async fn ask_all_anew(archiving: &Archiving) {
     if !matches!(raft.leader_heard(timers.leader_silence()), Leader::None)
         && let Err(error) = raft.read_barrier(deadline).await
     {
-        tracing::debug!(%error, "places for backups are told as far as they are known here");
+        tracing::debug!(%error, "read barrier failed; reporting backup targets from local state");
     }
     let applied = raft.applied().borrow().position.map_or(0, |position| position.index.get());
     loop {

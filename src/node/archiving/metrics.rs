@@ -1,6 +1,6 @@
-//! Figures of off-site copies.
+//! Prometheus metrics for backup targets.
 //!
-//! Guarantees: what is not known is left out, never a made-up zero. Leaves out: what they mean for alarms (`alarms`).
+//! An unknown value is omitted, never reported as zero.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Exposure {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let family: Family<Target, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new(EXPOSURE_BUCKETS));
-        let help = "For how long the oldest of the entries archived together had stood on the nodes' disks alone";
+        let help = "Time that the oldest entry of each archived batch existed only on the nodes' disks";
         registry.register_with_unit("backup_exposure", help, Unit::Seconds, family.clone());
         Self(family)
     }
@@ -56,44 +56,44 @@ impl Exposure {
 type Gauge = (&'static str, &'static str, fn(&Archiving, &Place, &Status) -> Option<f64>);
 
 const GAUGES: &[Gauge] = &[
-    ("backup_rpo_seconds", "What was written in this time may not be archived yet", |archiving, place, _| {
-        archiving.behind(place).map(|behind| behind.as_secs_f64())
-    }),
-    ("backup_archived_index", "Last entry of the log that is archived", |archiving, place, _| {
+    (
+        "backup_rpo_seconds",
+        "Recovery point: writes of this many seconds may not be archived yet",
+        |archiving, place, _| archiving.behind(place).map(|behind| behind.as_secs_f64()),
+    ),
+    ("backup_archived_index", "Index of the last archived log entry", |archiving, place, _| {
         archiving.archived(place).map(|archived| archived.position.index.get() as f64)
     }),
-    ("backup_archived_revision", "Revision that is surely archived", |archiving, place, _| {
+    ("backup_archived_revision", "Highest revision known to be archived", |archiving, place, _| {
         archiving.archived(place).map(|archived| archived.revision.get() as f64)
     }),
-    ("backup_active", "Whether this node archives", |_, place, _| Some(f64::from(u8::from(*place.active.borrow())))),
-    ("backup_healthy", "Whether the store did what this node asked of it last", |_, _, status| {
+    ("backup_active", "1 if this node archives to the target", |_, place, _| {
+        Some(f64::from(u8::from(*place.active.borrow())))
+    }),
+    ("backup_healthy", "1 if this node's last request to the object store succeeded", |_, _, status| {
         Some(f64::from(u8::from(status.healthy)))
     }),
-    ("backup_full_timestamp_seconds", "When the newest archived snapshot was made", |_, _, status| {
+    ("backup_full_timestamp_seconds", "When the newest archived snapshot was taken", |_, _, status| {
         status.full.map(|full| full.at.get() as f64 / 1e3)
     }),
-    ("backup_last_verified_age_seconds", "Time since the archive was last verified and found sound", |_, place, _| {
+    ("backup_last_verified_age_seconds", "Time since the last successful verification", |_, place, _| {
         place.health.borrow().as_ref().and_then(|health| health.verified).map(seconds_since)
     }),
-    ("backup_last_read_age_seconds", "Time since all of the archive was last read and found sound", |_, place, _| {
-        place.health.borrow().as_ref().and_then(|health| health.read).map(seconds_since)
+    (
+        "backup_last_read_age_seconds",
+        "Time since the last successful verification that read everything",
+        |_, place, _| place.health.borrow().as_ref().and_then(|health| health.read).map(seconds_since),
+    ),
+    ("backup_last_drill_age_seconds", "Time since the last successful restore drill", |_, place, _| {
+        place.health.borrow().as_ref().and_then(|health| health.drilled).map(seconds_since)
     }),
-    (
-        "backup_last_drill_age_seconds",
-        "Time since a point of the archive was last restored, started and read from",
-        |_, place, _| place.health.borrow().as_ref().and_then(|health| health.drilled).map(seconds_since),
-    ),
-    (
-        "backup_held_entries",
-        "Entries of the log of this node that are kept until they are archived",
-        |archiving, place, _| {
-            let applied = archiving.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
-            let needed = archiving.needed(place).map_or(0, LogIndex::get);
-            place.settings.log.then(|| applied.saturating_sub(needed) as f64)
-        },
-    ),
+    ("backup_held_entries", "Log entries that this node keeps until they are archived", |archiving, place, _| {
+        let applied = archiving.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
+        let needed = archiving.needed(place).map_or(0, LogIndex::get);
+        place.settings.log.then(|| applied.saturating_sub(needed) as f64)
+    }),
     ("backup_objects", "Objects in the archive", |_, _, status| status.archived.map(|_| status.objects as f64)),
-    ("backup_object_bytes", "Length of all objects in the archive", |_, _, status| {
+    ("backup_object_bytes", "Stored size of all objects in the archive", |_, _, status| {
         status.archived.map(|_| status.object_bytes as f64)
     }),
 ];
@@ -106,9 +106,9 @@ fn seconds_since(at: WallTime) -> f64 {
 type Counter = (&'static str, &'static str, fn(&Sent) -> u64);
 
 const COUNTERS: &[Counter] = &[
-    ("backup_sent_objects", "Objects that this node has archived", |sent| sent.objects),
-    ("backup_sent_bytes", "Their length as they are stored", |sent| sent.bytes),
-    ("backup_sent_plain_bytes", "Their length unpacked", |sent| sent.plain_bytes),
+    ("backup_sent_objects", "Objects that this node uploaded", |sent| sent.objects),
+    ("backup_sent_bytes", "Stored size of the objects that this node uploaded", |sent| sent.bytes),
+    ("backup_sent_plain_bytes", "Uncompressed size of the objects that this node uploaded", |sent| sent.plain_bytes),
 ];
 
 impl Collector for ArchiveCollector {
@@ -144,7 +144,7 @@ impl ArchiveCollector {
         encoder: &mut DescriptorEncoder<'_>,
         places: &[(&Arc<Place>, Status)],
     ) -> Result<(), fmt::Error> {
-        let help = "When this node last archived something";
+        let help = "When this node last archived log entries or a full snapshot";
         let of_type = ConstGauge::new(0.0_f64).metric_type();
         let mut family = encoder.encode_descriptor("backup_last_success_timestamp_seconds", help, None, of_type)?;
         for (place, status) in places {
@@ -155,7 +155,7 @@ impl ArchiveCollector {
                 }
             }
         }
-        let help = "Tries to archive that failed";
+        let help = "Failed archiving attempts of this node";
         let of_type = ConstCounter::new(0_u64).metric_type();
         let mut family = encoder.encode_descriptor("backup_errors", help, None, of_type)?;
         for (place, status) in places {

@@ -1,12 +1,11 @@
-//! Off-site copies as this node's part of them: which node archives, what others know of it, and waiting for it.
+//! This node's part in off-site backups: choosing the archiving node, sharing status, and waiting for writes to be archived.
 //!
-//! Every node with a place for backups in its configuration could archive to it, and every node to those that are declared to
-//! the cluster. They tell each other how they stand, once a
-//! second and whenever something is archived, and each sees by itself who is to do it (`choice`). The work is done by
-//! `backup::archiver`, on a thread of its own (`thread`).
+//! A node can archive to the backup targets in its configuration and to those declared to the cluster. Nodes exchange their
+//! status once a second and whenever something is archived, and each works out by itself which node archives (`choice`).
+//! `backup::archiver` does the work on a dedicated thread (`thread`). `backup` defines the archive itself.
 //!
-//! Guarantees: consensus never waits for a store; a write that asked for it is told as off-site only once the archive has
-//! it; the log is kept until it is archived, up to a bound (`raft::retention`). Leaves out: the archive itself (`backup`).
+//! Consensus never waits for an object store. A write that asks to be off-site is reported as such only once it is in the
+//! archive. The log is kept until it is archived, up to a limit (`raft::retention`).
 
 mod alarms;
 mod audit;
@@ -165,7 +164,7 @@ pub enum BackupError {
     #[error("this node is not ready: {0}")]
     NotReady(String),
     /// There is no such place.
-    #[error("no place for backups is named {name}; there are: {known}")]
+    #[error("no backup target is named {name}; known targets: {known}")]
     Unknown {
         /// What was asked for.
         name: String,
@@ -173,7 +172,7 @@ pub enum BackupError {
         known: String,
     },
     /// Nobody archives there at present.
-    #[error("nobody can archive to {name} at present: {why}")]
+    #[error("no node can archive to {name} at present: {why}")]
     Nobody {
         /// The place.
         name: String,
@@ -187,7 +186,7 @@ pub enum BackupError {
     #[error("{0}")]
     Conflict(String),
     /// The store can't be used, as this node finds.
-    #[error("{0}; nothing was changed. With force it is declared all the same, and tried again and again")]
+    #[error("{0}; nothing was changed. Use force to declare the target anyway; the nodes then keep retrying it")]
     Unusable(String),
     /// The change was not carried out, or it is not known whether it was.
     #[error(transparent)]
@@ -464,7 +463,7 @@ impl Archiving {
                 (None, None, None) => {}
             }
             if clock::now() >= deadline {
-                return Err(nobody("the nodes have not settled who does; try again".to_owned()));
+                return Err(nobody("the nodes have not yet chosen which of them archives; try again".to_owned()));
             }
             // Of a place that was declared just now the nodes tell each other first.
             let _ = tokio::time::timeout_at(deadline.min(clock::now() + SETTLING_LOOK), changes.changed()).await;
@@ -474,7 +473,7 @@ impl Archiving {
         }
         match self.call(active, What::SendFull(name.to_owned()), deadline).await {
             Some(Answer::SendFull(answer)) => answer.map(|()| active).map_err(nobody),
-            _ => Err(nobody(format!("the node that archives there, {active}, does not answer"))),
+            _ => Err(nobody(format!("the archiving node {active} does not respond"))),
         }
     }
 
@@ -484,7 +483,7 @@ impl Archiving {
         let peer = raft.roster().members.get(&to)?.peer_addr.clone();
         let message = Message { cluster: *cluster, from: raft.id(), to, what };
         let answer = transport.call(&peer, Channel::Control, news::encode(&message), deadline).await;
-        news::decode(&answer.inspect_err(|error| tracing::debug!(%error, "a node gave no news of archives")).ok()?)
+        news::decode(&answer.inspect_err(|error| tracing::debug!(%error, "archiving request to a peer failed")).ok()?)
     }
 }
 

@@ -1,11 +1,11 @@
-//! What nodes tell each other of archives: how each stands with a place for backups, and what it wants.
+//! Peer messages about archiving: a node's status for each backup target, its alarms, and requests for a full snapshot.
 //!
 //! ```text
 //! 0xF4 | version (2) | postcard of Message or Answer
 //! ```
 //!
-//! Guarantees: one message each way tells both sides everything; what is told as archived is in the archive. Leaves out:
-//! what follows from it (`choice`, `offsite`), and when it is told (`gossip`).
+//! One request and its response give both nodes each other's full status. Anything reported as archived is in the archive.
+//! `gossip` sends these messages; `choice` and `offsite` act on them.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;

@@ -1,8 +1,7 @@
-//! Writes that are answered only once they are off-site.
+//! Writes that are acknowledged only after they are archived off-site.
 //!
-//! Guarantees: an answer without an error means that enough archives have the write; where that was not so in time, the
-//! caller hears that the write was done all the same. A write that could never be off-site is refused before it is done.
-//! Leaves out: how to ask for it (`api`).
+//! Success means that enough archives contain the write. If the deadline passes first, the error says that the write is
+//! committed but not yet off-site. If too few backup targets are known, the write is rejected before it is proposed.
 
 use std::collections::BTreeMap;
 

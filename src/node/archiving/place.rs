@@ -1,6 +1,6 @@
-//! One place for backups that this node could archive to.
+//! One backup target that this node can archive to, and this node's status for it.
 //!
-//! Guarantees: its state is read without waiting. Leaves out: other nodes (`mod`).
+//! Reading the status never waits for the store.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! This node as what the archiver reads: its log and its snapshots.
+//! Gives the archiver access to this node's Raft log and snapshots.
 //!
-//! Guarantees: those of `backup::archiver::LogSource`. Leaves out: archiving.
+//! Implements `backup::archiver::LogSource`, which states the guarantees.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl LogSource for RaftSource {
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
         let made = self.0.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
-        let held = made.map_err(|error| SourceError::Failed(format!("no snapshot could be made: {error}")))?;
+        let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
         Ok(SourceSnapshot { path: held.path().to_owned(), meta: held.meta().clone(), held: Box::new(held) })
     }
 }

@@ -1,9 +1,9 @@
-//! The threads on which this node archives, one for each place.
+//! The archiver threads of this node, one per backup target.
 //!
-//! Archiving has runtimes of its own, on threads that give way to those that serve, and so do the threads on which it
-//! packs: requests and consensus never wait for it, nor does one place for another, not even where a disk that was mounted
-//! over a network hangs and takes thread after thread with it. Guarantees: they end with the node; what was half sent is
-//! taken back from the store then, if that answers soon. Leaves out: what is archived (`backup::archiver`).
+//! Each has its own runtime and runs at low priority, as do the threads on which it compresses. Requests and consensus never
+//! wait for archiving. One target never waits for another, even if a network mount hangs and blocks one thread after another.
+//!
+//! The threads end when the node stops. Unfinished uploads are then aborted, if the store responds in time.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stop
         running.retain(|(place, stop)| {
             let stays = wanted.iter().any(|other| Arc::ptr_eq(place, other));
             if !stays {
-                tracing::info!(backup = place.settings.name, "nothing is archived to this place any more");
+                tracing::info!(backup = place.settings.name, "stopped archiving to a removed or changed backup target");
                 stop.cancel();
             }
             stays
@@ -121,7 +121,7 @@ impl Work {
         match thread {
             Ok(_) => Some(end),
             Err(error) => {
-                tracing::error!(%error, "nothing is archived: there is no thread to be had");
+                tracing::error!(%error, "cannot start the archiver thread; nothing is archived to its target");
                 None
             }
         }
@@ -130,7 +130,9 @@ impl Work {
     fn on_thread(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
-            Err(error) => return tracing::error!(%error, "nothing is archived: there is no runtime to be had"),
+            Err(error) => {
+                return tracing::error!(%error, "cannot start the archiver runtime; nothing is archived to its target");
+            }
         };
         runtime.block_on(self.until(source, stop));
         runtime.shutdown_timeout(END_TIMEOUT);
@@ -158,12 +160,12 @@ async fn archive(
         tracing::warn!(
             backup = place.settings.name,
             url = place.url,
-            "off-site copies to this place are NOT encrypted: whoever can read the store can read all data; give recipients"
+            "backups to this target are NOT encrypted: anyone who can read the store can read all data; set recipients"
         );
     }
     loop {
         let Ok((repository, options)) = set_up(place, &author.stores).await.inspect_err(|error| {
-            tracing::warn!(backup = place.settings.name, error, "a place for backups can't be used; it is tried again");
+            tracing::warn!(backup = place.settings.name, error, "cannot open the backup target; retrying");
             place.set_refused(Some(error.clone()));
         }) else {
             tokio::time::sleep(SETUP_PAUSE.min(PAUSE_MAX)).await;
@@ -190,7 +192,7 @@ async fn archive(
             () = drilling::run(place, author, active, drills, &repository) => return,
             () = audit::run(author, &place.settings.recipients, &repository) => return,
             () = place::renewed(place, &options) => {
-                tracing::info!(backup = place.settings.name, "its credentials were renewed");
+                tracing::info!(backup = place.settings.name, "credentials of the backup target changed; reopening it");
             }
         }
     }

@@ -1,7 +1,7 @@
-//! TLS: between members, for clients, and to the outside.
+//! TLS between members, for clients, and for outbound connections.
 //!
-//! Guarantees: after [`install`] every TLS connection of this process uses ring, and those to the outside are checked against the
-//! certificates that the system trusts; members take only each other (`members`). Leaves out: who may ask for what.
+//! After [`install`], every TLS connection of this process uses ring, and outbound connections are verified against the
+//! system's root certificates. Members accept only each other as peers (`members`).
 
 mod authority;
 mod client;

@@ -1,7 +1,7 @@
-//! Whether records follow each other as they were written.
+//! Verifies the hash chain of audit records.
 //!
-//! Guarantees: the line that is told is the one that was changed, or that stands where others are missing. What can't be told by the
-//! records alone is whether the last ones were cut off: for that somebody keeps a hash, or a copy. Leaves out: where lines come from.
+//! An error names the line that was changed, or the line before which records are missing. Truncation at the end can be
+//! detected only with a hash or a copy kept elsewhere.
 
 use super::record::Record;
 

@@ -1,6 +1,6 @@
-//! The files of an audit log, and reading them page by page.
+//! Lists the files of an audit log and reads them in pages.
 //!
-//! Guarantees: a page holds whole lines; what is being written meanwhile is no part of it. Leaves out: writing (`log`).
+//! A page holds only complete lines, never a record that is still being written.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};

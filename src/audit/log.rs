@@ -1,8 +1,8 @@
-//! Writing an audit log, on a thread of its own.
+//! Writes the audit log on a dedicated thread.
 //!
-//! Guarantees: numbers have no gaps, also behind a crash, which may only cut off the last record; what can't be written is counted, and
-//! told by the next record that can; a disk that is slow holds up whoever records more than it takes. If a file is removed,
-//! renamed or truncated, the log continues in a new one and records which numbers are affected. Leaves out: reading (`files`).
+//! Record numbers have no gaps, even after a crash, which can only truncate the last record. Records that can't be
+//! written are counted, and the next written record reports the count. A slow disk applies backpressure to callers. If
+//! a file is removed, renamed or truncated, the log continues in a new one and records which numbers are affected.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

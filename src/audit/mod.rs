@@ -1,12 +1,12 @@
-//! Who did what: an append-only log of each node, whose records hang together by their hashes.
+//! The audit log: a per-node, append-only, hash-chained record of who did what.
 //!
 //! ```text
 //! audit/<first record>-<log>.jsonl     lines of JSON; numbers of 20 digits, the log by 16 hexadecimal ones
 //! ```
 //!
-//! Guarantees: a record that was changed, left out or put in is found, and told at its line; what is written with
-//! [`AuditLog::tell`] and `surely` is on disk on return. The oldest files go once all take more than they may. Leaves out: what is
-//! recorded (`service`), copies off-site (`node`).
+//! A changed, removed or inserted record is detected and reported with its line. A record written with
+//! [`AuditLog::tell`] and `surely` is on disk when the call returns. The oldest files are removed when the log exceeds
+//! its size limit. `service` decides what is recorded, and `node` copies it off-site.
 
 mod chain;
 mod files;

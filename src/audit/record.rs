@@ -1,8 +1,8 @@
-//! One record, which is one line of JSON.
+//! An audit record, encoded as one line of JSON.
 //!
-//! Each ends with the SHA-256 of all before it in the line, and names that of the record before: so
-//! `sed 's/,"hash".*//' | tr -d '\n' | sha256sum` checks one by hand. Guarantees: a line that opens is as it was written. Leaves out:
-//! whether it follows the one before (`chain`).
+//! Each line holds the hash of the previous record, and ends with the SHA-256 of the text before it in the line. To
+//! check a line by hand, use `sed 's/,"hash".*//' | tr -d '\n' | sha256sum`. Decoding verifies the line's own hash;
+//! `chain` verifies the links.
 
 use std::net::IpAddr;
 

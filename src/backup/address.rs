@@ -1,8 +1,8 @@
-//! One spelling for each store, however its URL was typed.
+//! Normalizes backup target URLs.
 //!
-//! Guarantees: two URLs by which a client reaches the same objects are one store ([`normal`]), but for folders that are links
-//! to each other; what would be passed over in silence is refused. A folder may also be named by its absolute path. Leaves
-//! out: opening a store (`target`).
+//! Two URLs that reach the same objects have the same normal form ([`normal`]), except for directories that are links
+//! to each other. URL parts that would be silently ignored are rejected. A directory may also be given as an absolute
+//! path.
 
 use object_store::path::Path;
 use percent_encoding::percent_decode_str;

@@ -1,7 +1,7 @@
-//! The profile of AWS's own tools, in `~/.aws/credentials` and `~/.aws/config`.
+//! Reads an AWS profile from `~/.aws/credentials` and `~/.aws/config`.
 //!
-//! Guarantees: a profile is taken as a whole or not at all; one that is asked for by name and can't be used is an error that
-//! says what to do, never another identity. Leaves out: profiles whose credentials another program or a login gives.
+//! A profile is used completely or not at all. A named profile that can't be used is an error, never a fallback to
+//! another identity. Profiles that get their credentials from another program or a login are not supported.
 
 use std::path::PathBuf;
 

@@ -1,10 +1,10 @@
-//! Clients of buckets, and the settings that they are made of.
+//! Builds object store clients from their settings.
 //!
-//! Settings are the options of a place; where they say nothing, the environment, as each cloud's own tools read it; and for S3,
-//! if neither has credentials, the profile in `~/.aws`. Roles of the machine come last. Guarantees: every request is bounded
-//! in time; an address that begins with `http://` needs no further setting and no certificates, any other is spoken to by TLS;
-//! what goes to AWS has a checksum, without which it refuses uploads to a bucket with a default object lock. Leaves out: which
-//! bucket a URL means (`target`), references to credentials (`credentials`).
+//! Settings come from the target's options, then from the environment variables that each cloud's own tools read. For
+//! S3, the profile in `~/.aws` is used if neither has credentials. Instance roles come last.
+//!
+//! Every request has a timeout. An `http://` endpoint needs no further setting and no certificates; all others use TLS.
+//! Uploads to AWS carry a checksum, which buckets with a default object lock require.
 
 use std::str::FromStr;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
-//! What is done for an archive beside filling it: it is verified and pruned by schedule, superseded manifests are removed,
-//! and the proofs of all that, and of drills made elsewhere, are looked at.
+//! Scheduled archive maintenance: verification, pruning, and removal of superseded manifests.
 //!
-//! Every node that knows of the place runs a [`Caretaker`], which reads proofs; only that of the node that archives verifies,
-//! prunes and removes. Guarantees: when something was done last is found from the proofs in the repository, so it is not
-//! repeated when another node takes over, and done once, late, where no node ran when it was due; no object of data is
-//! removed unless [`Care::keep`] says what is kept; what can't be removed for want of the right is tried once a day, and told
-//! once it matters. Leaves out: drills, which start a cluster (`cli`), and alarms (`node`).
+//! Every node that knows the target runs a [`Caretaker`], which reads the reports (`proof`) of maintenance and of
+//! restore drills. Only the archiving node verifies, prunes and removes.
+//!
+//! The time of the last run comes from the reports in the repository. A run is therefore not repeated after a failover,
+//! and a missed run is made up once. No data object is removed unless [`Care::keep`] sets a retention policy. A removal
+//! that fails for lack of permission is retried daily, and reported once it matters.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,17 +1,16 @@
-//! What belongs to the archive of a cluster, read from its chain of manifests, and adding to it.
+//! Reads a cluster's archive contents from its manifest chain, and appends to the chain.
 //!
-//! Guarantees: of the manifests that are read, none that is missing or does not name the one before it is passed over; one that
-//! is missing in front of the newest list, which a reader does not need, is found by a walk (`hole`); of two that append at
-//! the same time one wins, and the other knows what the first one wrote before it may try again; adding what is
-//! archived already does no harm; what is told as appended continues a chain of which both ends were there afterwards, in a
-//! repository that had its marker. Leaves out: whether the objects are there and whole (`verify`), and removing manifests that
-//! nobody needs (`trim`).
+//! A missing or wrongly linked manifest among those read is an error. Readers do not need manifests before the newest
+//! full list; `hole` finds gaps there. Of two concurrent appends one wins, and the loser reads the winner's manifest
+//! before it retries. Adding an object twice is harmless. An append succeeds only if both ends of the chain and the
+//! repository marker still exist afterwards.
 //!
-//! A name that must be new says nothing where names are removed again: in a place that was emptied, and to a writer that
-//! slept while others went on and removed what was superseded, each name is new. So it is looked for the manifest before,
-//! once ahead of the new one, lest that become the first of nothing, and once behind it. What is added to an archive while
-//! somebody empties it stays behind, and can't be read. Whoever goes on archiving passes over such remains ([`Catalogue::resume`]):
-//! the next manifest lists all, names none before it, and has a number beyond theirs.
+//! A create-only write is not enough where manifests are also deleted. Every name is free in an emptied target, and so
+//! are the names that others trimmed while a writer was paused. The writer therefore checks for the previous manifest
+//! both before and after it writes.
+//!
+//! Manifests that are appended while the archive is being emptied remain, but can't be read. [`Catalogue::resume`]
+//! skips them: the next manifest lists all objects, has no predecessor, and has a higher number than theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

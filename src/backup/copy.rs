@@ -1,9 +1,10 @@
-//! An archive, copied from one repository to another: as it is, or encrypted to other keys on the way.
+//! Copies an archive to another repository, optionally re-encrypting it to other keys.
 //!
-//! Guarantees: what is copied has the SHA-256 of its manifest, or is not named in the copy; a copy that was interrupted, or
-//! is done again, goes on with what is missing; both repositories may be in use meanwhile. What only the copy has stays,
-//! but for pieces of the log that a merged one replaces: each repository has a retention of its own. Leaves out: proofs,
-//! which tell of the repository they lie in, and keeping two repositories alike for ever.
+//! An object is listed in the copy only if it matches the SHA-256 in its manifest. An interrupted or repeated copy
+//! transfers only what is missing. Both repositories may be in use meanwhile.
+//!
+//! Each repository has its own retention, so objects that only the copy has are kept, except log segments that a merged
+//! one replaces. Reports (`proof`) describe their own repository and are not copied.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! Where the credentials of a store come from, where they are not given themselves: a file, or variables of the environment.
+//! Resolves references to store credentials: a file, or environment variables.
 //!
-//! Guarantees: no value is ever shown, nor anything else that a file holds; a variable that holds a secret by its name goes into
-//! no option that is sent as it is; a reference can be told to anybody. Leaves out: instance roles and the variables that
-//! each cloud's own tools read, which need no reference (`target`).
+//! Values and file contents are never shown, so a reference is safe to display. A variable whose name marks it as a
+//! secret can't supply an option that is sent in plaintext. Instance roles and each cloud's standard variables need no
+//! reference (`target`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -9,9 +9,9 @@
 //! <prefix>/<cluster>/proof/<time>-<kind>-<passed|failed>-<random>.json      what verify, drill and prune found and did
 //! ```
 //!
-//! A cluster is 16 hexadecimal digits, numbers have 20 decimal ones, so that names sort as what they name. Each restore and
-//! each recovery from a lost quorum makes a new cluster, so a cluster's id is its timeline. Guarantees: only names of this
-//! form are ever deleted; a name tells whether the object is encrypted. Leaves out: what is in the objects.
+//! A cluster id has 16 hexadecimal digits. Numbers have 20 decimal digits, so that names sort numerically. Every
+//! restore and every recovery from quorum loss creates a new cluster, so the cluster id identifies a timeline. Only
+//! names of this form are ever deleted. The name shows whether an object is encrypted.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! A large object of entries of the log, which is stored as its entries come.
+//! Streaming upload of a large log object.
 //!
-//! Guarantees: memory holds a few parts of it and the entries of a few pieces, never all; nothing appears in the store
-//! before it is whole. Leaves out: small ones, which are made in one go (`transfer`), and making them known (`catalogue`).
+//! Only a few upload parts and batches of entries are in memory at a time. The object appears in the store only when it
+//! is complete. `transfer` uploads small objects in one request.
 
 use std::io::{self, BufWriter, Write as _};
 

@@ -1,11 +1,13 @@
-//! The chain of manifests: what belongs to the archive of a cluster, and in which order it came to belong to it.
+//! The manifest format. The chain of manifests records which objects belong to a cluster's archive, and in which order
+//! they were added.
 //!
-//! A manifest is a small JSON object under the next number. Storing it under a name that must not exist yet is what decides
-//! between two writers: who comes second reads what the first one wrote and begins again. Each names the SHA-256 of the one
-//! before it, so that a manifest that is missing or was changed is noticed. From time to time one lists all that belongs to
-//! the archive (`base`), so that older ones need not be read, and can be deleted. They are not encrypted: they hold sizes,
-//! positions and hashes, but no key and no value. Guarantees: the same manifest has the same bytes; fields that a reader
-//! does not know are passed over, a newer `format` is refused. Leaves out: storing (`archive`) and reading (`catalogue`).
+//! A manifest is a small JSON object with the next sequence number. A create-only write decides between two writers:
+//! the loser reads the winner's manifest and retries. Each manifest holds the SHA-256 of the previous one, so a missing
+//! or changed manifest is detected. Periodically a manifest lists all objects (`base`), so that older manifests need
+//! not be read and can be deleted.
+//!
+//! Manifests are not encrypted: they hold sizes, positions and hashes, but no keys or values. Encoding is
+//! deterministic. Readers ignore unknown fields and reject a newer `format`.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};

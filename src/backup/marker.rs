@@ -1,9 +1,8 @@
-//! What tells a repository from any other folder of a store, and which program can read it.
+//! The marker object that identifies a repository and its format version.
 //!
-//! Guarantees: a folder that holds something else is never made a repository and never read as one; one that was written
-//! by a newer program is refused by name. Two that make a repository at the same time make the same one. Where the marker is
-//! gone and an archive is there, that is read all the same, and whoever writes puts the marker back. Leaves out: whether the
-//! store keeps its promises (`probe`), and what is in the repository (`catalogue`).
+//! A directory with other content is never initialized or read as a repository. A repository with a newer format is
+//! rejected. Concurrent initializations produce the same repository. If the marker is missing but an archive exists,
+//! the archive is still read, and the next writer recreates the marker.
 
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};

@@ -1,9 +1,10 @@
-//! Off-site copies: the committed entries of the log and snapshot files, in a place that only ever grows, encrypted to keys
-//! that no server has; and what brings a lost cluster back from them.
+//! Off-site backups and restore. Committed log entries and snapshots go to an append-only archive, encrypted to public
+//! keys whose private keys servers do not need.
 //!
-//! Guarantees: an object is never overwritten; what is archived is what every member applies, so replaying it gives the
-//! same state, and the state hash proves it; the store being away stops nothing here but the archive. Needs no running
-//! cluster. Leaves out: which member archives and when (`node`), and making a member of what was restored (`node`, `raft`).
+//! Objects are never overwritten. The archive holds the entries that every member applies, so replaying it gives the
+//! same state, which the state hash confirms. An unavailable store stops only archiving.
+//!
+//! This module needs no running cluster. `node` chooses the archiving member and turns a restored state into a member.
 
 pub mod address;
 pub mod archiver;

@@ -1,8 +1,8 @@
-//! Whether all is in a repository that a restore of the newest state reads.
+//! Checks that a repository has every object needed to restore the newest state.
 //!
-//! Guarantees: what is named in the chain and not there is found by two listings and two looks, whatever the size of the
-//! archive; what others took out of the chain meanwhile is told as missing too, so look there again. Leaves out: whether
-//! the objects are sound (`verify`), and older states (`prune`, `verify`).
+//! The check takes two listings and two lookups, whatever the size of the archive. Objects that were removed from the
+//! chain concurrently are also reported as missing, so the caller must read the chain again. `verify` checks object
+//! contents.
 
 use std::ops::RangeInclusive;
 

@@ -1,10 +1,11 @@
-//! What a restore reads, and where it ends: from what is archived and the point that is wanted, without reading any of it.
+//! Plans a restore: which objects to read and where to stop, given the catalogue and the restore point. Does no I/O.
 //!
-//! Times are those at which the leaders proposed commands, by their clocks: a restore to a time applies the log up to the first
-//! command that was proposed later. Where a clock was wrong for a while, that is told, and does not count (`times`).
-//! Guarantees: pure; a point that can't be reached is refused with what can be; what is planned continues without a gap from
-//! the snapshot to the point. Where only reading tells whether the archive reaches a revision, the plan says so, and the reading
-//! fails if not (`rebuild`). Leaves out: fetching (`stage`).
+//! Times are those at which leaders proposed commands, by their own clocks. A restore to a time applies the log up to
+//! the first command proposed later. Periods with a wrong clock are reported and disregarded (`times`).
+//!
+//! A plan has no gap between the snapshot and the restore point. An unreachable point is rejected with the restorable
+//! range. If only reading can show whether the archive reaches a revision, the plan says so, and `rebuild` fails if it
+//! does not.
 
 use std::fmt;
 use std::ops::RangeInclusive;

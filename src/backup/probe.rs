@@ -1,8 +1,8 @@
-//! Whether a store can hold an archive: tried before the first object is sent.
+//! Checks that a store can hold an archive, before the first upload.
 //!
-//! Guarantees: a store that replaces objects although it is asked not to is refused, since two writers could destroy each
-//! other's manifests there; a right that is missing is named. What is tried leaves nothing behind but the marker of the
-//! repository, and does no harm where the store does not do as it is told. Leaves out: how fast the store is.
+//! A store that ignores create-only writes is rejected, because two writers could overwrite each other's manifests. A
+//! missing permission is named in the error. The probe leaves only the repository marker behind, and is harmless on a
+//! store that misbehaves.
 
 use bytes::Bytes;
 

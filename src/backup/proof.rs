@@ -1,8 +1,10 @@
-//! What verifications, drills and prunings found and did, kept beside the archive: small JSON objects.
+//! Reports of verifications, restore drills and pruning, stored as small JSON objects next to the archive.
 //!
-//! Guarantees: a proof tells who did what, when, with which result; the newest one of a kind is found without reading the
-//! others. A proof is not part of the archive: it may be deleted, and nothing is decided by it but ages, alarms, and how
-//! long a dropped object is kept. It is not signed: who may write to the repository can write one. Leaves out: the doing.
+//! A report records who did what, when, and with which result. The newest report of a kind is found without reading the
+//! others.
+//!
+//! Reports are not part of the archive and may be deleted. They affect only reported ages, alarms, and how long a
+//! dropped object is kept. They are not signed: anyone with write access to the repository can create one.
 
 use std::collections::BTreeMap;
 

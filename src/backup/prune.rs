@@ -1,17 +1,16 @@
-//! Taking things out of an archive, in two steps that are a grace apart: first a manifest says that an object does not belong to
-//! the archive any more, and only a later run deletes it. Whoever is restoring meanwhile still finds it.
+//! Removes objects from an archive in two steps. First a manifest drops the object. A later run deletes it after a
+//! grace period, so that a restore in progress still finds it.
 //!
-//! Guarantees: an object that belongs to the archive is never deleted; nothing is taken out unless what stays is there, with
-//! its length; a run that ends in the middle leaves nothing that the next one does not mend. Deleted are data, superseded
-//! manifests (`trim`) and old proofs of one cluster, by their names, and nothing else. Leaves out: what is kept
-//! (`retention`), and the schedule.
+//! An object that belongs to the archive is never deleted. Nothing is dropped unless all retained objects exist with
+//! the right size. The next run completes an interrupted one. Only one cluster's data objects, superseded manifests
+//! (`trim`) and old reports are deleted. `retention` decides what is kept.
 //!
-//! What no manifest names is deleted once it is older than the grace, and was not taken out of the archive within the grace:
-//! when that was is known from the proofs of pruning and, of a piece of the log that was replaced by a larger one, from the
-//! time at which that was stored. Whoever stores an object must name it in a manifest within [`NAME_WITHIN`], or store it
-//! again; so no grace may be shorter. What was stored before the archive began is of another one, whose manifests are gone, or
-//! of a first upload that came to nothing: it stays unless it is asked for ([`How::lost`]), since with its manifests put back it
-//! can be restored.
+//! An unlisted object is deleted once it is older than the grace period and was not dropped within it. The time of the
+//! drop comes from the pruning reports or, for a merged log segment, from the upload time of its replacement. A writer
+//! must list an object in a manifest within [`NAME_WITHIN`] or upload it again, so the grace period can't be shorter.
+//!
+//! Objects older than the archive come from an earlier archive whose manifests are lost, or from a failed first upload.
+//! They are kept unless [`How::lost`] is set, because they can be restored if the manifests are recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

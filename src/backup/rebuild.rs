@@ -1,9 +1,8 @@
-//! The state at a point of the archive: a snapshot loaded, and the entries behind it applied, as every member has applied them.
+//! Rebuilds the state at a restore point: loads a snapshot and applies the later entries as the members did.
 //!
-//! Guarantees: no clock, no network and no cluster; wherever the archive tells what the state of the cluster amounted to, the
-//! state here is the same, hash for hash, or an error; an entry of several commands is applied up to the point and no
-//! further; a point that is not reached is an error. Members and their changes are passed over: they are of a cluster that
-//! this one is not. Leaves out: where the files come from (`stage`), and what is made of the state.
+//! Uses no clock, network or cluster. Every state hash recorded in the archive must match. An entry with several
+//! commands is applied only up to the restore point. Not reaching the point is an error. Membership entries are
+//! skipped, because they describe the old cluster. `stage` supplies the files.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};

@@ -1,10 +1,8 @@
-//! Objects by name, below one prefix of one store. The only file that speaks to object stores.
+//! Access to named objects under one prefix of an object store. All object store requests go through this file.
 //!
-//! Guarantees: [`Repository::create`] never replaces an object, and its outcome is known: after an error that leaves it
-//! open the object is looked at; errors tell apart what an operator must do about them; what is read is bounded, and so is
-//! the time that a store may take: one that hangs, in the middle of a request too, is an error; a large object that was
-//! given up, wherever that was, is taken back from the store. Leaves out: which store a URL means (`target`), what the
-//! objects are (`layout`, `manifest`, `segment`).
+//! [`Repository::create`] never overwrites an object. After an ambiguous error it inspects the object to determine the
+//! outcome. Errors are classified by what the operator must do. Reads have size limits, and requests time out, also in
+//! mid-transfer. A cancelled multipart upload is aborted in the store.
 
 use std::fmt;
 use std::io::{self, SeekFrom};

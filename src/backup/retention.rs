@@ -1,12 +1,12 @@
-//! What of an archive is kept, decided from its catalogue and the time alone.
+//! The retention policy: decides what to keep from the catalogue and the current time alone.
 //!
-//! Kept are: everything that is needed to restore any point of the last `window`; the newest snapshot of each of the last
-//! so many hours, days, weeks and months that have one (each alone, without the log behind it, where it is older than the
-//! window); the newest snapshot and all behind it, whatever its age; and what is younger than an object lock. A period
-//! without a snapshot does not count, so an archive that is not written to any more does not melt away.
+//! It keeps everything needed to restore any point within `window`. It keeps the newest snapshot of each of the
+//! configured number of hours, days, weeks and months, without the log after it if it is older than the window. It
+//! always keeps the newest snapshot with the log after it, and objects still under an object lock. Periods without a
+//! snapshot do not count, so an idle archive does not shrink to nothing.
 //!
-//! Guarantees: pure; what is kept is restorable as it was before; deciding again on what was kept drops nothing more at
-//! the same time. Leaves out: taking things away (`prune`).
+//! Retained points stay restorable. Applying the policy again at the same time drops nothing more. `prune` does the
+//! deleting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! When something is due: patterns as cron reads them, in UTC.
+//! Cron schedules, in UTC.
 //!
-//! Guarantees: a [`Schedule`] that exists comes again and again; a pattern that never comes (the 30th of February) is
-//! refused when it is read, not waited for. Leaves out: what is due then.
+//! Every [`Schedule`] recurs. A pattern that never matches, such as 30 February, is rejected when it is parsed.
 
 use std::fmt;
 use std::str::FromStr;

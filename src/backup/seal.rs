@@ -1,10 +1,8 @@
-//! How the content of an object is packed: zstd, then age to the public keys of whoever may read it.
+//! Compresses objects with zstd, then encrypts them with age to the recipients' public keys.
 //!
-//! Both are formats of their own, so that `age -d -i key.txt OBJECT | zstd -d` opens an object without this program.
-//! Guarantees: what is written can be read only with one of the private keys, which writing does not need; a reader meets
-//! an error, never wrong bytes, where an encrypted object was changed or cut; an object that is not encrypted has the
-//! checksum of zstd, and its SHA-256 in the manifest. Leaves out: what is packed (`segment`, `state::snapshot`), and where
-//! private keys come from.
+//! Both are standard formats, so `age -d -i key.txt OBJECT | zstd -d` opens an object without Quorate. Reading needs
+//! one of the private keys; writing does not. A changed or truncated encrypted object gives an error, never wrong
+//! bytes. An unencrypted object is protected by the zstd checksum and by its SHA-256 in the manifest.
 
 use std::fmt;
 use std::io::{self, BufReader, Read, Write};

@@ -1,13 +1,12 @@
-//! One file of the archive: committed entries of the log, one behind the other, before it is sealed.
+//! The format of an archived log segment: consecutive committed entries, before compression and encryption (`seal`).
 //!
 //! ```text
 //! magic (8) | length (4) | header frame | entries… | 00 00 00 00 | length (4) | end frame
 //! entry:  length (4) | crc32c of the body (4) | body: postcard of a LogEntry
 //! ```
 //!
-//! Numbers are little-endian. Guarantees: a reader hands out an entry only if its bytes are what was written and it
-//! follows the one before it; it ends without an error only if the file is whole; no length is believed beyond
-//! [`ENTRY_BYTES_MAX`]. Leaves out: compression and encryption (`seal`), and which entries belong into a file (`archiver`).
+//! Numbers are little-endian. The reader returns an entry only if its checksum matches and it follows the previous
+//! entry. It finishes without an error only if the file is complete. Lengths above [`ENTRY_BYTES_MAX`] are rejected.
 
 use std::io::{self, Read, Write};
 

@@ -1,7 +1,6 @@
-//! What an operator says about one place for backups.
+//! The settings of one backup target.
 //!
-//! Guarantees: the values are within their bounds and secrets don't show when they are printed. Leaves out: where they
-//! come from (`config`).
+//! Values are within their limits, and secrets are redacted when printed. `config` reads the settings.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,9 +1,8 @@
-//! A folder that takes what a plan reads: fetched, unpacked and checked, several objects at a time.
+//! The staging directory of a restore: downloads, unpacks and checks the objects of a plan, several at a time.
 //!
-//! Guarantees: a file under its final name was whole when it got it; what an earlier attempt has left is read to its end
-//! again before it is used, and fetched again if anything is wrong with it; what the plan does not name is removed; memory
-//! holds a few parts of each object under way, whatever their size; too little room is told before anything is fetched.
-//! Leaves out: what is done with the files (`rebuild`).
+//! A file gets its final name only when it is complete. Files from an earlier attempt are checked in full before use,
+//! and downloaded again if they are corrupt. Files that are not in the plan are removed. Memory use does not depend on
+//! object size. Insufficient disk space is reported before the first download.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};

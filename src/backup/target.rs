@@ -1,8 +1,7 @@
-//! Which store a URL means.
+//! Opens the object store that a backup target URL names.
 //!
-//! `s3://bucket/prefix`, `az://container/prefix`, `gs://bucket/prefix`, `file:///folder`. Guarantees: no secret appears in an
-//! error or in [`Repository::url`]. Leaves out: how a bucket is reached (`bucket`), whether the store keeps its promises
-//! (`probe`).
+//! Supports `s3://bucket/prefix`, `az://container/prefix`, `gs://bucket/prefix` and `file:///folder`. Secrets never
+//! appear in errors or in [`Repository::url`].
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;

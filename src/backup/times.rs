@@ -1,10 +1,11 @@
-//! What the times in a log are worth, and where in it a time lies.
+//! Finds the log position for a point in time, tolerating wrong leader clocks.
 //!
-//! Entries are stamped by the clocks of their leaders. Where one was wrong for a while, times go back, and nothing tells whether
-//! what stands before that was ahead, or what stands behind it is late. So a time lies where the fewest seconds of writing stand
-//! on the wrong side of it. Guarantees: where times only rise, or go back by less than five seconds, that is right before the
-//! first command that is later; where more was written by right clocks than by the wrong one, it is where the right ones have
-//! it. Leaves out: reading the log (`stage`), and applying it (`rebuild`).
+//! Entries carry their leader's timestamp. When timestamps go backwards, the log does not show whether the earlier
+//! clock was ahead or the later one was behind. The position chosen is the one with the fewest seconds of writes on the
+//! wrong side of it.
+//!
+//! If timestamps only rise, or go back by less than five seconds, that position is just before the first later command.
+//! If more was written under correct clocks than under the wrong one, the correct clocks decide.
 
 use super::manifest::Object;
 use super::plan::{Mark, mark};

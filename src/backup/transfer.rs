@@ -1,9 +1,8 @@
-//! Objects of data, on their way into a repository and back.
+//! Uploads and downloads data objects.
 //!
-//! Guarantees: an object that is told of in a [`Object`] is stored whole, under a name that nobody else uses; a file that was
-//! fetched has the length and the SHA-256 of its manifest and was unpacked without an error, or does not appear under its
-//! name. Packing and unpacking happen on threads that may block; memory holds a few parts of an object, never all of a large
-//! one. Leaves out: making the object known (`catalogue`).
+//! An [`Object`] describes a completely stored object with a unique name. A downloaded file gets its final name only if
+//! it matches the size and SHA-256 in the manifest and unpacks without error. Packing and unpacking run on blocking
+//! threads, and large objects are streamed. `catalogue` adds objects to the archive.
 
 use std::fs;
 use std::io::{self, BufReader, BufWriter, Read, Write};

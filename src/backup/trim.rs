@@ -1,12 +1,11 @@
-//! Removing manifests that a later one has superseded, by listing all that belongs to the archive.
+//! Removes manifests that are superseded by a later full list of the archive's objects.
 //!
-//! One comes with each piece of the log, so an archive that is written to all the time would gather tens of millions in a
-//! year, though a reader begins at the newest list. Guarantees: the newest list that was there for [`GRACE`], and all
-//! behind it, stay, so whoever is reading the chain finds what it has listed; what is removed was walked before, from the
-//! oldest list on, and is continuous, and the list that stays names what it amounts to: of a chain in which that is not so, or
-//! in which one is missing between others (`catalogue::hole`), nothing is removed. The oldest goes first, one after the other, so
-//! that wherever this ends no manifest is left whose follower is gone: by that a writer that slept meanwhile knows that it was left
-//! behind (`catalogue`). Two that remove at the same time do no harm. Leaves out: when (`care`), and objects of data (`prune`).
+//! Each log segment adds a manifest, so a busy archive would collect tens of millions a year. The newest full list that
+//! is at least [`GRACE`] old is kept with all later manifests, so concurrent readers find what they have listed.
+//!
+//! The chain is first checked from the oldest list on. Nothing is removed if it has a gap (`catalogue::hole`) or does
+//! not add up to the retained list. Manifests are deleted oldest first, one at a time, so no manifest outlives its
+//! successor. A paused writer relies on this to detect that it is stale (`catalogue`). Concurrent runs are safe.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! Small files that people write: credentials and private keys.
+//! Reads small hand-edited files: credentials and private keys.
 //!
-//! Guarantees: what editors, shells and Windows add is seen through (UTF-16, a byte order mark, quotation marks of any shape, a
-//! comment behind a value, a `;` at its end); what can't be is an error, never a value with something of it inside. Leaves out:
-//! what the values mean, and where errors are shown.
+//! Tolerates what editors, shells and Windows add: UTF-16, a byte order mark, any kind of quotation marks, a comment
+//! after a value, and a trailing `;`. Anything else is an error and never becomes part of a value.
 
 use std::io::{self, Read as _};
 use std::path::Path;

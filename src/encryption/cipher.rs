@@ -1,12 +1,12 @@
-//! One key, and messages that are encrypted with it.
+//! Authenticated encryption of messages under one key.
 //!
 //! ```text
 //! message: salt (16) | AES-256-GCM of the bytes | tag (16)
 //! ```
 //!
-//! Each message has a key of its own, HKDF-SHA-256 of its random salt: GCM allows 2^32 random nonces a key, which a busy node uses up
-//! within days, and a counter would repeat behind a disk that was put back. Guarantees: a message opens only with its key and for
-//! the place that it was made for. Leaves out: where keys come from.
+//! Each message uses its own key, derived from its random salt with HKDF-SHA-256. GCM allows only 2^32 random nonces
+//! per key, which a busy node uses within days, and a counter would repeat after a disk is rolled back. A message
+//! decrypts only with its key and in the location it was written for.
 
 use rand::Rng as _;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};

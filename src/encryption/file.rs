@@ -1,11 +1,11 @@
-//! [`DataFile`]: a file that holds keys and values, encrypted where its directory is, and plain elsewhere.
+//! [`DataFile`]: a file with keys and values, which is encrypted if its directory is.
 //!
 //! ```text
 //! "QENC" | version 1 (1) | zeros (3) | random id (16) | blocks of 64 KiB, the last one shorter, each encrypted by itself
 //! ```
 //!
-//! Guarantees: offsets and lengths are those of the plain bytes; a block opens only at its place in its file, and anything else is
-//! `InvalidData`. Leaves out: buffering, and noticing that whole blocks are missing at the end: the formats inside do.
+//! Offsets and lengths refer to the plaintext. A block decrypts only at its own position in its own file; anything else
+//! gives `InvalidData`. There is no buffering. The formats stored inside must detect whole blocks missing at the end.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

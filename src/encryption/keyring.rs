@@ -1,13 +1,12 @@
-//! The data keys of a directory, kept in its file `keyring` under the operator's master key.
+//! The data keys of a directory, stored in its `keyring` file and encrypted with the operator's master key.
 //!
 //! ```text
 //! keyring: framed "QKEY" 1: fingerprint of the master key (8) | a message with all data keys, oldest first
 //! data:    number of the data key (4) | a message (`cipher`)
 //! ```
 //!
-//! Guarantees: a data key is on disk before anything is encrypted with it, and is never dropped; with another master key comes
-//! another data key, so that the old master key and a copy of the old file open nothing that is written later. Leaves out: when
-//! that is (`rotation`), and the lock of the directory, which whoever writes holds.
+//! A data key is on disk before it is used, and is never dropped. A new master key also adds a new data key, so the old
+//! master key and a copy of the old keyring can't decrypt later writes. Writers must hold the directory lock.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

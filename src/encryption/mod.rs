@@ -1,8 +1,8 @@
-//! Encryption at rest. It is a property of a directory: once that is unlocked, the log, the engines and every [`DataFile`] below it
-//! are encrypted with its [`Keyring`], whoever opens them, and nothing is taken there that is not.
+//! Encryption at rest, enabled per directory. Once a directory is unlocked, the log, the storage engines and every
+//! [`DataFile`] in it use its [`Keyring`], and unencrypted data there is rejected.
 //!
-//! Guarantees: a directory stays unlocked until the process ends, so that no thread that outlives a node writes in the clear. Leaves
-//! out: which directories may be encrypted (`node`), and archives (`backup`).
+//! A directory stays unlocked until the process exits, so that a thread that outlives its node never writes plaintext.
+//! Archives have their own encryption (`backup`).
 
 mod cipher;
 mod file;

@@ -1,7 +1,7 @@
-//! Follows the source of the master keys while a node serves, and brings a new first key into force.
+//! Master key rotation: reloads the key source while the node runs, and activates a new first key.
 //!
-//! Guarantees: a source that fails, or lacks the key in force, changes nothing and is told: the next start would fail. Leaves out:
-//! what a rotation is (`keyring`).
+//! If the source fails or lacks the active key, nothing changes. The problem is reported, because the next start would
+//! fail.
 
 use std::error::Error;
 use std::path::PathBuf;

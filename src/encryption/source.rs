@@ -1,7 +1,7 @@
-//! Where the operator's master keys come from: a file, a variable of the environment, or a command.
+//! Sources of the operator's master keys: a file, an environment variable, or a command.
 //!
-//! Guarantees: no error shows a key, a line that may be one, or a command, which may hold a token; reading is bounded in size, and
-//! a command in time. Leaves out: what is done with keys (`keyring`).
+//! Errors never show a key, a line that may be a key, or the command, which may contain a token. Input has a size
+//! limit, and a command has a timeout.
 
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt as _;

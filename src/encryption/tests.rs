@@ -1,4 +1,4 @@
-//! Keys, keyrings and encrypted files, as they should be and as they should not.
+//! Tests of keys, keyrings and encrypted files, with valid and invalid input.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};

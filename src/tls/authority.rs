@@ -1,7 +1,7 @@
-//! A private authority, for trying and for small sites: it signs certificates of members and of clients.
+//! A private certificate authority (CA) for trials and small sites. It signs member and client certificates.
 //!
-//! Guarantees: what it signs for a member is what members ask for (`members`); an authority is the same after it was written to
-//! files and read again. Leaves out: files of certificates that are there already, which the caller may not want to lose.
+//! Its member certificates meet the requirements of `members`. The CA can be saved to files and loaded again. The
+//! caller must take care not to overwrite existing files.
 
 use std::net::IpAddr;
 use std::path::Path;

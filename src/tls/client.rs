@@ -1,6 +1,6 @@
-//! TLS of clients: whom they trust, and who they say they are.
+//! Client-side TLS: the trusted CAs and the client certificate.
 //!
-//! Guarantees: a certificate must be for the host that was called. Leaves out: HTTP.
+//! The server's certificate must be valid for the requested host.
 
 use std::io;
 use std::path::Path;

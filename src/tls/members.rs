@@ -1,8 +1,7 @@
-//! Whom members take for a member.
+//! Certificate verification for mutual TLS (mTLS) between members.
 //!
-//! Guarantees: the other side has a certificate that the authority has signed, that is valid now, and that names a member of the
-//! same cluster; either way. Leaves out: which member it is, which is compared with the sender of each message (`raft`), and by
-//! whoever calls an address (`node`).
+//! In both directions, the peer's certificate must be signed by the CA, be valid now, and name a member of the same
+//! cluster. `raft` compares that name with the sender of each message, and `node` checks it when it calls an address.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! The name in a member's certificate: cluster and node, as `quorate://CLUSTER/NODE` among the subject's alternative names.
+//! The identity in a member's certificate: `quorate://CLUSTER/NODE` as a subject alternative name.
 //!
-//! Guarantees: a certificate with no such name, or with more than one, is no member's. Leaves out: who signed it.
+//! A member certificate has exactly one such name. Signatures are not checked here.
 
 use std::fmt;
 

@@ -1,8 +1,7 @@
-//! What a node encrypts with: its certificate and its key, and whom it trusts.
+//! A node's TLS configuration: its certificate, private key and trusted CAs.
 //!
-//! Guarantees: files that don't fit together are refused with what is wrong, at the start; later ones are taken over within
-//! [`LOOK_EVERY`], and until they fit the ones before stay in force. Connections that stand are not touched. Leaves out: which
-//! member may say what (`raft`), and what a client may do.
+//! Files that do not match each other are rejected at startup, with the reason. Changed files are reloaded within
+//! [`LOOK_EVERY`]; until they are valid, the previous ones remain in use. Open connections are not affected.
 
 use std::fs;
 use std::io;

@@ -1,6 +1,6 @@
-//! A TCP connection, in the clear or encrypted.
+//! A TCP connection, either plaintext or TLS.
 //!
-//! Guarantees: in the clear it costs no more than the socket itself. Leaves out: who is at the other end.
+//! The plaintext variant adds no overhead to the socket.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,7 +1,7 @@
-//! One HTTP/1.1 connection that is driven by the client that uses it.
+//! An HTTP/1.1 connection driven directly by the client that uses it.
 //!
-//! Guarantees: after an error the connection must not be used again; whether a lost request can have reached the server is
-//! told. Leaves out: pooling, redirects, retries: a load generator must cost as little as it can.
+//! It must not be reused after an error. The error says whether the request may have reached the server. There is no
+//! pooling, redirect or retry, which keeps the load generator cheap.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -1,6 +1,6 @@
-//! A server that does nothing, to measure what a machine and the load generator allow at best.
+//! A no-op server that measures the upper limit of the machine and the load generator.
 //!
-//! Guarantees: every request is answered 200 with the same [`ECHO_BYTES`] bytes. Leaves out: everything else.
+//! Every request gets status 200 and the same [`ECHO_BYTES`] bytes.
 
 use std::convert::Infallible;
 

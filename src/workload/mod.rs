@@ -1,10 +1,9 @@
-//! The load generator: closed-loop clients, or an open loop at a fixed rate, over one lean connection each. Beside it, clients
-//! that note down all they see ([`Recording`]), and the judge of such histories ([`history::judge`]).
+//! The load generator: closed-loop clients, or an open loop at a fixed rate, with one connection per client. Also the
+//! history recorder ([`Recording`]) and the linearizability checker ([`history::judge`]).
 //!
-//! Guarantees: an error does not end a run and is counted by its kind; a write is counted as acknowledged only when the
-//! cluster said so, and one that may or may not have been applied is counted apart; under a fixed rate, time spent waiting
-//! for a slow answer counts into the latency of the requests that were due meanwhile (no coordinated omission). Leaves
-//! out: judging what a load run has read.
+//! Errors are counted by kind and do not stop a run. A write counts as acknowledged only if the cluster confirmed it;
+//! unknown outcomes are counted separately. At a fixed rate, waiting for a slow response adds to the latency of the
+//! requests that were due meanwhile (no coordinated omission). A load run does not check the values it reads.
 
 mod connection;
 mod echo;

@@ -1,6 +1,4 @@
-//! A [`LoadConfig`] that was checked and prepared once, for all clients to share.
-//!
-//! Guarantees: endpoints are split into what a connection and a request need. Leaves out: what is counted (`tally`).
+//! A validated [`LoadConfig`] with parsed endpoints, shared by all clients.
 
 use bytes::Bytes;
 use http::HeaderValue;

@@ -1,7 +1,7 @@
-//! The requests of a run.
+//! Builds the requests of a load run.
 //!
-//! Guarantees: what is asked is the same in both protocols: one key written, one key read linearizably or not, or a
-//! comparison with a write and a read. Leaves out: sending.
+//! Both protocols get equivalent requests: a write of one key, a linearizable or stale read of one key, or a comparison
+//! with a write and a read.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! What a run counts, while it goes on and at its end.
+//! The counters and latencies of a load run, during the run and at its end.
 //!
-//! Guarantees: only answers of success enter the latencies; refused, unavailable (surely not applied) and unknown are
-//! counted apart. Leaves out: printing.
+//! Latencies include only successful responses. Refused, unavailable (certainly not applied) and unknown outcomes are
+//! counted separately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Load against servers that answer, refuse, and hang up.
+//! Tests of the load generator against servers that respond, reject requests, and close connections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

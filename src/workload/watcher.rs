@@ -1,7 +1,7 @@
-//! Watchers of a run: each tells how long every change took to reach it.
+//! The watchers of a load run, which measure the delivery latency of each change.
 //!
-//! A value begins with the moment in which its put began, so whoever reads it knows. Guarantees: it costs little beside what it
-//! measures: no JSON is parsed. Leaves out: whether every change comes, which is for tests to say.
+//! Each value starts with the time at which its put began. Watchers parse no JSON, to keep their overhead low. They do
+//! not check that every change arrives.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! The clients of one thread.
+//! The load clients of one thread.
 //!
-//! Guarantees: a client has one request at a time; after a failure it pauses for [`ERROR_PAUSE`], or for as long as the
-//! server asks it to, and, where the connection is lost, goes on with the next endpoint; no request is sent twice. Leaves out:
-//! counting (`tally`).
+//! Each client has one request in flight, and never resends it. After a failure it pauses for [`ERROR_PAUSE`], or for
+//! as long as the server asks. After losing a connection it moves to the next endpoint.
 
 use std::sync::Arc;
 use std::time::Duration;

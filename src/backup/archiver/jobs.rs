@@ -1,7 +1,7 @@
-//! What goes to the store beside each other: new entries, full snapshots, and entries again as fewer objects.
+//! Concurrent upload jobs: new log entries, full snapshots, and merges of small log objects.
 //!
-//! Guarantees: a job that was given up, wherever it was, leaves nothing that belongs to the archive: objects belong to it
-//! only once a manifest says so. Leaves out: which job is due, and the manifests (`worker`).
+//! An object belongs to the archive only once a manifest lists it, so a job can be cancelled at any point. `worker`
+//! schedules the jobs.
 
 use std::sync::Arc;
 use std::time::Duration;

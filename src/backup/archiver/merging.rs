@@ -1,8 +1,8 @@
-//! Which objects of the log are worth becoming one.
+//! Chooses which small log objects to merge.
 //!
-//! Small objects are due to the haste with which entries go off-site; kept for days there would be hundreds of thousands.
-//! Guarantees: the same archive gives the same groups on every node, whoever made the objects, so that one that was merged
-//! is not merged again; a group holds entries without a gap. Leaves out: merging (`jobs`).
+//! Entries are uploaded promptly, which would produce hundreds of thousands of objects within days. Every node computes
+//! the same groups from the same archive, so a merged object is not merged again. A group holds contiguous entries.
+//! `jobs` does the merging.
 
 use std::time::Duration;
 

@@ -1,12 +1,11 @@
-//! Keeps the archive of one place up to date with the log of the node that it runs on.
+//! Continuously archives this node's log to one backup target.
 //!
-//! Every node that knows of the place runs an [`Archiver`]; one of them is active at a time (the node decides which). It
-//! sends a full snapshot first, then the entries behind it as they are applied, and tells on its [`Desk`] how it stands.
+//! Every node that knows the target runs an [`Archiver`], and `node` makes one of them active at a time. It uploads a
+//! full snapshot, then the later entries as they are applied, and publishes its status on its [`Desk`].
 //!
-//! Guarantees: it can be stopped, or overtaken by that of another node, at any point, and leaves neither a gap nor harm; the
-//! store being away ends nothing: it is tried again, more and more seldom up to [`PAUSE_MAX`]. What takes time to compute
-//! happens on threads that may block, and the log is read in pieces. Leaves out: which node is active (`node`), removing
-//! old objects (`prune`).
+//! An archiver can be stopped, or replaced by another node's, at any point without leaving a gap. While the store is
+//! unavailable it retries with a backoff of up to [`PAUSE_MAX`]. CPU-heavy work runs on blocking threads, and the log
+//! is read in batches.
 
 mod jobs;
 mod merging;

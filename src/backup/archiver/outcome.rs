@@ -1,7 +1,7 @@
-//! What came of what was sent: it is named in the chain, and told.
+//! Records finished uploads in the manifest chain and reports them.
 //!
-//! Guarantees: nothing is told as archived before a manifest in a chain that is there says so; who was overtaken looks again
-//! what is still to be done. Leaves out: what is due next (`worker`).
+//! Data is reported as archived only after a manifest in an existing chain lists it. If another node appended first,
+//! the remaining work is computed again.
 
 use super::ArchiveError;
 use super::jobs::{Done, Shipment, Stored};

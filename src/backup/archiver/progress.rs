@@ -1,6 +1,6 @@
-//! How the archive of one place stands, as the node that archives knows it, and what it is asked for.
+//! The archiving status of one backup target, as the archiving node sees it, and pending requests to the archiver.
 //!
-//! Guarantees: what is told as archived belongs to the chain of manifests. Leaves out: what other nodes know (`node`).
+//! Everything reported as archived is listed in the manifest chain.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,6 +1,4 @@
-//! What the archiver needs of the node that it runs on.
-//!
-//! Guarantees: none; this is what whoever implements it must keep. Leaves out: Raft, which stands behind it.
+//! The interface through which the archiver reads its node's log and state, without depending on Raft.
 
 use std::any::Any;
 use std::path::PathBuf;

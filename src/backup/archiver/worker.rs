@@ -1,10 +1,11 @@
-//! The archive of one place while this node is the one that continues it: what is due.
+//! Schedules uploads for one backup target while this node is the active archiver.
 //!
-//! Guarantees: entries are archived without a gap, from the first full snapshot on; where the log does not have them any more
-//! a full snapshot bridges the gap, and that is told; nothing is told as archived before a manifest in the chain says so, nor
-//! while the newest full snapshot is gone, in whose place another one is sent at once, and nothing before it; of two nodes that
-//! archive at the same time each finds out at its next manifest and goes on behind the other. Leaves out: when to begin again after
-//! an error (`mod`), sending (`jobs`), and what follows from what was sent (`outcome`).
+//! Entries are archived without gaps from the first full snapshot on. If the log no longer has them, a full snapshot
+//! bridges the gap, and the gap is reported.
+//!
+//! Data is reported as archived only after a manifest lists it, and not while the newest full snapshot is missing. A
+//! missing snapshot is replaced at once, before any other upload. If two nodes archive concurrently, each detects it at
+//! its next manifest and continues after the other.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! An archive is looked after by one node, at its times or late, as far as that node may.
+//! Tests that one node maintains an archive, on schedule or late, within its permissions.
 
 use std::collections::BTreeSet;
 

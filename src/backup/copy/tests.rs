@@ -1,4 +1,4 @@
-//! A copy is worth what the original is, whoever can open it, and however often it was interrupted.
+//! Tests that a copy restores like the original, also after re-encryption and interruptions.
 
 use std::cell::Cell;
 

@@ -1,4 +1,4 @@
-//! Which snapshot and which pieces of the log a point needs, and what is said where there is no way to it.
+//! Tests of which snapshot and log segments a restore point needs, and of the errors for unreachable points.
 
 use super::*;
 use crate::backup::catalogue::Catalogue;

@@ -1,4 +1,4 @@
-//! What is kept stays restorable, what is dropped stays for its grace, and nothing else is touched.
+//! Tests that retained points stay restorable, dropped objects last for the grace period, and nothing else is touched.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What is restored from an archive, at any point, is what the cluster had; and what is wrong with an archive is told.
+//! Tests that a restore to any point gives the state the cluster had, and that faults in an archive are reported.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! A store in memory that misbehaves on request, for tests.
+//! An in-memory object store with fault injection.
 //!
-//! Guarantees: without a fault it is object_store's own store in memory; a fault applies to every request until it is
-//! cleared, or to so many as it says. Leaves out: delays; nothing here waits, but for what hangs.
+//! Without a fault it behaves like the in-memory store of object_store. A fault applies until it is cleared, or to a
+//! given number of requests. Requests can hang, but are never delayed.
 
 use std::collections::BTreeMap;
 use std::fmt;

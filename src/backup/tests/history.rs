@@ -1,6 +1,6 @@
-//! Histories of a cluster for tests: what was applied, what the state amounted to at each point, and an archive of it.
+//! Cluster histories for tests: the applied entries, the state at each point, and an archive of them.
 //!
-//! Guarantees: the states are those of a live state machine that applied the entries one by one. Leaves out: Raft.
+//! The states come from a real state machine that applied the entries one by one, without Raft.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What the tests of this room share, and those of restoring in `node`: a store that fails on request, made-up histories and
-//! their archives.
+//! Test support for this module and for the restore tests in `node`: a store with fault injection, and generated
+//! histories with their archives.
 
 pub(super) mod faults;
 pub(crate) mod history;

@@ -1,6 +1,7 @@
-//! Stores that refuse, as their documentation has them do: what an operator is told, through the real clients of each cloud.
+//! Tests of the errors an operator sees when a store rejects requests, using each cloud's real client.
 //!
-//! Method: a listener on loopback answers every request alike. Leaves out: stores that work (`tests/backup_stores.rs`).
+//! A loopback listener gives every request the same documented error response. `tests/backup_stores.rs` covers working
+//! stores.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! A made-up cluster's history, for tests: its entries, the state behind each of them, and an archive of both.
+//! A generated cluster history for tests: its entries, the state after each, and an archive of both.
 //!
-//! Guarantees: the same number gives the same history. Leaves out: a cluster.
+//! The same seed gives the same history.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Objects of data come back as they were, or not at all.
+//! Tests that a data object is downloaded unchanged or not at all.
 
 use std::fs;
 

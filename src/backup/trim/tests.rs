@@ -1,4 +1,4 @@
-//! What is superseded goes, oldest first; whoever reads, writes or slept meanwhile loses nothing.
+//! Tests that superseded manifests are removed oldest first, without harm to readers, writers or paused writers.
 
 use std::sync::Arc;
 

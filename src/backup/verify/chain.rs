@@ -1,6 +1,4 @@
-//! Levels 1 and 2: what can be told from manifests and listings alone.
-//!
-//! Guarantees: no object of data is read. Leaves out: their content (`content`).
+//! Verification levels 1 and 2: checks that need only manifests and listings, and read no data objects.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! Levels 3 and 4: objects are fetched, opened, decoded, and replayed.
+//! Verification levels 3 and 4: downloads, decrypts, decodes and replays objects.
 //!
-//! Guarantees: at level 4 too each object is fetched once; a few at a time are on the local disk, and all are removed. Leaves
-//! out: objects that are known to be missing are told twice.
+//! Each object is downloaded once, also at level 4. Only a few are on local disk at a time, and all are removed
+//! afterwards. An object already known to be missing is reported a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,15 +1,15 @@
-//! Whether an archive can be believed, in four steps, each with all before it.
+//! Archive verification, in four levels. Each level includes the lower ones.
 //!
 //! | level | what it does | what it reads |
 //! |---|---|---|
-//! | 1 | every object that belongs to the archive is there, with its length | newest manifests, listings |
-//! | 2 | the chain of manifests is whole, and all it says fits together | manifests from the oldest list of all on, 8192 at most |
-//! | 3 | every object is fetched, has its SHA-256, opens, and decodes to what the manifest says | everything |
-//! | 4 | snapshots and log are replayed in an engine of their own; the state has the hash that the cluster noted | everything |
+//! | 1 | every object that belongs to the archive exists and has the right size | newest manifests, listings |
+//! | 2 | the manifest chain is complete and consistent | manifests since the oldest full list, at most 8192 |
+//! | 3 | every object is downloaded, matches its SHA-256, decrypts, and decodes to what the manifest says | everything |
+//! | 4 | snapshots and log are replayed in a separate engine; the state hash matches the recorded one | everything |
 //!
-//! Guarantees: what is wrong with the archive is a finding, with what to do; an error means that it could not be checked (the
-//! store is away, the disk is full, a key is missing), and is never taken for damage. Nothing in the repository is changed.
-//! Leaves out: the schedule, and keeping the result (`proof`).
+//! A fault in the archive is a finding, with advice on what to do. An error means that the check could not run (the
+//! store is unavailable, the disk is full, a key is missing), and is never reported as corruption. Verification does
+//! not change the repository; `proof` stores its result.
 
 mod chain;
 mod content;

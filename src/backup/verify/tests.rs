@@ -1,4 +1,4 @@
-//! Whatever is wrong with an archive is found at the level that promises it, and named; a sound one passes.
+//! Tests that each fault in an archive is reported at the documented level, and that an intact archive passes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

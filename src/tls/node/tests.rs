@@ -1,4 +1,4 @@
-//! Who is taken for a member, which files are refused, and how new ones come into force.
+//! Tests of member authentication, invalid certificate files, and certificate reloading.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! What clients ask for: the actions of a history.
+//! The requests in a history.
 //!
-//! Guarantees: what [`Operation::validate`](super::Operation::validate) says of actions, which is what the types allow and no
-//! history may hold. Leaves out: what comes of them (`answer`, `operation`).
+//! [`Operation::validate`](super::Operation::validate) rejects requests that the types allow but that are invalid in a
+//! history.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! What clients are told: the answers of a history.
+//! The responses in a history.
 //!
-//! Guarantees: an answer fits its action, in form. Leaves out: whether it is right (`judge`).
+//! A response must have the form that its request calls for. `judge` checks whether it is correct.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
-//! History files: JSON lines with a head and an end (docs/history-file.md).
+//! History files: JSON lines with a header and a trailer (docs/history-file.md).
 //!
-//! Guarantees: a file that is cut, damaged, of another format or version, or that holds anything which is not described, is
-//! refused with the number of the line; a line is read no further than [`LINE_BYTES_MAX`], so that no file takes more memory
-//! than its operations do. The order of the operations says nothing and may be any. Leaves out: judging.
+//! A file that is truncated, corrupt, of another format or version, or has unknown content is rejected with the line
+//! number. Lines are limited to [`LINE_BYTES_MAX`], so memory use is bounded by the operations. Operations may appear
+//! in any order.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};

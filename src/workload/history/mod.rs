@@ -1,6 +1,7 @@
-//! Histories: what clients did and were told, in memory and in files, and whether one copy of the store explains it all.
+//! Histories of client requests and responses: their types ([`Operation`]), their [`file`](read) format, and the
+//! linearizability checker ([`judge()`]).
 //!
-//! Guarantees: those of [`file`](read), [`Operation`] and [`judge()`]. Leaves out: recording (`workload::recording`).
+//! `workload::recording` records them.
 
 mod action;
 mod answer;

@@ -1,8 +1,7 @@
-//! What a history is made of: operations of clients, with what each was told and when.
+//! An operation in a history: a client's request, its outcome, and its timing.
 //!
-//! Guarantees: the same types stand in memory and, as JSON, in history files (docs/history-file.md), where a field or variant that
-//! is not known is refused; [`Operation::validate`] holds what the types allow and no history may hold. Leaves out: whether
-//! the answers are right (`judge`).
+//! The same types are used in memory and, as JSON, in history files (docs/history-file.md). Unknown fields and variants
+//! are rejected. [`Operation::validate`] rejects values that the types allow but that are invalid in a history.
 
 use std::fmt;
 

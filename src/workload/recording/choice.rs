@@ -1,7 +1,7 @@
-//! What a client does next.
+//! Chooses a recording client's next operation.
 //!
-//! Guarantees: no value is written twice, by nobody; conditions and reads of the past name revisions that the client was told
-//! of, so that many of them hold and many do not. Leaves out: sending (`client`).
+//! Every written value is unique across clients. Conditions and historical reads use revisions that the client has
+//! seen, so that many succeed and many fail.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
-//! One client of a recording: one operation after the other, each sent once.
+//! One recording client. It runs operations one at a time and sends each once.
 //!
-//! Guarantees: every operation that was begun is noted down with its outcome; after a failure the client rests, longer each
-//! time, and goes on with another operation. Leaves out: what it does (`choice`) and what answers mean (`exchange`).
+//! Every started operation is recorded with its outcome. After a failure the client backs off, then continues with a
+//! new operation.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,8 @@
-//! One operation on the wire: the request it is, and what its answer says.
+//! Converts an operation to an HTTP request, and its response to an outcome.
 //!
-//! Guarantees: an outcome is "done" only with an answer that was read whole and understood, "refused" only where nothing was
-//! sent or the node said that nothing was changed, and "unknown" in every other case; a success that makes no sense is named as
-//! that, because it is wrong whatever was done. Leaves out: when, and over which
-//! connection (`client`).
+//! The outcome is "done" only if the response was read completely and understood. It is "refused" only if nothing was
+//! sent or the node said that nothing changed. Otherwise it is "unknown". A malformed success response is recorded as
+//! such, because it is wrong whatever happened.
 
 use std::time::Duration;
 

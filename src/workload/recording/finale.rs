@@ -1,7 +1,7 @@
-//! The end of a recording: every key is read once more, linearizably.
+//! The final phase of a recording: a linearizable read of every key.
 //!
-//! Guarantees: each attempt is an operation of the history; every node is asked for every key as long as it answers at all,
-//! and a key that one node does not tell is asked of the others until the time is over. Leaves out: what the reads say.
+//! Each attempt is an operation in the history. Every responsive node is asked for every key. A read that fails on one
+//! node is retried on the others until the deadline.
 
 use std::pin::pin;
 use std::sync::Arc;

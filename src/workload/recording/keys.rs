@@ -1,7 +1,7 @@
-//! The keys of a recording: in groups that are written and listed together, each given up for new ones after a while.
+//! The keys of a recording, in groups that are written and listed together and periodically replaced.
 //!
-//! Guarantees: how many operations choose a key is bounded, so that what a search has to try is as well; the keys of one
-//! group and generation share a prefix that no other key has. Leaves out: what is done with them (`choice`).
+//! The number of operations per key is bounded, which bounds the checker's search. Each generation of a group has a
+//! unique prefix.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

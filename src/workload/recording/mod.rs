@@ -1,9 +1,10 @@
-//! Records histories: clients that do a bit of everything to a cluster, whatever becomes of it, and note down all they see.
+//! Records histories: clients run mixed operations against a cluster and record every outcome.
 //!
-//! Guarantees: every operation is sent once and noted once, with the moments before and behind it on one clock; what failed
-//! is told apart as refused or unknown; keys are used by this recording alone, are few at a time so that clients meet, and
-//! are given up for new ones, so that none has more operations than a judge can bear. At the end every key is read
-//! linearizably. Leaves out: judging ([`crate::workload::history`]), and faults, which somebody else has to bring about.
+//! Each operation is sent once and recorded once, with start and end times from one clock. Failures are classified as
+//! refused or unknown. Keys are private to the recording. Few are active at a time, so that clients contend, and they
+//! are replaced before they have too many operations to check. At the end every key is read linearizably.
+//!
+//! [`crate::workload::history`] checks the result. Faults must be injected externally.
 
 mod choice;
 mod client;

@@ -1,6 +1,4 @@
-//! What a recording counts.
-//!
-//! Guarantees: each operation is counted once, as done, refused or unknown. Leaves out: latencies (`workload::tally`).
+//! The counters of a recording. Each operation counts once, as done, refused or unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! An archive that somebody empties, replaces or breaks: nobody counts on it, and it is told.
+//! Tests that an emptied, replaced or broken archive is reported and no longer counts as a backup.
 
 use super::super::jobs::{Done, Shipment, Stored};
 use super::*;

@@ -1,8 +1,8 @@
-//! Archivers over a store in memory or a folder, and a node that is only a log and a state.
+//! Archiver tests, with an in-memory or directory store and a fake node that has only a log and a state.
 //!
-//! Property: whatever stops, overtakes or cuts off an archiver, the archive ends up with every entry from the first whole
-//! state on, exactly as it was applied, with the state hashes that the node had. Method: the archive is read back with the
-//! readers that a restore uses and compared with the log.
+//! However an archiver is stopped, replaced or disconnected, the archive must end up with every entry since the first
+//! full snapshot, exactly as applied and with the node's state hashes. The tests read the archive with the restore code
+//! and compare it with the log.
 
 mod emptied;
 mod outcomes;

@@ -1,4 +1,4 @@
-//! What comes of a job that ends when things are not any more as they were when it began.
+//! Tests of jobs that finish after the situation in which they started has changed.
 
 use super::super::jobs::{Done, Shipment, Stored};
 use super::*;

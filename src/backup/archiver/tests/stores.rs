@@ -1,4 +1,4 @@
-//! Stores that go away, hang, refuse, lie, or lose answers.
+//! Tests with stores that are unavailable, hang, reject requests, ignore conditions, or lose responses.
 
 use super::*;
 

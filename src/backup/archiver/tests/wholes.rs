@@ -1,4 +1,4 @@
-//! Whole states and merged objects beside the log: when they come, and what they bridge.
+//! Tests of full snapshots and merged log objects: when they are uploaded, and which gaps they bridge.
 
 use super::*;
 

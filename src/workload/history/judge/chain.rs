@@ -1,8 +1,8 @@
-//! One key by its witness: its steps in the order of their places, each held against the state that those before it leave.
+//! Checks one key by replaying its steps in revision order, each against the state left by the earlier ones.
 //!
-//! Guarantees: exact where every operation of the key has a place; what is of unknown outcome and was seen by nobody is taken
-//! to be not done, which explains all that it can. O(n log n). Leaves out: the time (`order`), and keys that this does not
-//! explain although operations are left whose place is not known (`search`).
+//! The check is exact if every operation on the key has a known position, and takes O(n log n). Unobserved operations
+//! with unknown outcome are assumed not to have happened. If that fails and such operations remain, `search` takes
+//! over. `order` checks real-time order.
 
 use super::super::{Action, Answer, Operation};
 use super::index::Index;

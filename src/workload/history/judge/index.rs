@@ -1,9 +1,8 @@
-//! Where each operation took effect, as far as the answers say: the revision witness.
+//! Finds the revision at which each operation took effect, as far as the responses show.
 //!
-//! A done operation names its revision. One of unknown outcome gets its place from whoever saw its value, because a record
-//! names the revision that wrote it. Guarantees: no revision has two changes, no operation two places; whatever contradicts
-//! that is a violation, and who caused it is left out of what follows. Leaves out: whether the places go with the time
-//! (`order`) and with each other (`chain`, `search`).
+//! A successful operation names its revision. An operation with unknown outcome gets its revision from a read that saw
+//! its value. Two changes at one revision, or one operation at two revisions, are a violation, and the offending
+//! operation is excluded from later checks.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,16 +1,16 @@
-//! Judges a history: could one copy of the store, that does one thing at a time, have given these answers?
+//! The linearizability checker: could a single, sequential store have given these responses?
 //!
-//! What every answer carries decides most of it: the revision tells where in the one order of all changes an operation took
-//! effect. So the order need not be searched, only held against the time ([`order`]: what was told to anybody must be behind
-//! all that is sent later) and against itself ([`chain`]: each key, change by change; [`pages`]: listings). What has no such
-//! witness, because its outcome is unknown and nobody saw it, or because the history comes from elsewhere, is searched for by
-//! key ([`search`]).
+//! The revision in each response gives the operation's position in the total order, so that order rarely has to be
+//! searched for. It is checked against real time ([`order`]) and for consistency ([`chain`] for each key, [`pages`] for
+//! listings). Operations without a known position, because their outcome is unknown and unobserved or the history comes
+//! from elsewhere, are searched key by key ([`search`]).
 //!
-//! Guarantees: nothing that one copy could have answered is called a violation; what can't be judged is never called right.
-//! Keys with the prefix of the history must be written by its clients alone, and be absent at its start; revisions may be
-//! taken by others. Leaves out: that a transaction of unknown outcome which nobody saw changes all of its keys or none; that
-//! one of several comparisons did not hold, where a compared key has changes that nobody saw; and that a change which leaves
-//! no trace in any answer took place.
+//! A valid history is never reported as a violation, and an undecided one is never reported as valid. Keys under the
+//! history's prefix must be absent at the start and written only by its clients. Other writers may use up revisions.
+//!
+//! Three things are not checked: that an unobserved transaction with unknown outcome is atomic; that one of several
+//! comparisons failed, if a compared key has unobserved changes; and that a change which no response reflects took
+//! place.
 
 mod chain;
 mod index;

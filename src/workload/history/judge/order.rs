@@ -1,9 +1,8 @@
-//! Whether the places of operations go with the time: what was told to anybody must be behind all that is sent later.
+//! Checks real-time order: an operation must not take effect before anything that was acknowledged before it was sent.
 //!
-//! One pass over what has returned, in its order, gives for each moment the newest place that had been told by then; each
-//! operation is held against that of the moment at which it was sent, a bounded read against that of as much earlier as its
-//! bound allows. Guarantees: exact for operations whose place is known; O(n log n). Moments that are equal count as
-//! concurrent. Leaves out: what is at the places (`chain`, `search`).
+//! One pass over the responses gives the newest acknowledged position at each moment. Each operation is compared with
+//! the position at its send time; a bounded read, with the position as much earlier as its bound allows. Equal times
+//! count as concurrent. The check is exact for operations with a known position, and takes O(n log n).
 
 use super::super::operation::seconds;
 use super::super::{Action, Answer, Consistency, List, Nanos, Operation, Outcome};

@@ -1,8 +1,7 @@
-//! Listings: every page says of each key in its part of the range what it is, and that there is no other.
+//! Checks listings. A page states the value of every key in its range, and that no other key exists there.
 //!
-//! Guarantees: pages that continue each other are of one revision, overlap nowhere and leave nothing out; what a page says
-//! becomes a step of every key that the history knows in its part, also of those that it does not name. Leaves out: what is
-//! at those keys (`chain`, `search`).
+//! Consecutive pages must have the same revision, with no overlap and no gap. A page becomes a step for every known key
+//! in its range, including keys that it omits. `chain` and `search` check those steps.
 
 use std::collections::HashMap;
 

@@ -1,16 +1,16 @@
-//! One key without a full witness: a search for an order of its steps that explains all of them.
+//! Searches for a valid order of one key's steps when some of their positions are unknown.
 //!
-//! The method is that of Wing and Gong as improved by Lowe ("Testing for linearizability", 2017): take any step that may come
-//! next (nothing that has not been taken returned before it was sent), go on from the state it leaves, and never try a set of
-//! taken steps with a state twice, nor one with more steps of unknown outcome where fewer led nowhere. Steps whose place is
-//! known come in the order of their places, so that only the others are chosen among. A step of unknown outcome may come at
-//! any time after it was sent, or never; where places are known, it takes a revision that nobody else has, above all that had
-//! been told before it was sent.
+//! The algorithm is Wing and Gong's, as improved by Lowe ("Testing for linearizability", 2017). It takes any step that
+//! may come next (no remaining step returned before it was sent) and continues from the resulting state. It never
+//! revisits a set of steps with the same state, nor tries more steps of unknown outcome where fewer already failed.
 //!
-//! Guarantees: what is called explained is, but for what is left out, and what can be explained is never called unexplained;
-//! work is bounded by [`TRIED_MAX`], and what is given up is told as such. Leaves out: that a transaction of unknown outcome
-//! which nobody saw changes all of its keys or none, that two keys may need the same revision, and some of what answers tell
-//! of the revisions of several changes in a row that nobody saw.
+//! Steps with known positions are taken in that order. A step with unknown outcome may happen at any time after it was
+//! sent, or never. Where positions are known, it takes an unused revision above all those acknowledged before it was
+//! sent.
+//!
+//! A valid key is never rejected. Work is limited by [`TRIED_MAX`], and reaching the limit is reported as such. The
+//! search does not check that an unobserved transaction with unknown outcome is atomic, that two keys do not need the
+//! same revision, or everything that responses imply about consecutive unobserved changes.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,7 +1,7 @@
-//! What an operation means for one key: what it saw there, and what it changed.
+//! A step: what one operation observed and changed at one key.
 //!
-//! Guarantees: one meaning of every action and answer, for all that judge. Places in the order of the store are numbers: the
-//! change that makes revision R is at 2R, what looks at the state of R at 2R + 1. Leaves out: in which order steps are taken.
+//! All checks share this interpretation of requests and responses. Positions in the total order are numbers: the write
+//! that creates revision R is at 2R, and a read of revision R is at 2R + 1.
 
 use std::cmp::Ordering;
 

@@ -1,8 +1,7 @@
-//! Takes operations apart into what they mean for each key.
+//! Splits operations into per-key steps.
 //!
-//! Guarantees: whatever an answer says of a key becomes part of a step of that key. Leaves out: pages of listings, which also
-//! say what is not there (`pages`), and failed comparisons of several keys, of which nobody knows which one failed
-//! (`chain::compares`).
+//! Everything that a response says about a key becomes part of a step for that key. Listings (`pages`) and failed
+//! comparisons over several keys (`chain::compares`) are handled separately.
 
 use super::super::{
     Action, Answer, Delete, DeleteAnswer, FailedAnswer, Operation, Outcome, Put, PutAnswer, Txn, TxnAnswer, TxnOp,

@@ -1,7 +1,6 @@
-//! What a judge finds wrong, in words that an engineer can act on.
+//! The violations that the checker reports.
 //!
-//! Guarantees: a violation names the operations that contradict each other and nothing beside, and what would have been
-//! allowed. Leaves out: finding them.
+//! A violation names only the conflicting operations, and says what would have been allowed.
 
 use std::fmt;
 

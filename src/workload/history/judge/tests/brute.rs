@@ -1,6 +1,7 @@
-//! Tries everything: every order that the time allows, every operation of unknown outcome done or not, at every revision.
+//! A brute-force reference checker. It tries every order that real time allows, with every operation of unknown outcome
+//! applied or not, at every revision.
 //!
-//! Written apart from the judge, straight from what the operations mean. Only for a handful of operations.
+//! It is written independently of the real checker, and is practical only for a handful of operations.
 
 use std::collections::BTreeMap;
 

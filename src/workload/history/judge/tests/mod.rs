@@ -1,4 +1,4 @@
-//! Anomalies planted in histories that are right: each is found and named, and the history without it passes.
+//! Injects anomalies into valid histories. Each must be reported, and the history without it must pass.
 
 mod brute;
 mod random;

@@ -1,5 +1,5 @@
-//! Random histories of a store that does one thing at a time always pass; changed at random, short ones are judged as if
-//! everything were tried.
+//! Random histories of a sequential store must pass. Short, randomly mutated ones must get the same verdict as from the
+//! brute-force checker.
 
 use proptest::prelude::*;
 use rand::rngs::SmallRng;

@@ -1,9 +1,10 @@
-//! Histories as `quorate workload` records them while nodes are paused, killed and cut off, of a store that does one thing at
-//! a time: all of them are right.
+//! Valid histories of a sequential store, shaped like those that `quorate workload` records while nodes are paused,
+//! killed and partitioned.
 //!
-//! What has an unknown outcome is done at once, up to 30 s later, or never; reads are linearizable, bounded, stale or of the
-//! past, listings come in pages. Transactions are those of the recorder, and harder ones: several comparisons of every kind,
-//! and writes in both branches. `JUDGED_HISTORIES` sets how many are judged, always the same ones.
+//! Operations with unknown outcome are applied at once, up to 30 s later, or never. Reads are linearizable, bounded,
+//! stale or historical, and listings are paginated. Transactions include the recorder's and harder ones, with several
+//! comparisons of every kind and writes in both branches. `JUDGED_HISTORIES` sets the number of histories, which are
+//! deterministic.
 
 use std::collections::{BTreeMap, VecDeque};
 

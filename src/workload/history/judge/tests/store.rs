@@ -1,6 +1,6 @@
-//! A store that does one thing at a time, for histories that are right by the way they are made.
+//! A sequential model store that produces histories which are valid by construction.
 //!
-//! Written apart from the judge, straight from what the operations mean. It remembers all it ever held, for reads of the past.
+//! It is written independently of the checker, and keeps every revision for historical reads.
 
 use std::collections::BTreeMap;
 

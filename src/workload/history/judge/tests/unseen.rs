@@ -1,4 +1,4 @@
-//! What nobody saw and nobody was told: it may have been done all the same, and sometimes must have been.
+//! Tests of unobserved operations with unknown outcome, which may have been applied and sometimes must have been.
 
 use super::*;
 

@@ -93,7 +93,7 @@ impl Plan {
 /// Splits a URL like `http://10.0.0.1:7480`. Where it is encrypted and nobody is named to be trusted, those are whom the system trusts.
 pub(super) fn endpoint(text: &str, access: &Access) -> Result<Endpoint, Error> {
     let usage = |why: &str| Error::Usage(format!("the endpoint '{text}' {why}; it must be like http://10.0.0.1:7480"));
-    let url = url::Url::parse(text).map_err(|error| usage(&format!("is no URL ({error})")))?;
+    let url = url::Url::parse(text).map_err(|error| usage(&format!("is not a URL ({error})")))?;
     let (is_encrypted, port) = match url.scheme() {
         "http" => (false, 80),
         "https" => (true, 443),
@@ -110,10 +110,11 @@ pub(super) fn endpoint(text: &str, access: &Access) -> Result<Endpoint, Error> {
     let host = url.host_str().ok_or_else(|| usage("has no host"))?;
     let port = url.port().unwrap_or(port);
     let authority =
-        HeaderValue::try_from(format!("{host}:{port}")).map_err(|_| usage("can't stand in a Host header"))?;
+        HeaderValue::try_from(format!("{host}:{port}")).map_err(|_| usage("is not valid in a Host header"))?;
     // A socket takes an IPv6 address without the brackets of a URL.
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let authorization = access.token.as_ref().map(|token| HeaderValue::try_from(format!("Bearer {token}")));
-    let authorization = authorization.transpose().map_err(|_| Error::Usage("the token is none".to_owned()))?;
+    let authorization =
+        authorization.transpose().map_err(|_| Error::Usage("the token is not valid in an HTTP header".to_owned()))?;
     Ok(Endpoint { host, port, authority, tls, authorization })
 }

@@ -253,6 +253,6 @@ impl Client {
             }
             tokio::time::sleep(PRELOAD_PAUSE).await;
         }
-        Err(Error::Preload(format!("given up after {PRELOAD_ATTEMPTS} attempts; the last ended with {last}")))
+        Err(Error::Preload(format!("failed after {PRELOAD_ATTEMPTS} attempts; the last error was {last}")))
     }
 }

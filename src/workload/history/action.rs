@@ -293,7 +293,7 @@ impl Action {
         if let Some(freshness) = self.freshness() {
             let bounded = freshness.consistency == Consistency::Bounded;
             if bounded != freshness.max_staleness_ms.is_some() {
-                return Err("max_staleness_ms goes with a bounded read, and a bounded read with it".to_owned());
+                return Err("max_staleness_ms is required for a bounded read, and not allowed for any other".to_owned());
             }
         }
         match self {
@@ -319,7 +319,7 @@ impl Txn {
         }
         for compare in &self.compare {
             if (compare.target == Target::Value) != matches!(compare.value, Operand::Text(_)) {
-                return Err("a value is compared with a text, everything else with a number".to_owned());
+                return Err("a value must be compared with a string, and any other field with a number".to_owned());
             }
         }
         Ok(())

@@ -76,7 +76,8 @@ pub enum FileError {
     Empty,
     /// It is something else.
     #[error(
-        "line 1: this is no history: {0}; a history begins with {{\"format\":\"{FORMAT}\",\"version\":{VERSION},…}}"
+        "line 1: this is not a history file: {0}; a history begins with \
+         {{\"format\":\"{FORMAT}\",\"version\":{VERSION},…}}"
     )]
     Foreign(String),
     /// It is of another version.
@@ -92,14 +93,15 @@ pub enum FileError {
     },
     /// The end is missing.
     #[error(
-        "line {line}: the history ends here without its last line, so it is cut: its recorder was killed, or is still at work"
+        "line {line}: the history ends here without its last line, so it is truncated: its recorder was killed, or \
+         is still running"
     )]
     Cut {
         /// The last line, counted from 1.
         line: u64,
     },
     /// The end says something else than what stands before it.
-    #[error("line {line}: the end of the history does not go with what is before it: {why}; the file is damaged")]
+    #[error("line {line}: the last line does not match the rest of the history: {why}; the file is corrupt")]
     Damaged {
         /// The last line, counted from 1.
         line: u64,
@@ -196,7 +198,7 @@ pub fn read(input: impl BufRead, progress: &mut dyn FnMut(u64)) -> Result<Histor
             return Err(wrong(why));
         }
         if let Some(first) = ids.insert(operation.id, number) {
-            return Err(wrong(format!("the id {} stands in line {first} already", operation.id)));
+            return Err(wrong(format!("the id {} is already used in line {first}", operation.id)));
         }
         if operations.len() == OPERATIONS_MAX {
             return Err(wrong(format!("more than {OPERATIONS_MAX} operations")));
@@ -297,7 +299,7 @@ impl<R: BufRead> Lines<R> {
         match self.next()? {
             None => Ok(()),
             Some(_) => {
-                let why = "something follows behind the end of the history".to_owned();
+                let why = "there is data after the end of the history".to_owned();
                 Err(FileError::Line { line: line + 1, why })
             }
         }
@@ -371,7 +373,7 @@ mod tests {
             refused(&(lines[..3].join("\n") + "\n")).contains("line 3: the history ends here without its last line")
         );
         assert!(refused(&[lines[0], lines[1], lines[3], ""].join("\n")).contains("it counts 2 operations"));
-        assert!(refused(&format!("{text}{{}}\n")).contains("line 5: something follows behind the end"));
+        assert!(refused(&format!("{text}{{}}\n")).contains("line 5: there is data after the end"));
         assert!(refused("").contains("is empty"));
     }
 
@@ -408,7 +410,7 @@ mod tests {
             assert!(told.starts_with("line 2: ") && told.contains(said), "{to}: {told}");
         }
         let text = written(&[operation(1), operation(1)]);
-        assert_eq!(refused(&text), "line 3: the id 1 stands in line 2 already");
+        assert_eq!(refused(&text), "line 3: the id 1 is already used in line 2");
         let long =
             format!("{}{}\n", written(&[]).lines().next().unwrap(), "\n".to_owned() + &" ".repeat(LINE_BYTES_MAX));
         assert!(refused(&long).contains(&format!("line 2: it has more than {LINE_BYTES_MAX} bytes")));
@@ -421,6 +423,6 @@ mod tests {
             refused(&text.replace("\"version\":1", "\"version\":2")).contains("is of version 2; this program reads")
         );
         assert!(refused(&text.replace(FORMAT, "jepsen")).contains("its format is \"jepsen\""));
-        assert!(refused("hello\n").contains("line 1: this is no history"));
+        assert!(refused("hello\n").contains("line 1: this is not a history file"));
     }
 }

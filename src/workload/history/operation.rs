@@ -94,7 +94,7 @@ impl Operation {
         self.action.validate()?;
         match self.answer() {
             Some(answer) if !answer.fits(&self.action) => {
-                Err(format!("its answer is not one to a {}", self.action.kind()))
+                Err(format!("its answer does not fit a {}", self.action.kind()))
             }
             _ => Ok(()),
         }

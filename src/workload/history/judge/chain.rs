@@ -86,7 +86,7 @@ pub(super) fn compares(index: &Index<'_>, versions: &[Option<Versions<'_>>]) -> 
             versions.is_some_and(|versions| compared(compare, &state_at(versions, look), &|_| false) == Some(true))
         });
         if holds {
-            let message = format!("{operation} was told that a comparison does not hold, and all of them hold there");
+            let message = format!("{operation} reported a failed comparison, but all comparisons hold at that point");
             violations.push(Violation::new(ViolationKind::WrongAnswer, None, message, [operation]));
         }
     }
@@ -104,14 +104,15 @@ impl Stuck<'_> {
             (None, Some(remover)) => format!("nothing, as {remover} removed the key"),
             _ => "nothing, as nobody had written the key".to_owned(),
         };
-        let mut message = format!("{operation} {found}; allowed was only what is there: {there}");
+        let mut message = format!("{operation} {found}; the only valid result was: {there}");
         let mut others: Vec<u64> = unknown.unknown.iter().map(|step| index.operations[step.operation].id).collect();
         others.sort_unstable();
         others.dedup();
         if !others.is_empty() {
             let some: Vec<String> = others.iter().take(8).map(|id| format!("#{id}")).collect();
             let dots = if others.len() > some.len() { ", …" } else { "" };
-            message += &format!("; no order of those of unknown outcome explains it: {}{dots}", some.join(", "));
+            message +=
+                &format!("; no order of the operations with unknown outcome explains it: {}{dots}", some.join(", "));
         }
         Violation::new(self.kind(operation, writer), Some(key), message, std::iter::once(operation).chain(writer))
     }

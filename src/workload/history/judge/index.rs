@@ -106,8 +106,8 @@ impl<'a> Index<'a> {
             self.known[at].broken = true;
             let other = &self.operations[other];
             let message = format!(
-                "{operation} and {other} were both told that they made revision {revision}; each change makes one of its \
-                 own, so one of the two is lost"
+                "{operation} and {other} both reported creating revision {revision}; each change has its own \
+                 revision, so one of the two is lost"
             );
             let key = keys_of(operation).next();
             self.violations.push(Violation::new(ViolationKind::RevisionTwice, key, message, [operation, other]));
@@ -197,12 +197,12 @@ impl<'a> Index<'a> {
                 self.broken(ViolationKind::Undecided, at, key, message, writer.operation);
             }
             (Written::Never, _) => {
-                let message = format!("{found}, but its writer {other} was refused, so it must never be there");
+                let message = format!("{found}, but its writer {other} was refused, so the value must never appear");
                 self.broken(ViolationKind::Phantom, at, key, message, writer.operation);
             }
             (Written::Surely | Written::Maybe, Some(place)) => {
                 let message = format!(
-                    "{found}, but its writer {other} was done at revision {}; it is allowed to be done once",
+                    "{found}, but its writer {other} was done at revision {}; a write may be applied only once",
                     place / 2
                 );
                 self.broken(ViolationKind::AppliedTwice, at, key, message, writer.operation);

@@ -202,8 +202,7 @@ fn judge_key<'a>(
 
 /// Whatever was done, no copy of the store gives such an answer.
 fn malformed(operation: &Operation) -> Violation {
-    let message =
-        format!("{operation} was answered with something that can't be read, or that lacks what it must tell");
+    let message = format!("{operation} got a response that is malformed or incomplete");
     Violation::new(ViolationKind::MalformedAnswer, None, message, [operation])
 }
 

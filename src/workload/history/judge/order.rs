@@ -79,7 +79,7 @@ fn check_one(index: &Index<'_>, floors: &Floors, operation: &Operation, place: P
         let by = &index.operations[by];
         let (kind, message) = if changes {
             let message = format!(
-                "{} made revision {}, but before it was sent {by} had been told of revision {}; only a revision above that \
+                "{} made revision {}, but before it was sent {by} had seen revision {}; only a revision above that \
                  was allowed",
                 named(operation),
                 place / 2,
@@ -88,7 +88,7 @@ fn check_one(index: &Index<'_>, floors: &Floors, operation: &Operation, place: P
             (ViolationKind::SeenTooEarly, message)
         } else {
             let message = format!(
-                "{operation} was answered from revision {}, but before it was sent {by} had been told of revision {}; a \
+                "{operation} was answered from revision {}, but before it was sent {by} had seen revision {}; a \
                  state from before that was not allowed",
                 place / 2,
                 told / 2
@@ -122,8 +122,8 @@ fn check_bounds(index: &Index<'_>, floors: &Floors, operation: &Operation, place
         if let Some((told, by)) = floors.before(since).filter(|(told, _)| *told > place) {
             let by = &index.operations[by];
             let message = format!(
-                "{operation} was answered from revision {revision}, but {by} had been told of revision {} more than \
-                 {bound} ms before it was sent, which is as old as {whose}; a state from before {} s was not allowed",
+                "{operation} was answered from revision {revision}, but {by} had seen revision {} more than {bound} \
+                 ms before it was sent, which is as old as {whose}; a state from before {} s was not allowed",
                 told / 2,
                 seconds(since)
             );

@@ -63,7 +63,7 @@ fn standing<'a>(index: &Index<'a>, by_id: &HashMap<u64, usize>, list: &List) -> 
         let Some((Action::List(before), Some(Answer::List(page)))) =
             operation.map(|operation| (&operation.action, operation.answer()))
         else {
-            return Err("it continues something that is no page that was read");
+            return Err("it continues an operation that is not a successfully read page");
         };
         if before.prefix != list.prefix {
             return Err("it continues a listing of another prefix");
@@ -79,7 +79,7 @@ fn standing<'a>(index: &Index<'a>, by_id: &HashMap<u64, usize>, list: &List) -> 
         next = before.continues;
         steps += 1;
         if steps > PAGES_MAX {
-            return Err("it is behind too many pages, or they continue each other in a circle");
+            return Err("it follows too many pages, or the pages form a cycle");
         }
     }
     Ok(standing)
@@ -96,10 +96,10 @@ fn contradiction(list: &List, page: &ListAnswer, before: &Standing<'_>) -> Optio
     let mut last = before.last;
     for record in &page.records {
         if last.is_some_and(|last| last >= record.key.as_str()) {
-            return Some(format!("tells the key {} behind {}", record.key, last.unwrap_or_default()));
+            return Some(format!("returns the key {} after {}", record.key, last.unwrap_or_default()));
         }
         if !record.key.starts_with(&list.prefix) {
-            return Some(format!("tells the key {}, which does not begin with {}", record.key, list.prefix));
+            return Some(format!("returns the key {}, which does not begin with {}", record.key, list.prefix));
         }
         last = Some(&record.key);
     }
@@ -113,7 +113,7 @@ fn contradiction(list: &List, page: &ListAnswer, before: &Standing<'_>) -> Optio
     let so_far = before.records + records;
     let fits = if page.more { so_far < page.count } else { so_far == page.count };
     let all = if page.more { "and more follow" } else { "and those are all" };
-    (!fits).then(|| format!("says that {} keys have the prefix, but {so_far} were told so far, {all}", page.count))
+    (!fits).then(|| format!("says that {} keys have the prefix, but {so_far} were returned so far, {all}", page.count))
 }
 
 /// What a page says of each key of its part.

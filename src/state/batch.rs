@@ -259,11 +259,11 @@ impl From<Bytes> for Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::golden;
     use crate::state::{
         Compare, CompareOperator, CompareTarget, OpReply, Outcome, Principal, Query, QuotaChange, Record, RecordMeta,
         Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
     };
+    use crate::test_support::golden;
     use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, Term, Turn};
 
     fn key(text: &'static str) -> Key {

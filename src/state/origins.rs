@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::codec::shared::Found;
+use crate::codec::shared::LocatedBytes;
 use crate::storage::Origin;
 
 /// By address and length. The values are held, so that no others come to lie there.
@@ -20,7 +20,7 @@ fn memory(value: &[u8]) -> (usize, usize) {
 
 impl ValueOrigins {
     /// Of what was found in the batch that stands there.
-    pub(super) fn new(batch: &Origin, found: Vec<Found>) -> Self {
+    pub(super) fn new(batch: &Origin, found: Vec<LocatedBytes>) -> Self {
         let origin = |at| Origin { offset: batch.offset + at as u64, ..batch.clone() };
         Self(found.into_iter().map(|(value, at)| (memory(&value), (value, origin(at)))).collect())
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 
 use super::files::Files;
-use super::keeper::{Stop, covering, range};
 use super::mirror::sound;
+use super::runner::{Stop, covering, range};
 use super::source::Source;
 use super::switch::{Phase, Reverse, is_denied};
 use crate::client::{ListOptions, ReadOptions, WatchOptions};

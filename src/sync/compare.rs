@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::follow::drop_invalid_keys;
-use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, bound_after, range, unread};
+use super::runner::{BYTES_AT_ONCE, KEYS_AT_ONCE, Stop, SyncRunner, bound_after, range, unread};
 use super::source::Source;
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
@@ -30,7 +30,7 @@ enum Alike {
     Differs(Option<Bytes>),
 }
 
-impl Keeper {
+impl SyncRunner {
     /// Compares everything with the source as it was at one revision, and mends what differs.
     pub(super) async fn compare(
         &mut self,

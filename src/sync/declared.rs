@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::keeper::COMMAND_TIMEOUT;
+use super::runner::COMMAND_TIMEOUT;
 use crate::clock;
 use crate::node::{Node, WriteError};
 use crate::state::{MirrorRefusal, Rejection};

@@ -28,8 +28,8 @@ pub(super) struct Event {
 
 /// What is told between changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sign {
-    /// What follows up to the next [`Sign::Progress`] is all that there was at this revision.
+pub(super) enum StatusEvent {
+    /// What follows up to the next [`StatusEvent::Progress`] is all that there was at this revision.
     Snapshot(Revision),
     /// Everything up to here was told.
     Progress(Revision),
@@ -55,7 +55,7 @@ struct Form<'a, T> {
 
 /// Makes the events of one feed.
 #[derive(Debug)]
-pub(super) struct Teller {
+pub(super) struct EventBuilder {
     cluster: ClusterId,
     source: String,
     parts: Vec<SyncPart>,
@@ -65,7 +65,7 @@ pub(super) struct Teller {
     signs: AtomicU64,
 }
 
-impl Teller {
+impl EventBuilder {
     pub(super) fn new(cluster: ClusterId, parts: Vec<SyncPart>) -> Self {
         Self { cluster, source: format!("quorate://{cluster}"), parts, run: host::random(), signs: AtomicU64::new(0) }
     }
@@ -111,11 +111,15 @@ impl Teller {
         Event { id, key: Some(told), json }
     }
 
-    pub(super) fn sign(&self, sign: Sign) -> Event {
+    pub(super) fn sign(&self, sign: StatusEvent) -> Event {
         let (kind, name, revision, data) = match sign {
-            Sign::Snapshot(at) => ("quorate.snapshot", "snapshot", at, serde_json::json!({ "revision": at.get() })),
-            Sign::Progress(to) => ("quorate.progress", "progress", to, serde_json::json!({ "revision": to.get() })),
-            Sign::Gap(behind, to) => {
+            StatusEvent::Snapshot(at) => {
+                ("quorate.snapshot", "snapshot", at, serde_json::json!({ "revision": at.get() }))
+            }
+            StatusEvent::Progress(to) => {
+                ("quorate.progress", "progress", to, serde_json::json!({ "revision": to.get() }))
+            }
+            StatusEvent::Gap(behind, to) => {
                 ("quorate.gap", "gap", to, serde_json::json!({ "behind": behind.get(), "revision": to.get() }))
             }
         };
@@ -173,8 +177,8 @@ mod tests {
 
     #[test]
     fn a_change_is_told_as_a_cloud_event_under_its_new_name() {
-        let teller = Teller::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
-        let told = teller.change(&put("a/k", "1"), None);
+        let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
+        let told = builder.change(&put("a/k", "1"), None);
         assert_eq!(told.len(), 1);
         assert_eq!(told[0].key.as_deref(), Some(&b"b/k"[..]));
         let id = format!("{}/9/{:016x}", ClusterId::new(7), xxh3_64(b"a/k\0b/k"));
@@ -189,25 +193,25 @@ mod tests {
             })
         );
         let gone = WatchEvent::Delete { key: "c/\u{e9}".into(), mod_revision: 10, prev: None };
-        let told = read(&teller.change(&gone, None)[0]);
+        let told = read(&builder.change(&gone, None)[0]);
         assert_eq!((&told["type"], &told["subject"]), (&json!("quorate.delete"), &json!("c/\u{e9}")));
-        assert_eq!(teller.change(&put("d", "1"), None), []);
+        assert_eq!(builder.change(&put("d", "1"), None), []);
     }
 
     #[test]
     fn who_tells_a_change_again_gives_it_the_same_id_and_a_listing_has_its_own() {
-        let tellers = [(); 2].map(|()| Teller::new(ClusterId::new(7), vec![part("", "")]));
-        let [one, other] = tellers.each_ref().map(|teller| teller.change(&put("k", "1"), None));
+        let builders = [(); 2].map(|()| EventBuilder::new(ClusterId::new(7), vec![part("", "")]));
+        let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), None));
         assert_eq!(one, other);
         let listed =
-            tellers.each_ref().map(|teller| teller.present(record("k", b"1".to_vec()), &part("", ""), None).id);
+            builders.each_ref().map(|builder| builder.present(record("k", b"1".to_vec()), &part("", ""), None).id);
         assert!(listed[0] != listed[1] && !listed.contains(&one[0].id), "{listed:?}");
     }
 
     #[test]
     fn a_long_value_is_told_by_where_it_is() {
-        let teller = Teller::new(ClusterId::new(7), vec![part("a/", "b/")]);
-        let told = teller.change(&put("a/k", vec![b'x'; EVENT_BYTES_MAX]), Some("http://n1:7480"));
+        let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/")]);
+        let told = builder.change(&put("a/k", vec![b'x'; EVENT_BYTES_MAX]), Some("http://n1:7480"));
         let told = read(&told[0]);
         assert_eq!(told["dataref"], json!("http://n1:7480/v1/kv/a%2Fk?revision=9"));
         assert_eq!((&told["data"]["key"], told["data"].get("value")), (&json!("b/k"), None));

@@ -1,17 +1,17 @@
 //! A feed: tells a sink of what is here, and then of every change.
 //!
 //! Guarantees: each change is told at least once, those of a key in order, and a sign of progress only behind all that it speaks of;
-//! changes that history has lost are told as a gap. Leaves out: trying again (`keeper`), and how a sink is spoken to (`sinks`).
+//! changes that history has lost are told as a gap. Leaves out: trying again (`runner`), and how a sink is spoken to (`sinks`).
 
 use std::time::Duration;
 
 use super::EventSink;
-use super::event::{Event, Sign, Teller};
+use super::event::{Event, EventBuilder, StatusEvent};
 use super::files::Files;
-use super::keeper::{Keeper, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, Stop, covering, range};
-use super::sinks::Taker;
+use super::runner::{RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, Stop, SyncRunner, covering, range};
+use super::sinks::SinkClient;
 use crate::clock::{self, Instant};
-use crate::node::{Follower, Found, Lost, Wanted};
+use crate::node::{ChangeBatch, WatchError, WatchSpec, Watcher};
 use crate::state::{Comparing, Mirror, Progress};
 use crate::types::{Revision, Selector};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
@@ -26,21 +26,21 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 const SIGN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How one feed speaks.
-struct Line {
+struct SinkConnection {
     declaration: SyncDeclaration,
     files: Files,
     sink: Option<EventSink>,
-    teller: Teller,
-    taker: Option<Taker>,
+    builder: EventBuilder,
+    client: Option<SinkClient>,
 }
 
-impl Line {
-    async fn reach(&mut self) -> Result<&mut Taker, String> {
-        Ok(match &mut self.taker {
-            Some(taker) => taker,
+impl SinkConnection {
+    async fn reach(&mut self) -> Result<&mut SinkClient, String> {
+        Ok(match &mut self.client {
+            Some(client) => client,
             none => none.insert(match &self.sink {
-                Some(sink) => Taker::Given(sink.clone()),
-                None => Taker::reach(&self.declaration, &self.files).await?,
+                Some(sink) => SinkClient::Given(sink.clone()),
+                None => SinkClient::reach(&self.declaration, &self.files).await?,
             }),
         })
     }
@@ -49,19 +49,19 @@ impl Line {
     async fn take(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
         let taken = self.reach().await?.take(events).await;
         if taken.is_err() {
-            self.taker = None;
+            self.client = None;
         }
         taken
     }
 }
 
-impl Keeper {
+impl SyncRunner {
     /// Does what comes next, until something else does.
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
         let own = self.node.status_without_sizes().cluster_id;
-        let teller = Teller::new(own, declaration.data.clone());
+        let builder = EventBuilder::new(own, declaration.data.clone());
         let (files, sink) = (self.files.clone(), self.sink.clone());
-        let mut line = Line { declaration: declaration.clone(), files, sink, teller, taker: None };
+        let mut line = SinkConnection { declaration: declaration.clone(), files, sink, builder, client: None };
         // It falls behind also while the sink is away.
         self.saw(self.node.revision());
         // Whoever declares one wants to know at once whether that will do, also while there is nothing to tell.
@@ -96,7 +96,7 @@ impl Keeper {
     }
 
     /// Tells that changes are lost, and goes on at a revision.
-    async fn skip(&mut self, line: &mut Line, mut at: Progress, to: Revision) -> Result<(), Stop> {
+    async fn skip(&mut self, line: &mut SinkConnection, mut at: Progress, to: Revision) -> Result<(), Stop> {
         tracing::warn!(
             sync = self.name,
             behind = at.revision.get(),
@@ -104,7 +104,7 @@ impl Keeper {
             "changes were compacted before they were delivered to the sink"
         );
         self.seen.gaps += 1;
-        let gap = line.teller.sign(Sign::Gap(at.revision, to));
+        let gap = line.builder.sign(StatusEvent::Gap(at.revision, to));
         self.deliver(line, vec![gap]).await;
         let comparing = (!line.declaration.changes_only).then(Comparing::default);
         let now = Progress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
@@ -114,38 +114,38 @@ impl Keeper {
 
     /// Tells of changes up to now, so that what follows is told as of then: the sink may have been told of more than was noted, and would
     /// take what is older than that for what there is.
-    async fn catch_up(&mut self, line: &mut Line, at: &mut Progress) -> Result<(), Stop> {
-        let (to, mut follower) = (self.view(None).await?.revision(), self.follower(line, at)?);
-        while follower.given() < to {
-            self.tell_next(line, &mut follower, at, clock::now() + LOOK_INTERVAL).await?;
+    async fn catch_up(&mut self, line: &mut SinkConnection, at: &mut Progress) -> Result<(), Stop> {
+        let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(line, at)?);
+        while watcher.given() < to {
+            self.tell_next(line, &mut watcher, at, clock::now() + LOOK_INTERVAL).await?;
         }
-        let now = Progress { revision: follower.given(), ..at.clone() };
+        let now = Progress { revision: watcher.given(), ..at.clone() };
         self.note(at, now).await
     }
 
-    fn follower(&self, line: &Line, at: &Progress) -> Result<Follower, Stop> {
+    fn watcher(&self, line: &SinkConnection, at: &Progress) -> Result<Watcher, Stop> {
         let selector = Selector::Range(covering(line.declaration.data.iter().map(|part| part.from.as_str()))?);
-        let wanted = Wanted { selector, behind: at.revision, previous: false, deletes: None };
+        let wanted = WatchSpec { selector, behind: at.revision, previous: false, deletes: None };
         self.node.follow(wanted).map_err(|error| Stop::Trouble(error.to_string()))
     }
 
     /// Tells of everything that was there at a revision.
-    async fn tell_all(&mut self, line: &mut Line, at: &mut Progress) -> Result<(), Stop> {
+    async fn tell_all(&mut self, line: &mut SinkConnection, at: &mut Progress) -> Result<(), Stop> {
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = line.declaration.data.get(comparing.part as usize).cloned() else {
-                let sign = line.teller.sign(Sign::Progress(at.revision));
+                let sign = line.builder.sign(StatusEvent::Progress(at.revision));
                 self.deliver(line, vec![sign]).await;
                 let now = Progress { comparing: None, ..at.clone() };
                 return self.note(at, now).await;
             };
             if comparing.part == 0 && comparing.behind.is_none() {
-                let sign = line.teller.sign(Sign::Snapshot(at.revision));
+                let sign = line.builder.sign(StatusEvent::Snapshot(at.revision));
                 self.deliver(line, vec![sign]).await;
             }
             let page = self.page(range(&part.from, comparing.behind.as_ref())?, Some(at.revision)).await?;
             let last = page.records.last().map(|last| last.key.as_bytes().slice(part.from.len()..));
             let url = self.node.client_urls().into_iter().next();
-            let present = |record| line.teller.present(Record::from_state(record, false), &part, url.as_deref());
+            let present = |record| line.builder.present(Record::from_state(record, false), &part, url.as_deref());
             let events: Vec<Event> = page.records.into_iter().map(present).collect();
             let equal = comparing.equal + events.len() as u64;
             self.deliver(line, events).await;
@@ -160,17 +160,17 @@ impl Keeper {
     }
 
     /// Tells of every change, as it comes or once in a period.
-    async fn tell_changes(&mut self, line: &mut Line, mut at: Progress) -> Result<(), Stop> {
-        let mut follower = self.follower(line, &at)?;
+    async fn tell_changes(&mut self, line: &mut SinkConnection, mut at: Progress) -> Result<(), Stop> {
+        let mut watcher = self.watcher(line, &at)?;
         let (mut noted, mut signed) = (clock::now(), clock::now());
         while let Some(period) = line.declaration.period_ms.map(Duration::from_millis) {
             let to = self.node.revision();
-            while follower.given() < to {
-                self.tell_next(line, &mut follower, &at, clock::now() + LOOK_INTERVAL).await?;
+            while watcher.given() < to {
+                self.tell_next(line, &mut watcher, &at, clock::now() + LOOK_INTERVAL).await?;
                 self.note_reached(&mut at, &mut noted).await?;
             }
             if self.seen.reached > at.revision {
-                let sign = line.teller.sign(Sign::Progress(self.seen.reached));
+                let sign = line.builder.sign(StatusEvent::Progress(self.seen.reached));
                 self.deliver(line, vec![sign]).await;
                 let now = Progress { revision: self.seen.reached, ..at.clone() };
                 self.note(&mut at, now).await?;
@@ -180,9 +180,9 @@ impl Keeper {
         loop {
             let is_noted = self.seen.reached <= at.revision;
             let until = if is_noted { signed + SIGN_INTERVAL } else { noted + NOTE_INTERVAL };
-            self.tell_next(line, &mut follower, &at, until).await?;
+            self.tell_next(line, &mut watcher, &at, until).await?;
             if signed.elapsed() >= SIGN_INTERVAL {
-                let sign = line.teller.sign(Sign::Progress(self.seen.reached));
+                let sign = line.builder.sign(StatusEvent::Progress(self.seen.reached));
                 self.deliver(line, vec![sign]).await;
                 signed = clock::now();
             }
@@ -203,40 +203,40 @@ impl Keeper {
     /// Tells of the next changes, if there are some in time.
     async fn tell_next(
         &mut self,
-        line: &mut Line,
-        follower: &mut Follower,
+        line: &mut SinkConnection,
+        watcher: &mut Watcher,
         at: &Progress,
         until: Instant,
     ) -> Result<(), Stop> {
         let found = tokio::select! {
             biased;
             () = self.changed(at, |_| false) => return Err(Stop::Changed),
-            found = follower.next() => Some(found),
+            found = watcher.next() => Some(found),
             () = tokio::time::sleep_until(until) => None,
         };
         match found {
             None => {}
             Some(Ok(found)) => {
                 let events = self.events(line, &found);
-                self.came(follower.given().get().saturating_sub(self.seen.reached.get()), found.bytes());
+                self.came(watcher.given().get().saturating_sub(self.seen.reached.get()), found.bytes());
                 self.deliver(line, events).await;
             }
-            Some(Err(Lost::Compacted { oldest })) => return self.skip(line, at.clone(), oldest).await,
-            Some(Err(Lost::Failed(error))) => return Err(Stop::Trouble(error.to_string())),
+            Some(Err(WatchError::Compacted { oldest })) => return self.skip(line, at.clone(), oldest).await,
+            Some(Err(WatchError::Failed(error))) => return Err(Stop::Trouble(error.to_string())),
         }
-        self.seen.reached = follower.given();
+        self.seen.reached = watcher.given();
         self.saw(self.node.revision());
         Ok(())
     }
 
-    fn events(&self, line: &Line, found: &Found) -> Vec<Event> {
+    fn events(&self, line: &SinkConnection, found: &ChangeBatch) -> Vec<Event> {
         let url = self.node.client_urls().into_iter().next();
         let changes = found.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
-        changes.flat_map(|change| line.teller.change(&change, url.as_deref())).collect()
+        changes.flat_map(|change| line.builder.change(&change, url.as_deref())).collect()
     }
 
     /// Returns once all have arrived, however long that takes: whoever began anew would tell old changes behind newer ones.
-    async fn deliver(&mut self, line: &mut Line, mut events: Vec<Event>) {
+    async fn deliver(&mut self, line: &mut SinkConnection, mut events: Vec<Event>) {
         let mut pause = RETRY_PAUSE_MIN;
         while !events.is_empty() {
             let before = events.len();

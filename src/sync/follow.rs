@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 
-use super::keeper::{BYTES_AT_ONCE, KEYS_AT_ONCE, Keeper, Stop, covering};
 use super::leases::lease_of;
+use super::runner::{BYTES_AT_ONCE, KEYS_AT_ONCE, Stop, SyncRunner, covering};
 use super::source::{Source, local_keys, source_key};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
@@ -43,7 +43,7 @@ struct Pending<'a> {
     proposed_at: clock::Instant,
 }
 
-impl Keeper {
+impl SyncRunner {
     /// Applies changes as they come: up to the revision `until`, or else for [`FOLLOW_TIME`]. Returns the progress. `switches` is the
     /// state that the caller acted on.
     pub(super) async fn follow(

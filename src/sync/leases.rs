@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::keeper::{KEYS_AT_ONCE, Keeper, Stop, range, unread};
+use super::runner::{KEYS_AT_ONCE, Stop, SyncRunner, range, unread};
 use super::source::{Source, local_keys, source_key};
 use crate::client::{Client, Error, ListOptions, ReadOptions};
 use crate::host;
@@ -38,7 +38,7 @@ pub(super) fn lease_of(record: &Record) -> Option<SourceLease> {
     })
 }
 
-impl Keeper {
+impl SyncRunner {
     /// Whether the format level can store the leases of mirrored keys.
     pub(super) fn records_leases(&self) -> bool {
         self.node.applied_level() >= Level::CHECKED_APPLY

@@ -1,11 +1,11 @@
 //! One round of a mirror: checks the source, then compares (`compare`) or follows (`follow`).
 //!
-//! `switch` runs instead during a switchover, and `keeper` retries.
+//! `switch` runs instead during a switchover, and `runner` retries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::keeper::{Keeper, Stop};
+use super::runner::{Stop, SyncRunner};
 use super::source::Source;
 use crate::clock;
 use crate::state::{Comparing, Mirror, Progress};
@@ -15,7 +15,7 @@ use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 /// How often all keys are compared by default, in milliseconds.
 const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 
-impl Keeper {
+impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
         let (source, parts) = (self.connect(declaration).await?, &declaration.data);

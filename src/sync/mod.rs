@@ -12,9 +12,9 @@ mod event;
 mod feed;
 mod files;
 mod follow;
-mod keeper;
 mod leases;
 mod mirror;
+mod runner;
 mod sinks;
 mod source;
 mod switch;
@@ -31,7 +31,7 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) use self::declared::declare;
 use self::files::Files;
-use self::keeper::Keeper;
+use self::runner::SyncRunner;
 use crate::host;
 use crate::node::Node;
 use crate::state::Mirror;
@@ -49,7 +49,7 @@ pub(crate) fn held_bytes(mirror: &Mirror) -> Option<u64> {
 }
 
 /// A sync that this node brings further.
-struct Kept {
+struct RunningSync {
     declaration: Bytes,
     stop: CancellationToken,
 }
@@ -57,7 +57,7 @@ struct Kept {
 /// Receives the JSON of each event of a feed, in order.
 pub(crate) type EventSink = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// What all keepers of a node share.
+/// What all runners of a node share.
 #[derive(Clone)]
 struct Context {
     node: Node,
@@ -85,7 +85,7 @@ pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken
 async fn run_keepers(context: Context) {
     let Context { node, tasks, stopping, .. } = &context;
     let Some(mut news) = node.mirror_news() else { return };
-    let mut kept = BTreeMap::<String, Kept>::new();
+    let mut kept = BTreeMap::<String, RunningSync>::new();
     while !stopping.is_cancelled() {
         let mirrors = news.borrow_and_update().clone();
         let runs = |mirror: &&Mirror| node.leads() && !mirror.is_paused && (mirror.is_feed() || context.sink.is_none());
@@ -101,11 +101,11 @@ async fn run_keepers(context: Context) {
         for (name, mirror) in mirrors.iter() {
             if !kept.contains_key(name) && wanted(name).is_some() {
                 let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());
-                let keeper = Keeper::new(context.clone(), name.to_owned(), news.clone());
+                let runner = SyncRunner::new(context.clone(), name.to_owned(), news.clone());
                 let until = stop.clone();
                 // It is large: a feed may speak to any kind of sink.
-                host::spawn(tasks, async move { until.run_until_cancelled(Box::pin(keeper.run())).await });
-                kept.insert(name.to_owned(), Kept { declaration, stop });
+                host::spawn(tasks, async move { until.run_until_cancelled(Box::pin(runner.run())).await });
+                kept.insert(name.to_owned(), RunningSync { declaration, stop });
             }
         }
         let has_any = mirrors.iter().next().is_some();

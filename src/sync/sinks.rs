@@ -28,7 +28,7 @@ use crate::wire::SyncDeclaration;
 const EVENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
 
 /// Somebody who takes events, as long as the connection holds.
-pub(super) enum Taker {
+pub(super) enum SinkClient {
     Webhook(Webhook),
     Nats(Nats),
     Kafka(Kafka),
@@ -36,7 +36,7 @@ pub(super) enum Taker {
     Given(EventSink),
 }
 
-impl Taker {
+impl SinkClient {
     /// Reaches a sink. The files are read each time, so that new ones count.
     pub(super) async fn reach(declaration: &SyncDeclaration, files: &Files) -> Result<Self, String> {
         let sink: Sink = declaration.sink.as_deref().unwrap_or_default().parse().map_err(|error| format!("{error}"))?;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::files::Files;
-use super::keeper::Stop;
+use super::runner::Stop;
 use crate::client::{Builder, Client, Error, ReadOptions};
 use crate::types::{ClusterId, Key, Revision};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart};

@@ -10,7 +10,7 @@
 //! and the two sides are never both writable. Every round reads the phase from the source, so that a new leader, or a round after a
 //! lost response, continues correctly.
 
-use super::keeper::{COMMAND_TIMEOUT, Keeper, Stop};
+use super::runner::{COMMAND_TIMEOUT, Stop, SyncRunner};
 use super::source::Source;
 use crate::client::{Error, SyncOrder};
 use crate::clock;
@@ -105,7 +105,7 @@ pub(super) fn is_denied(error: &Error) -> bool {
     matches!(error.code(), Some(Code::Unauthenticated | Code::PermissionDenied))
 }
 
-impl Keeper {
+impl SyncRunner {
     /// Runs one round of a switchover or of its rollback.
     pub(super) async fn switch(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
         if self.attempt.failures < FAILURES_MAX {
@@ -184,7 +184,7 @@ impl Keeper {
         }
         tracing::warn!(sync = name, reason, "switchover failed; the mirror follows its source again");
         self.node.note_failed_switch(&name, Some(format!("{outcome}: {reason}")));
-        // Only a pause clears the switching state, and a pause stops this keeper, so another task must resume the mirror.
+        // Only a pause clears the switching state, and a pause stops this runner, so another task must resume the mirror.
         let (done, finished) = tokio::sync::oneshot::channel();
         let (node, stopping) = (self.node.clone(), self.stopping.clone());
         host::spawn(&self.tasks, async move {

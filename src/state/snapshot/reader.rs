@@ -532,17 +532,20 @@ mod tests {
 
     #[test]
     fn fuzzed_headers_and_blocks_with_right_checksums_are_read_or_refused() {
-        let header = &crate::codec::golden::read("snapshot-header-v5")["header"];
+        let header = &crate::test_support::golden::read("snapshot-header-v5")["header"];
         let mut block = Vec::new();
         let sound =
             SnapshotReader::from_stream(&include_bytes!("../../../tests/fixtures/snapshot-v2.snapshot")[..]).unwrap();
         sound.for_each(|record| super::super::format::put_record(&mut block, &record.unwrap()));
-        crate::codec::fuzz::run([framed::open(HEADER_MAGIC, FORMAT_VERSION, header).unwrap().1, &block], |body| {
-            let frame = framed::seal(HEADER_MAGIC, FORMAT_VERSION, body);
-            let file = [&super::super::format::encode_preamble(frame.len() as u32)[..], &frame].concat();
-            let mut records = Records::new(Bytes::copy_from_slice(body));
-            while records.take().is_some() {}
-            SnapshotReader::from_stream(&file[..]).is_ok() | records.is_at_end()
-        });
+        crate::test_support::fuzz::run(
+            [framed::open(HEADER_MAGIC, FORMAT_VERSION, header).unwrap().1, &block],
+            |body| {
+                let frame = framed::seal(HEADER_MAGIC, FORMAT_VERSION, body);
+                let file = [&super::super::format::encode_preamble(frame.len() as u32)[..], &frame].concat();
+                let mut records = Records::new(Bytes::copy_from_slice(body));
+                while records.take().is_some() {}
+                SnapshotReader::from_stream(&file[..]).is_ok() | records.is_at_end()
+            },
+        );
     }
 }

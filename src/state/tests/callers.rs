@@ -6,7 +6,7 @@ use super::super::answers::{ANSWERS_MAX, KEPT_MS};
 use super::super::authorize::CLAIM_VALUE_BYTES_MAX;
 use super::super::*;
 use super::harness::{Harness, key, put_op};
-use crate::codec::golden;
+use crate::test_support::golden;
 use crate::types::{KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
 
 const NOT_SIGNED_IN: Outcome = Err(Rejection::Denied(Denial::NotSignedIn));

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::super::internal;
 use super::super::*;
 use super::harness::{Harness, delete, key, operation, put, put_op};
-use crate::codec::golden;
+use crate::test_support::golden;
 use crate::types::{ClusterId, KeyRange, LeaseId, Revision, Selector, WallTime};
 
 fn prefixes(all: &[&'static str]) -> Vec<Bytes> {

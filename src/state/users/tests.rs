@@ -1,12 +1,12 @@
 //! Users as commands change them, and what they are then allowed: by the state machine itself.
 
 use super::*;
-use crate::codec::golden;
 use crate::state::{
     Batch, Command, Compare, CompareOperator, CompareTarget, Operation, Outcome, Reply, StateConfig, StateMachine,
     TxnOp, load,
 };
 use crate::storage::MemoryEngine;
+use crate::test_support::golden;
 use crate::types::{Key, LogIndex, LogPosition, NodeId, Selector, Term};
 
 /// A state machine with the log that it was given.

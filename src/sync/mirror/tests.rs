@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::sync::follow::step;
-use crate::sync::keeper::covering;
+use crate::sync::runner::covering;
 use crate::wire::WatchEvent;
 
 #[test]

@@ -16,14 +16,14 @@ use super::{Context, EventSink};
 use crate::client::Error;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceSeen, WriteError};
+use crate::latest_value;
+use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceStatus, WriteError};
 use crate::state::{
     Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Page, Progress, RangeRead, Rejection, StateView,
 };
 use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{KeyRange, Revision, redact_urls};
-use crate::watch;
 use crate::wire::{Code, SyncDeclaration};
 
 /// How long one command may take.
@@ -42,17 +42,17 @@ pub(super) const KEYS_AT_ONCE: usize = 500;
 pub(super) const BYTES_AT_ONCE: usize = 1024 * 1024;
 
 /// See the module.
-pub(super) struct Keeper {
+pub(super) struct SyncRunner {
     pub(super) node: Node,
     pub(super) name: String,
-    pub(super) news: watch::Receiver<Mirrors>,
+    pub(super) news: latest_value::Receiver<Mirrors>,
     pub(super) files: Files,
     /// Receives the events of a feed in place of its declared sink.
     pub(super) sink: Option<EventSink>,
-    /// For work that must outlive this keeper, until the node stops.
+    /// For work that must outlive this runner, until the node stops.
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
-    pub(super) seen: SourceSeen,
+    pub(super) seen: SourceStatus,
     /// The position of the source's member that is tried first.
     pub(super) member: usize,
     pub(super) attempt: Attempt,
@@ -102,10 +102,10 @@ impl From<WriteError> for Stop {
     }
 }
 
-impl Keeper {
-    pub(super) fn new(context: Context, name: String, news: watch::Receiver<Mirrors>) -> Self {
+impl SyncRunner {
+    pub(super) fn new(context: Context, name: String, news: latest_value::Receiver<Mirrors>) -> Self {
         let Context { node, files, sink, tasks, stopping } = context;
-        let (seen, attempt, ahead) = (SourceSeen::default(), Attempt::inherited(), VecDeque::new());
+        let (seen, attempt, ahead) = (SourceStatus::default(), Attempt::inherited(), VecDeque::new());
         Self { node, name, news, files, sink, tasks, stopping, seen, member: 0, attempt, ahead, came: (0, 0) }
     }
 

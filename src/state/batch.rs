@@ -1,7 +1,7 @@
-//! Commands as they travel and stand in the log: encoded once, in a versioned form.
+//! The versioned encoding of commands, for the log and for messages between members. A batch is encoded once.
 //!
-//! Guarantees: a batch is written in the oldest format that has all of it, so that older programs read whatever they can apply;
-//! what is unknown is told from what is damaged. Leaves out: what the commands mean (`command`).
+//! A batch uses the oldest format that can hold it, so that older binaries can read everything they can apply. Decoding
+//! distinguishes an unknown format from corruption.
 
 use std::fmt;
 

@@ -1,21 +1,22 @@
-//! A bounded cache of what the engine holds as the newest version of a key, so that a hot key costs no engine look-up.
+//! A bounded cache of the newest version of each key in the engine, so that a hot key needs no engine lookup.
 //!
-//! An entry is the engine's pointer of a key together with the value. Who may insert, and when an entry may be used:
+//! An entry is a key's pointer together with its value. These rules keep entries current:
 //!
-//! 1. The checkpointer, once it has written a frozen layer's pointers, moves the [generation](super::store) on and *then*
-//!    brings the entry of every key of the layer up to date, and only then lets the layer go.
-//! 2. A reader that went to the engine offers what it found together with the generation it saw *before* it read there.
-//!    The offer is taken under the same lock that guards the generation, and only if that has not moved on. So an
-//!    outdated offer is either refused or comes before the step 1 that replaces it.
-//! 3. A reader looks into the overlay first. If that has no version at or below the reader's revision R, then every
-//!    version up to R had left the overlay, and by step 1 the entry knows it: an entry with `mod_revision <= R` is the
-//!    newest as of R. An entry above R says nothing and is passed over.
+//! 1. After the checkpointer has written a frozen layer's pointers, it advances the [generation](super::store). It
+//!    *then* updates the entry of every key in the layer, and only then drops the layer.
+//! 2. A reader that read from the engine offers the result with the generation that it saw *before* the read. The offer
+//!    is accepted under the lock that guards the generation, and only if the generation is unchanged. A stale offer is
+//!    therefore either refused or replaced by a later step 1.
+//! 3. A reader checks the overlay first. If the overlay has no version at or below the reader's revision R, every
+//!    version up to R has left it, and by step 1 the entry reflects them. An entry with `mod_revision <= R` is thus the
+//!    newest as of R. An entry above R is ignored.
 //!
-//! Short entries that memory has no room for go on to a file ([`Spill`]), where the same holds. They go under the lock of their key,
-//! and whoever changes a key does so in memory first and then forgets it in the file: so no older entry arrives there afterwards. They
-//! don't come back when they are read, or each read would write another one; the system keeps in memory what is read often.
+//! Small entries that are evicted from memory move to a file ([`Spill`]), where the same rules apply. They move under
+//! their key's lock, and an update changes memory first and then removes the key from the file, so a stale entry cannot
+//! arrive there later. Reading an entry does not move it back, because each read would then evict another one; the page
+//! cache holds those that are read often.
 //!
-//! Guarantees: never more than the configured weight. Leaves out: absent keys.
+//! The cache never exceeds its configured weight. It does not cache the absence of a key.
 
 use std::sync::Arc;
 

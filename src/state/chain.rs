@@ -1,13 +1,13 @@
-//! How the versions of one key hang together, so that an older one is found in a logarithmic number of steps.
+//! Links between the versions of one key, which find an older version in a logarithmic number of steps.
 //!
-//! Records lie by revision, far from the other versions of their key, and never change. So each carries [`Links`] to
-//! older ones: to the version before it, and a jump further back. The pointer of the key carries the [`Chain`], which
-//! is what the next version's links are made of. Versions form trees in the way of skew-binary numbers (Myers, "An
-//! applicative random-access stack", 1983): a tree is a version with two trees of equal height before it, or a version
-//! alone. Its root jumps over the whole of it. The chain holds the roots, at most one more than there are heights.
+//! Records are stored by revision and are immutable. Each has [`Links`] to older ones: the previous version, and a jump
+//! further back. The key's pointer holds the [`Chain`], from which the next version's links are built. Versions form
+//! skew-binary trees (Myers, "An applicative random-access stack", 1983): a tree is a single version, or a version
+//! preceded by two trees of equal height. A root jumps over its whole tree. The chain holds the roots, at most one more
+//! than there are heights.
 //!
-//! Guarantees: links and chain only ever name older versions of the same key; a chain that was begun anew in the middle
-//! of a history stays right, and is only slower to search beyond its beginning. Leaves out: where records are (`store`).
+//! Links and chains refer only to older versions of the same key. A chain that was restarted in the middle of a history
+//! is still correct; only searches before its start are slower.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,10 +1,11 @@
-//! The checkpointer: moves the overlay to the engine, off the path of writes.
+//! The checkpointer: moves the overlay to the engine, off the write path. Its thread is in `raft`.
 //!
-//! A checkpoint freezes the active layer, writes its records and its pointers in sorted batches, then in a last batch the
-//! marker, with nothing beside it but what it adds to files of long values, and flushes. Guarantees: the engine's marker never runs
-//! ahead of its records; a crash in between leaves records above the marker, which reading passes over and replay writes again,
-//! with links that may differ but lead to the same versions (etcd 3.5.0 lost consistency where data and applied index parted ways).
-//! Leaves out: the thread (`raft/`).
+//! A checkpoint freezes the active layer and writes its records and pointers in sorted batches. A last batch holds only
+//! the applied marker and the usage added to value files. Then the engine is flushed.
+//!
+//! The marker is never ahead of its records (etcd 3.5.0 lost consistency when its data and applied index diverged). A
+//! crash can leave records above the marker. Reads ignore them, and replay rewrites them, with links that may differ
+//! but lead to the same versions.
 
 use std::collections::BTreeMap;
 use std::fmt;

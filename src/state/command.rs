@@ -1,9 +1,9 @@
-//! What is replicated: commands, and what applying one answers.
+//! The replicated commands and their outcomes.
 //!
-//! Guarantees: everything here is plain data, encoded with postcard inside a versioned batch; the same commands give the same
-//! outcomes on every replica. Variants and fields are only ever added at the end, together with a new kind of command
-//! (`Operation::kind`), since postcard could not tell. Leaves out: their encoding (`batch`), how a command is applied
-//! (`machine`), why one is refused (`rejection`), and what a transaction may look like (`form`).
+//! All types are plain data, encoded with postcard inside a versioned batch (`batch`). The same commands have the same
+//! outcomes on every replica. Postcard is not self-describing, so variants and fields may only be appended, together
+//! with a new command kind (`Operation::kind`). `machine` applies commands, `rejection` lists the rejections, and
+//! `form` limits the shape of a transaction.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,18 +1,19 @@
-//! Compaction: takes versions out of the engine that can't be read any more.
+//! Physical compaction: removes versions that can no longer be read from the engine.
 //!
-//! Where history begins is set by a command, at once and on every member alike ([`Applied::compacted`](super::Applied)). The
-//! removal follows on each at its own pace. Records lie by revision, and each names the version of its key before it. So the walk
-//! goes on from where it stopped, up to where history begins: each record on the way makes the one before it superfluous, and a
-//! delete itself, if it is the newest of its key. What older chains lead to by jumps is then gone, but nothing follows a jump to a
-//! place at or below the revision that it looks for (`chain`).
+//! A command sets the compaction revision on every member ([`Applied::compacted`](super::Applied)). Each member then
+//! removes data at its own pace. It walks the records in revision order, from where it last stopped up to the
+//! compaction revision. Each record makes the previous version of its key obsolete, and a delete is itself obsolete if
+//! it is its key's newest version. Older jump links may then dangle, but no search follows a jump to or below the
+//! revision that it looks for (`chain`).
 //!
-//! Of internal records only the newest can be read, so that their history begins wherever the last checkpoint was.
+//! Only the newest version of an internal record can be read, so internal records are compacted up to the last
+//! checkpoint.
 //!
-//! Guarantees: the work is in proportion to what was written, not to what is stored; a batch holds what it removes and how far that
-//! brings the walk, so that after a crash nothing is counted twice; nothing goes that a view, a snapshot in the making or a replay
-//! can still read; a snapshot, which is made in the order of revisions too, holds up no more than what it has not passed; the hashes
-//! of what is there and of what was removed always add up to that of the state. Leaves out: which revision history begins at
-//! (`machine`, `node`), and threads (`raft`).
+//! - The work is proportional to the data written, not to the data stored.
+//! - Each batch holds its removals and the walk's progress, so nothing is counted twice after a crash.
+//! - Nothing is removed that a view, a snapshot in progress or a replay can still read. A snapshot is also written in
+//!   revision order, and holds back only the records that it has not reached.
+//! - The hashes of the remaining and the removed records always add up to the state hash.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
-//! Whether a comparison of a transaction holds.
+//! Evaluates the comparisons of a transaction, with etcd's semantics.
 //!
-//! Guarantees: it sees the state before the transaction, whatever was done meanwhile; over a range it holds if it does for every
-//! key, and where there are none as for an absent key, all as in etcd. Leaves out: how the ranges' keys are counted (`txn`).
+//! A comparison sees the state before the transaction. Over a range, it holds if it holds for every key. A range
+//! without keys is compared like an absent key.
 
 use std::cmp::Ordering;
 

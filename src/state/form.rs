@@ -1,7 +1,7 @@
-//! What a transaction may look like, whatever the state: how much of it there is, and how deep.
+//! Limits on the size and nesting depth of a transaction.
 //!
-//! Guarantees: every replica refuses the same ones, since nothing but the transaction is looked at; no bytes, from wherever they
-//! come, lead a decoder deeper than [`DECODED_DEPTH_MAX`]. Leaves out: what the operations come to (`txn`).
+//! The checks depend only on the transaction, so every replica rejects the same ones. No input makes a decoder recurse
+//! deeper than [`DECODED_DEPTH_MAX`].
 
 use std::cell::Cell;
 

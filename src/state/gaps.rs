@@ -5,8 +5,8 @@
 //! and a key that is deleted leaves that list. A later scan looks up the listed keys and reads nothing else in the gap. A view from
 //! before a delete also looks up the keys that were deleted since (`recent`).
 //!
-//! Guarantees: the index only tells a scan which keys it can leave out, so no result depends on it; it is in memory only, and takes
-//! at most [`BYTES_MAX`]. Leaves out: finding gaps before a request needs them (`sweep`), and locking (`store`).
+//! The index only lets a scan skip keys, so no result depends on it. It is in memory only, and takes
+//! at most [`BYTES_MAX`]. `sweep` finds gaps before a request needs them. Locking is in `store`.
 
 mod recent;
 mod run;

@@ -1,7 +1,7 @@
-//! The engine's versions of a key, followed from the pointer back.
+//! Finds older versions of a key in the engine, starting at the key's pointer.
 //!
-//! Guarantees: a search looks at a number of records that is logarithmic in the length of the history (`chain`); a record that is not
-//! of the key asked for, missing, or linked to in a circle is [`Error::Damaged`]. Leaves out: what is in memory (`store`).
+//! A search reads a number of records that is logarithmic in the length of the history (`chain`). A missing record, a
+//! record of another key, or a cycle of links is [`Error::Damaged`].
 
 use std::ops::Bound;
 

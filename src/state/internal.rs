@@ -1,12 +1,12 @@
-//! Internal records: what is replicated but is no key of a user.
+//! Internal records: replicated data that is not a client's key.
 //!
-//! They are versions of keys like the users' own, in a [`Space`] of the same kind: a section of the engine that lies before the
-//! users' records, with an overlay and a cache of its own. They count *turns*, since clients count on revisions that move with data
-//! alone. Of a record the value matters, and nothing of where it comes from: so one is written without a look at the one before.
+//! They are versioned like clients' keys, in a separate [`Space`] with its own overlay and cache. Its section of the
+//! engine precedes the clients' records. They have their own revision counter (*turns*), because clients expect
+//! revisions to advance only when data changes. Only a record's value matters, so a write does not read the previous
+//! version.
 //!
-//! Guarantees: what is named by an [`InternalKey`] can't be named by a client; one marker holds both spaces, so that a replay never
-//! sees a record of its own future. Leaves out: what the values mean, and their history: it goes as soon as nobody reads it
-//! (`compaction`).
+//! A client cannot address an [`InternalKey`]. One applied marker covers both spaces, so a replay never sees a record
+//! from its future. Old versions are removed as soon as they have no reader (`compaction`).
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,8 @@
-//! Leases: keys that go together unless somebody keeps them.
+//! Leases: groups of keys that are deleted together unless a client keeps the lease alive.
 //!
-//! A lease is an internal record, and so is each key that is attached to it. Some are made for one key alone: such a lease is
-//! renewed when the key is put again, and ends with it. Guarantees: from [`Level::LEASES`] on a key names no lease that does not
-//! exist; what a command ends of a lease goes in one revision. Leaves out: when a lease has run out, which the leader finds
-//! (`node::kv::leases`).
+//! A lease is an internal record, and so is each attachment of a key. A single-key lease is renewed when its key is put
+//! again, and ends with the key. From [`Level::LEASES`] on, no key refers to a lease that does not exist. The keys of a
+//! lease that one command deletes share one revision. The leader detects expiry (`node::kv::leases`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,19 +1,19 @@
-//! The format level: what the members have agreed to write.
+//! The format level: which data formats the members have agreed to write.
 //!
-//! | level | what it adds |
+//! | level | adds |
 //! |---|---|
-//! | 1 | all that the first version writes |
-//! | 2 | history that ends: compaction, and the timeline that it is looked up by |
-//! | 3 | quotas, and in each pointer the length of its value; long values in files of their own; internal records |
-//! | 4 | wider transactions: over ranges, inside each other, with what was there before; leases; answers that are kept for retries |
-//! | 5 | users, and whose a lease is |
+//! | 1 | everything that the first release writes |
+//! | 2 | compaction, and the timeline that maps time and size to revisions |
+//! | 3 | quotas; the value's length in each pointer; value files; internal records |
+//! | 4 | transactions with range comparisons, nesting and previous values; leases; stored responses for retries |
+//! | 5 | users, and owners of leases |
 //! | 6 | mirrors of other clusters |
 //! | 7 | feeds, which are mirrors without prefixes |
-//! | 8 | long values that stay where the log has written them |
+//! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
 //!
-//! Guarantees: it stands in the state and only rises, by a command, so that it is the same on every member behind the same entry;
-//! below level 2 every byte is written as the first version writes it. Leaves out: when it is raised (`node`).
+//! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
+//! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! Filling an empty engine from a copy of a state.
+//! Loads a copy of the state, from a snapshot or a backup, into an empty engine.
 //!
-//! Guarantees: the engine gets its marker only if all records came, in order, and amount to the hash they should; without
-//! a marker an engine is empty to [`StateMachine::open`](super::StateMachine::open); memory is bounded, however large the
-//! state is. Leaves out: where the records come from (`snapshot`, `backup/`).
+//! The applied marker is written only if all records arrived in order and match the expected hash.
+//! [`StateMachine::open`](super::StateMachine::open) treats an engine without a marker as empty. Memory use is bounded
+//! for any state size.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

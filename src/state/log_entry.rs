@@ -1,7 +1,6 @@
-//! One entry of the log, as it is applied: what the archive keeps and what a restore replays.
+//! A log entry in the form in which it is applied, archived, and replayed by a restore.
 //!
-//! Guarantees: applying the same entries in order gives the same state on every machine, without a clock and without a
-//! cluster. Leaves out: how entries get into an order (`raft`), and where they are kept (`raft`, `backup`).
+//! Applying the same entries in order gives the same state on every machine, without a clock or a cluster.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

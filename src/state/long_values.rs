@@ -1,14 +1,17 @@
-//! Long values in files of their own: written once, counted as long as their records are there, and the room given back.
+//! Value files: storage, usage accounting and garbage collection of long values.
 //!
-//! From [`Level::VALUE_FILES`] on a checkpoint puts long values into files beside the engine's rows (`storage::Values`), and
-//! records say where they stand. How many bytes of each file count stands in the engine: what a checkpoint adds is written with
-//! its marker, what compaction frees with the removal. So a crash leaves at most values that nothing leads to, and that no
-//! count knows. A file with nothing left that counts is removed behind the next flush. Of one that is mostly waste the rest is
-//! moved, a few values at a time; who held the old place finds the new one in the record (`history`). From
-//! [`Level::LINKED_VALUES`] on a chunk of the log may be such a file; all that it has beside its long values is waste.
+//! From [`Level::VALUE_FILES`] on, a checkpoint writes long values to separate files (`storage::Values`), and records
+//! hold their locations. The engine stores each file's live bytes. Additions are written with the checkpoint's marker,
+//! and freed bytes with compaction's removals. A crash therefore leaves at most values that are neither referenced nor
+//! counted.
 //!
-//! Guarantees: what the engine's marker covers has its values, whole, whenever the power goes; counts are exact, so that a file
-//! that is walked through and has anything left is damaged. Leaves out: when all this is done (`checkpoint`, `compaction`).
+//! A file without live bytes is removed after the next flush. The live values of a file that is mostly garbage are
+//! moved, a few at a time; a reader with the old location finds the new one in the record (`history`). From
+//! [`Level::LINKED_VALUES`] on, a log chunk can serve as a value file; everything in it except its long values is
+//! garbage.
+//!
+//! Every record that the marker covers has its complete value, even after a power loss. The counts are exact, so a file
+//! that still has live bytes after all its values were moved is corrupt.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,8 +1,8 @@
 //! The single writer: applies log entries in order.
 //!
-//! Guarantees: the same entries give the same outcomes, revision and hash on every replica and after every crash, whatever
-//! was checkpointed when; nothing here reads a clock, a random number or the environment. What was applied is seen by
-//! readers from [`StateMachine::publish`] on. Leaves out: the order of entries, which is `raft/`'s.
+//! The same entries give the same outcomes, revision and hash on every replica and after every crash, regardless of
+//! checkpoints. This code reads no clock, random number or environment. Readers see applied entries after
+//! [`StateMachine::publish`].
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
-//! The replicated state machine: multi-version records of keys, changed by transactions, read at pinned revisions.
+//! The replicated state machine: a multi-version (MVCC) key-value store with transactions and reads at a fixed
+//! revision.
 //!
-//! Guarantees: synchronous and deterministic; the same log gives the same revisions, records and hash on every replica,
-//! whatever was checkpointed or lost in between. What was applied is in memory first (the overlay) and goes to the engine
-//! in checkpoints; readers see both as one. Leaves out: the log and its order, threads, clocks, clients.
+//! It is synchronous and deterministic: the same log gives the same revisions, records and hash on every replica,
+//! regardless of checkpoints and crashes. Applied changes go to memory first (the overlay), and checkpoints move them
+//! to the engine. Readers see both as one. The log, threads, clocks and clients belong to other modules.
 
 mod answer_lookup;
 mod answer_usage;

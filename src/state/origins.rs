@@ -1,7 +1,7 @@
-//! Where the long values of one entry stand in this node's log.
+//! The locations of one entry's long values in this node's log, for `long_values`.
 //!
-//! A value is known by its memory, which its record shares with its command. Guarantees: an origin is given only for the bytes that
-//! were decoded there, and once; it changes no outcome and no hash. Leaves out: what is done with it (`long_values`).
+//! A value is identified by its memory address, which its record shares with its command. A location is returned only
+//! for the bytes that were decoded from it, and only once. It affects no outcome and no hash.
 
 use std::collections::BTreeMap;
 

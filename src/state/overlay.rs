@@ -1,8 +1,7 @@
-//! The overlay: what was applied but does not stand in the engine yet.
+//! The overlay: applied records that are not in the engine yet.
 //!
-//! One [`Layer`] takes what is applied; at most one more is frozen while the checkpointer drains it. Guarantees: a layer's
-//! records are found by key at any revision, and by revision; inserting costs one walk down a tree. Leaves out: locks
-//! (`store`) and what lies below (`scan` merges).
+//! One [`Layer`] receives new records. At most one more is frozen while the checkpointer writes it. A layer finds
+//! records by key at any revision, and by revision. An insert costs one tree descent. Locking is in `store`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,7 +1,7 @@
-//! The whole state at one entry of the log, for as long as somebody copies it.
+//! The whole state, pinned at one log entry while it is copied.
 //!
-//! Guarantees: exact while writes and checkpoints go on, since records never change; reading takes a bounded chunk of
-//! memory, and a copy that is read once holds up no compaction of what it has. Leaves out: the file format (`snapshot`).
+//! Records are immutable, so the copy is exact while writes and checkpoints continue. It is read in chunks of bounded
+//! size. A copy that is read only once does not delay the compaction of records that it has already read.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -1,7 +1,7 @@
-//! Reads inside a transaction that filter, sort, or look back.
+//! Reads inside a transaction that filter, sort, or read a past revision. Plain gets are in `txn`.
 //!
-//! Guarantees: etcd's order of things: the selector, then the bounds on revisions, then the order, then the limit; records that
-//! are equal in what they are sorted by stand in key order. Leaves out: plain gets, which end at their limit (`txn`).
+//! The steps run in etcd's order: selector, revision filters, sort, limit. Records with equal sort values stay in key
+//! order.
 
 use bytes::Bytes;
 

@@ -1,13 +1,13 @@
-//! Quotas: how many bytes of keys and values may stand under a prefix, and how many do.
+//! Quotas: limits on the bytes of keys and values under a prefix, and the current usage.
 //!
-//! The usage follows from what each transaction changes. What stood there before a quota was declared is counted off the path of
-//! writes, as of the revision of the declaration, and added by a command ([`QuotaChange::Count`]); until then the changes alone are
-//! known, and nothing is refused.
+//! Each transaction updates the usage. Data that existed before the quota is counted in the background
+//! (`node::kv::quotas`), at the revision of the declaration, and added by a command ([`QuotaChange::Count`]). Until
+//! then the quota rejects nothing.
 //!
-//! Guarantees: the same on every member behind the same entry, and exact once it was counted. A transaction that would raise the
-//! usage above a limit is refused as a whole; one that does not raise it never is. It costs a search among the declared prefixes for
-//! each key that changes, and nothing where none is declared. Takes part in no revision and no state hash; bounded in number and
-//! size. Leaves out: who counts, and when (`node::kv::quotas`).
+//! Usage is the same on every member after the same entry, and exact once counted. A transaction that would raise usage
+//! above a limit is rejected as a whole; one that does not raise usage never is. Each changed key costs one search
+//! among the prefixes, or nothing if there are no quotas. Quotas affect neither revisions nor the state hash, and are
+//! bounded in number and size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

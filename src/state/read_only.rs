@@ -1,7 +1,7 @@
 //! Transactions on the published state, without the log: those that only read, and a check of those that read history.
 //!
-//! Guarantees: a read-only transaction has the outcome that it would have as the next entry of the log, limits and authorization
-//! included. Leaves out: waiting until the published state is current (`node`), and the thread (`service`).
+//! A read-only transaction has the outcome that it would have as the next entry of the log, limits and authorization
+//! included. `node` waits until the published state is current, and `service` chooses the thread.
 
 use std::sync::Arc;
 

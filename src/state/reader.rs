@@ -1,6 +1,6 @@
-//! The readers' door: views and the change index of what was published.
+//! The entry point for readers: views of the published state, and its changes by revision.
 //!
-//! Guarantees: never shows a part of what the writer publishes at once. Leaves out: waiting for news (`raft/`, `node/`).
+//! A reader never sees only a part of what the writer publishes in one step.
 
 use std::fmt;
 use std::sync::Arc;

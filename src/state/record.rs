@@ -1,8 +1,7 @@
-//! One version of one key: the immutable record everything else is built from.
+//! The immutable record of one version of one key.
 //!
-//! Guarantees: a record's hash depends on every field and on nothing else, and the hash of a state is the wrapping sum of
-//! its records' hashes, so it can be kept incrementally and does not depend on order. Leaves out: where
-//! records are kept (`schema`, `rows`, `store`) and how they are packed in files (`snapshot`).
+//! A record's hash depends on all its fields and nothing else. The state hash is the wrapping sum of the records'
+//! hashes, so it is independent of order and can be updated incrementally.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

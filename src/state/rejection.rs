@@ -1,7 +1,7 @@
-//! Why the state machine refuses a command.
+//! The reasons why the state machine rejects a command.
 //!
-//! Guarantees: part of the replicated result, the same on every replica; nothing has changed then. Variants are only ever added at
-//! the end. Leaves out: what clients are told by status and code (`api::problem`).
+//! A rejection is part of the replicated outcome and is the same on every replica. A rejected command changes nothing.
+//! Variants may only be appended. `api::problem` maps them to HTTP statuses and error codes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

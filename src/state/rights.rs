@@ -1,15 +1,15 @@
-//! What may be done with which keys, and what a request does with them.
+//! RBAC permissions on keys, and the permissions that a request needs. `users` assigns them to users.
 //!
-//! | right | takes in |
+//! | permission | allows |
 //! |---|---|
-//! | `read` | reading, and watching |
-//! | `write` | writing and deleting, and locks |
-//! | `watch` | watching alone |
-//! | `lock` | locks and elections alone |
-//! | `admin` | everything, and looking after the cluster where it is given for all keys |
+//! | `read` | reads and watches |
+//! | `write` | puts, deletes and locks |
+//! | `watch` | watches only |
+//! | `lock` | locks and elections only |
+//! | `admin` | everything; if granted on all keys, also cluster administration |
 //!
-//! Guarantees: a range is allowed if every key that it could ever hold is, by whichever roles; a transaction if both of its branches are,
-//! with all that stands inside: so nobody learns by a refusal which way a comparison went. Leaves out: who has which rights (`users`).
+//! A range is allowed if the user's roles together cover every key that it could contain. A transaction is allowed if
+//! both branches are, including nested transactions, so a denial does not reveal the result of a comparison.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,12 +1,11 @@
-//! What stands behind the engine's keys: records and pointers, byte by byte.
+//! The byte encoding of records and pointers in the engine. The engine's keys and the marker are in `schema`.
 //!
-//! A value that is long stands apart from its record: an engine keeps many rows on a page, and reads and writes whole pages.
-//! From level 3 on it stands in a file (`long_values`), and its record says where; before, and where it is long only beside
-//! its key, in parts, as rows of their own.
+//! A long value is stored apart from its record, because an engine reads and writes whole pages of many rows. From
+//! level 3 on it is in a value file (`long_values`), and the record holds its location. Below level 3, or if it is long
+//! only together with its key, it is split into separate rows.
 //!
-//! Guarantees: every record and pointer begins with its format; bytes of another format, cut or foreign ones are
-//! [`Error::Damaged`], never a panic; a decoded record shares the memory of its bytes. Leaves out: the keys and the
-//! marker (`schema`).
+//! Every record and pointer starts with its format. An unknown format, or truncated or foreign bytes, are
+//! [`Error::Damaged`], never a panic. A decoded record shares the memory of its input.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

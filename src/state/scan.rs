@@ -1,10 +1,12 @@
-//! Ranges over overlay and engine together.
+//! Range scans over the overlay and the engine together. Pagination is in `view`.
 //!
-//! Both scans read in chunks: first the layers under a short lock, then, without it, the engine. Guarantees: exact at the
-//! revision asked for, though neither the engine's scan nor the whole read is a snapshot (records never change, and go
-//! from overlay to engine, in which order they are looked at); a range of the newest state costs the same whatever the
-//! lengths of its histories, one of an older state a search in the history of each key that changed since. Runs of deleted
-//! keys are read once, and skipped from then on (`gaps`). Leaves out: pages (`view`).
+//! Both scans read in chunks: first the layers under a short lock, then the engine without it. The result is exact at
+//! the requested revision without an engine snapshot, because records are immutable and move from overlay to engine,
+//! the order in which they are read.
+//!
+//! The cost of a scan of the newest state does not depend on the length of the history. A scan of an older state
+//! searches the history of each key that has changed since. Runs of deleted keys are read once and then skipped
+//! (`gaps`).
 
 use std::ops::Bound;
 

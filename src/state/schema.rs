@@ -1,23 +1,22 @@
-//! Every key and value that the state machine keeps in its engine.
+//! The layout of the state machine's data in the engine. The encoding of records and pointers is in `rows`.
 //!
 //! | key | value |
 //! |---|---|
 //! | `00 "applied"` | the marker: [`Applied`] in a checksummed frame |
-//! | `00 "removed"` | how far compaction has come: its format, then postcard (`compaction`) |
-//! | `00 "values" file` | how much of a file of long values is in use (`long_values`) |
-//! | `00 00` … | all but the marker and the files once more, for internal records |
+//! | `00 "removed"` | the progress of compaction: its format, then postcard (`compaction`) |
+//! | `00 "values" file` | the usage of a value file (`long_values`) |
+//! | `00 00` … | the same layout for internal records, without the marker and value files |
 //! | `01 key` | the pointer to the newest version of the key, without its value |
-//! | `02 revision sub part` | a part of a long value of a version, from 0 |
+//! | `02 revision sub part` | one part of a long value, numbered from 0 |
 //! | `03 revision sub` | one version of a key, with its links to older ones (`rows`, `chain`) |
 //!
-//! Records lie in the order in which they were made, so that a checkpoint writes each of them once, into pages that no
-//! later one changes; what changes all over are the pointers, which are small and dense (etcd's bbolt lies the same way).
-//! It is also the order of the change index, so there is no other. They are the last section, because sled fills pages
-//! whole only where the store grows at its end; elsewhere it leaves them half full.
+//! Records are stored in creation order, as in etcd's bbolt, so a checkpoint writes each once, into pages that never
+//! change again. Only the small, dense pointers are updated in place. The same order serves as the change index.
+//! Records are the last section, because sled fills pages completely only at the end of the key space; elsewhere it
+//! leaves them half full.
 //!
-//! Guarantees: keys sort by section, then by what they stand for; every value begins with a format byte or a frame; a
-//! record never changes once written. Leaves out: the values (`rows`), when they are written (`checkpoint`, `load`) and
-//! read (`store`, `scan`).
+//! Keys sort by section, then by their content. Every value starts with a format byte or a frame. A written record
+//! never changes.
 
 use std::ops::{Deref, DerefMut};
 

@@ -1,10 +1,11 @@
-//! Where the records are: overlay, cache and engine as one space, read at a revision. There are two, of users' records and of
-//! internal ones, which share engine, marker and checkpoints.
+//! Combines overlay, cache and engine into one record space that is read at a revision.
 //!
-//! A record is written into the active layer, moves with it into the frozen one, and from there into the engine; it never
-//! changes. Guarantees: whoever looks into the overlay *before* the engine finds every record that was applied, whatever
-//! the checkpointer does meanwhile; what the engine holds from above the revision read at is passed over; no lock is held
-//! while the engine is asked. Leaves out: ranges (`scan`), what is written (`txn`), moving (`checkpoint`).
+//! There are two spaces, for clients' records and for internal records. They share the engine, the marker and
+//! checkpoints.
+//!
+//! An immutable record moves from the active layer to the frozen layer and then to the engine. A reader that checks the
+//! overlay *before* the engine therefore finds every applied record, even during a checkpoint. Engine records above the
+//! read revision are ignored. No lock is held during an engine read.
 
 use std::sync::{Arc, Weak};
 

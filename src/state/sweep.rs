@@ -3,8 +3,8 @@
 //! One pass covers all keys after the state is opened, because the gap index is in memory only. Later passes cover the interval in
 //! which keys were deleted outside any gap.
 //!
-//! Guarantees: later passes read at most [`ROWS_PER_DELETE`] rows for each such delete; a step is short; nothing is written.
-//! Leaves out: the thread (`raft/`).
+//! Later passes read at most [`ROWS_PER_DELETE`] rows for each such delete. Each step is short, and nothing is written.
+//! The thread is in `raft`.
 
 use std::sync::Arc;
 

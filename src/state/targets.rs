@@ -1,9 +1,9 @@
-//! The places for backups that were declared to the cluster, as opposed to those in the configuration of its nodes.
+//! The backup targets that were declared through the API, as opposed to those in nodes' configuration.
 //!
-//! Guarantees: what was declared is the same on every member, and changes only by commands, which are decided here: of two
-//! that were given at the same time the second sees what the first one did. It makes no revision. From format level 3 on it stands
-//! among the internal records; before, in marker and headers, and takes part in no state hash. Bounded in number and size.
-//! Leaves out: what stands in a declaration, which only `node/` and above read; here it is bytes.
+//! They are the same on every member and change only by commands, so the second of two concurrent changes sees the
+//! first. A change creates no revision. From format level 3 on, targets are internal records. Below it, they are stored
+//! in the marker and in headers, and are not part of the state hash. They are bounded in number and size. A declaration
+//! is opaque bytes here; `node` parses it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

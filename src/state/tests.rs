@@ -1,5 +1,5 @@
-//! Tests of the state machine as a whole. Method: golden scripts for the meaning of each operation (`testscripts/`), a
-//! plain map as a model for random histories with crashes, interrupted checkpoints cut at every batch, and threads.
+//! Tests of the whole state machine: golden scripts for each operation (`testscripts/`), random histories with crashes
+//! against a map as the model, checkpoints interrupted at every batch, and concurrent threads.
 
 mod callers;
 mod compaction;

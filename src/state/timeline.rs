@@ -1,8 +1,7 @@
-//! Which revision was when, and how much had been written by then: what the age and the size of history are looked up by.
+//! Maps time and total bytes written to revisions, for history retention by age and by size.
 //!
-//! Times are those that commands were stamped with, and only moments that are later than all before them are kept. Guarantees:
-//! the same on every member; bounded, however long the history is: its moments then lie further apart, a hundredth of its length
-//! or so. Leaves out: how much history is wanted (`node`).
+//! Times are the commands' timestamps, and a sample is kept only if it is later than all earlier ones. The timeline is
+//! the same on every member. Its size is bounded: in a long history, samples are about a hundredth of its length apart.
 
 use std::sync::Arc;
 

@@ -1,11 +1,12 @@
-//! What a transaction does: etcd's meaning, worked out on the side before anything changes.
+//! Executes a transaction with etcd's semantics. The result is computed in full before the state changes.
 //!
-//! Guarantees: all or nothing; operations run in order and each sees what those before it did; comparisons see the state
-//! before all of them, also those of a transaction inside. All changes share one revision, and a key has one of them: the last
-//! put or delete wins, its version rises by one. The work is bounded: in operations, in bytes answered and looked at, and in keys
-//! passed by ranges; each bound is judged by the replicated state alone, so that all replicas refuse the same. Input that no
-//! caller should have let through is a [`Rejection`], never a panic. Leaves out: leases (`leases`), comparisons (`compare`) and
-//! queries (`query`).
+//! - A transaction is atomic. Operations run in order, and each sees the effects of earlier ones.
+//! - Comparisons, also those of nested transactions, see the state before the transaction (`compare`).
+//! - All changes share one revision. A key changes at most once: the last put or delete wins, and its version rises by
+//!   one.
+//! - Operations, bytes returned, bytes read and keys scanned are limited. The limits depend only on replicated state,
+//!   so all replicas reject the same transactions.
+//! - Invalid input is a [`Rejection`], never a panic.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

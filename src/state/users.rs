@@ -1,11 +1,11 @@
-//! Users, the roles that give them rights, and the tokens by which they are known.
+//! Users, roles and tokens (RBAC). Requests are authenticated in `service::access`.
 //!
-//! All of it stands among the internal records, so that it is the same on every member behind the same entry; here is a copy at hand.
-//! Nobody is asked who they are until that is [turned on](UserChange::TurnOn), which makes the first administrator in the same
-//! command: of two who try at the same time one is refused.
+//! They are internal records, so they are the same on every member after the same entry; this module keeps a copy in
+//! memory. Authentication is disabled until [`UserChange::TurnOn`], which also creates the first administrator. Of two
+//! concurrent attempts, one is rejected.
 //!
-//! Guarantees: a password stands here as its argon2id hash alone, and a token as its SHA-256; once it is on, there is always an
-//! administrator who can sign in; bounded in number and size. Leaves out: finding out who asks (`service::access`).
+//! A password is stored only as its argon2id hash, and a token as its SHA-256. While authentication is enabled, at
+//! least one administrator can always sign in. Users, roles and tokens are bounded in number and size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Reading: a view of the records pinned at one revision.
+//! A read view of the state, pinned at one revision.
 //!
-//! Guarantees: what a view answers does not change while writes go on; a read holds no lock while it waits for the disk.
-//! Leaves out: waiting for freshness (`node::kv::read`).
+//! A view's results do not change while writes continue. A read holds no lock while it waits for the disk. Consistency
+//! levels are handled in `node::kv::read`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Comparing a mirror with its source: by what many keys come to, and one by one where that differs.
+//! Compares a mirror with its source: by digests of key ranges, and key by key where digests differ.
 //!
-//! Guarantees: behind it both sides were equal at one revision of the source, and each key was counted once. Leaves out: what changes
-//! meanwhile, which is followed from that revision on (`mirror`).
+//! Afterwards the mirror equals the source at one source revision, and each key was counted once. Later changes are
+//! followed from that revision on (`mirror`).
 
 use std::cmp::Ordering;
 

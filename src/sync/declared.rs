@@ -1,7 +1,7 @@
-//! Syncs that stand in the configuration file of a node: it declares them to the cluster when it starts.
+//! Adds the syncs in a node's configuration file to the cluster at startup.
 //!
-//! Guarantees: one that stands already is as the file says, or goes on as it is; nothing is overwritten for one that is new. Leaves out:
-//! ending those that the file does not have any more, since another node may have them.
+//! An existing sync is either updated to match the file or left as it is. A new sync never overwrites keys. A sync that
+//! is no longer in the file is not removed, because another node's file may list it.
 
 use std::time::Duration;
 

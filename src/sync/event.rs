@@ -1,7 +1,7 @@
-//! What a feed tells: CloudEvents 1.0 in JSON, one for each change of a key, and signs between them.
+//! The events of a feed, as CloudEvents 1.0 JSON: one for each change of a key, and status events between them.
 //!
-//! Guarantees: a change that is told again has the same id; what is told of a listing has others, so that nobody who drops what he has
-//! seen takes a key for gone. Leaves out: sending them (`sinks`).
+//! A redelivered change has the same id. Events from a listing get new ids, so that a receiver that drops duplicates
+//! does not conclude that a key was deleted.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

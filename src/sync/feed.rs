@@ -1,7 +1,7 @@
-//! A feed: tells a sink of what is here, and then of every change.
+//! A feed: delivers the existing keys to a sink, and then every change.
 //!
-//! Guarantees: each change is told at least once, those of a key in order, and a sign of progress only behind all that it speaks of;
-//! changes that history has lost are told as a gap. Leaves out: trying again (`runner`), and how a sink is spoken to (`sinks`).
+//! Each change is delivered at least once, and in order for each key. A progress notification follows all the changes
+//! that it covers. Compacted changes are reported as a gap. `runner` retries, and `sinks` has the protocols.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Files of this node that declarations refer to: tokens, secrets, certificates.
+//! Reads the local files that sync declarations refer to: tokens, secrets and certificates.
 //!
-//! A declaration comes from whoever reaches the client port, and names hosts that a token is sent to. Guarantees: only what lies in one
-//! folder, which the node's own settings name, is read for it, and each time anew. Leaves out: who may declare something (`service`).
+//! A declaration comes from a client and names the hosts that receive a token. Files are therefore read only from one
+//! directory, which the node's own settings name. They are read again on each use.
 
 use std::path::{Component, PathBuf};
 

@@ -1,9 +1,9 @@
-//! Syncs: mirrors, which keep prefixes of this cluster as they are in another one, and feeds, which tell others of what changes here.
+//! Syncs: mirrors replicate prefixes from another cluster, and feeds deliver this cluster's changes to a sink.
 //!
-//! The leader does it, for as long as it leads; the next one goes on where the state says that it was. Guarantees: what arrives is in order
-//! and each revision of the source whole; a source that is another cluster than before, or lacks what it had, stops the mirror, and
-//! deletes nothing; a sink is told of each change at least once. Leaves out: that each change counts once, and that nobody else writes
-//! where a mirror does (`state::mirrors`).
+//! The leader runs them. After a failover, the new leader continues from the replicated progress. A mirror applies each
+//! source revision whole and in order. If the source is a different cluster than before, or has lost data, the mirror
+//! stops and deletes nothing. A feed delivers each change at least once. `state::mirrors` applies each change only once
+//! and keeps mirrored keys read-only.
 
 mod checks;
 mod compare;

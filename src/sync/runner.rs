@@ -1,7 +1,7 @@
-//! One sync: a mirror or a feed, whose next step is taken again and again.
+//! Runs one sync in a loop. The steps are in `mirror` and `feed`.
 //!
-//! Guarantees: what it does next follows from the state alone, so that any leader goes on; whatever hinders it is told, and tried again.
-//! Leaves out: what the steps are (`mirror`, `feed`), and which syncs there are (`sync`).
+//! The next step depends only on replicated state, so any leader can continue. A failure is reported in the sync's
+//! status and retried.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Sinks: who takes the events of a feed.
+//! Sends a feed's events to its sink.
 //!
-//! Guarantees: the events of one key arrive in order, each at least once; one that has arrived is not sent again because another has
-//! not. Leaves out: trying again, and what is told (`feed`).
+//! The events of one key arrive in order, each at least once. A delivered event is not sent again because another one
+//! failed. Retries are in `feed`.
 
 mod kafka;
 mod nats;

@@ -1,6 +1,6 @@
-//! What nodes and places are called: names, `host:port`, base URLs.
+//! Names, `host:port` addresses and base URLs.
 //!
-//! Guarantees: each is valid once it exists, and prints as it is read. Leaves out: whether anybody answers there.
+//! Each is syntactically valid by construction, and prints in the form in which it is parsed.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,6 +1,6 @@
-//! Ids and counters. Each is a `u64` in memory and on disk, and below 2^53 wherever it meets JSON.
+//! Newtypes for ids and counters, so that they cannot be mixed up.
 //!
-//! Guarantees: they can't be mixed up. Leaves out: arithmetic beyond "the next one".
+//! Each is a `u64` in memory and on disk, and below 2^53 wherever it appears in JSON.
 
 use std::fmt;
 

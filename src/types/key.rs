@@ -1,7 +1,7 @@
 //! Keys and key ranges, valid by construction.
 //!
-//! Guarantees: a [`Key`] has 1 to [`KEY_BYTES_MAX`] bytes; a [`KeyRange`] is never empty. Decoding from a log or a file
-//! goes through the same checks. Leaves out: how they are written in URLs or JSON (`api/`) or on disk (`codec`).
+//! A [`Key`] has 1 to [`KEY_BYTES_MAX`] bytes. A [`KeyRange`] is never empty. Decoding from a log or a file runs the
+//! same checks.
 
 use std::fmt;
 

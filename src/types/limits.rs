@@ -1,4 +1,4 @@
-//! The limits of the contract, each with its unit in its name. What a room limits for itself stands in that room.
+//! The limits of the public API, each with its unit in its name. A module's internal limits are in that module.
 
 /// The longest key, in bytes. The shortest is one byte.
 pub const KEY_BYTES_MAX: usize = 4_096;

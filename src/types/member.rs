@@ -1,15 +1,14 @@
-//! What the group knows of each member, besides its id. Replicated with the membership.
+//! The attributes of a cluster member, which are replicated with the membership. The set of voters is stored
+//! separately.
 //!
-//! Stored as a byte string with the fields one behind the other, in postcard:
+//! A member is stored as a byte string of consecutive postcard fields:
 //!
 //! ```text
 //! length | name | peer_addr | client_url | zone | priority (1) | wish
 //! ```
 //!
-//! A field that is missing at the end has its default, and bytes behind the last known field are passed over, so that a
-//! later version can add fields. The form before had no length, no priority and no wish: [`MemberV1`].
-//!
-//! Guarantees: a member that was written comes back. Leaves out: who votes; that stands beside it in the membership.
+//! Missing trailing fields get their defaults, and unknown trailing bytes are ignored, so that a later version can add
+//! fields. The earlier format, [`MemberV1`], has no length, priority or wish.
 
 use std::fmt;
 

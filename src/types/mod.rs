@@ -1,8 +1,7 @@
-//! The vocabulary of the whole house: ids and counters as newtypes, keys and key ranges that carry the proof of their
-//! validity, members, and the limits every room agrees on.
+//! Basic types that all modules share: ids and counters, keys and key ranges, members, addresses and limits.
 //!
-//! Guarantees: no two plain `u64` of different meaning meet in one signature, and a [`Key`] or [`KeyRange`] that exists
-//! is valid. Leaves out: behaviour. Nothing here reads a clock, a disk or a network.
+//! Numbers with different meanings have different types, and a [`Key`] or [`KeyRange`] is valid by construction.
+//! Nothing here uses a clock, a disk or the network.
 
 mod address;
 mod ids;

@@ -1,7 +1,6 @@
-//! Where a feed of changes goes: a webhook, a subject of NATS, a topic of Kafka.
+//! The destination of a feed: a webhook URL, a NATS subject or a Kafka topic.
 //!
-//! Guarantees: one that exists is complete, holds no password, and prints as it is read. Leaves out: whether anybody takes anything
-//! there.
+//! A parsed sink is complete, contains no password, and prints in the form in which it is parsed.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! The keys that were deleted last, for views from before those deletes.
 //!
-//! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. Guarantees: at most
-//! [`BYTES_MAX`] of memory; a view that is older than the oldest delete kept here reads the rows of a gap instead.
+//! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. The list takes at most
+//! [`BYTES_MAX`] of memory. A view that is older than the oldest delete kept here reads the rows of a gap instead.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,6 +1,6 @@
 //! Follows a scan, and reports the runs of deleted keys that it passes as gaps.
 //!
-//! Guarantees: a reported interval has no live key at the revision of the scan. A run that starts at a gap is reported from that
+//! A reported interval has no live key at the revision of the scan. A run that starts at a gap is reported from that
 //! gap on, so that the two become one.
 
 use bytes::Bytes;

@@ -1,12 +1,11 @@
-//! A snapshot file that is begun before it is known which state it will be of.
+//! Writes a snapshot file whose header is not known until the end.
 //!
-//! Where a state is built from a snapshot and what came behind it, the file of the new state has the records of the old one
-//! and then newer ones: its blocks are taken over as they are while they are read (`SnapshotReader::copy_to`), without
-//! packing them again, and only what is newer is packed. The header comes first in the file and is known last, so room
-//! is kept for it.
+//! When a state is built from a snapshot and later log entries, the new file holds the old file's records followed by
+//! newer ones. The old blocks are copied as they are read (`SnapshotReader::copy_to`), and only the newer records are
+//! compressed. Space for the header is reserved at the start of the file.
 //!
-//! Guarantees: those of [`write()`](super::write()): a complete file that was synced and read back appears under its name, or
-//! none; every byte is covered by checksums that were made or checked here. Leaves out: which records are newer.
+//! As with [`write()`](super::write()), the file appears under its name only when it is complete, fsynced and read
+//! back. Every byte is covered by a checksum that was computed or verified here.
 
 use std::fs;
 use std::io::{self, BufWriter, Write as _};

@@ -1,8 +1,7 @@
-//! What can go wrong with a snapshot.
+//! Errors from reading and writing snapshots.
 //!
-//! Guarantees: each message says what is wrong, where in the file, and what to do; a file that is merely incomplete
-//! ([`SnapshotError::Cut`]) is told apart from a damaged one. Leaves out: the path of a file whose contents are bad;
-//! who opened it knows.
+//! Each message says what is wrong, where in the file, and what to do. A truncated file ([`SnapshotError::Cut`]) is
+//! distinguished from a corrupt one. For bad contents, the caller adds the file's path.
 
 use std::io;
 

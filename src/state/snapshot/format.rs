@@ -1,7 +1,7 @@
-//! The bytes of a snapshot file, piece by piece; `docs/formats.md` shows how they follow each other.
+//! The encoding of the parts of a snapshot file. `docs/formats.md` describes their order.
 //!
-//! Guarantees: decoding any bytes neither panics nor allocates by a number that was not checked against a bound.
-//! Numbers of fixed size are little-endian. Leaves out: reading and writing files, and the order of records.
+//! Decoding never panics, and checks every length against a limit before it allocates. Fixed-size numbers are
+//! little-endian.
 
 use bytes::Bytes;
 

@@ -1,14 +1,15 @@
-//! The one snapshot file: the whole state of the store at one revision, with its history, in one checksummed file.
+//! The snapshot file: the whole state at one revision, with its history and checksums.
 //!
-//! It rebuilds a node, brings a follower up to date, is the full backup off-site and what an operator saves.
-//! The bytes are described in `docs/formats.md`.
+//! The same format rebuilds a node, catches up a follower, and serves as the full backup and for `quorate snapshot
+//! save`. It is described in `docs/formats.md`.
 //!
-//! Guarantees: [`write()`] leaves either a complete, read-back file under the name asked for or that name as it was; a
-//! reader hands out the last record only once the end of the file has been verified against everything before it; a
-//! flipped bit, a cut file, a foreign file and a newer format are told apart; no length in a file is believed beyond
-//! [`BLOCK_BYTES_MAX`] and [`HEADER_BYTES_MAX`]. Leaves out: which files are kept and when one is made (`raft`), how
-//! one travels (`raft`, `backup`), and encryption (`encryption`, `backup`). Reading back goes through the operating system: it proves
-//! what was handed over and can be found again under the name, not what a lying disk keeps after a power cut.
+//! - [`write()`] either leaves a complete, verified file under the given name, or leaves that name untouched.
+//! - A reader returns the last record only after it has verified the footer against the rest of the file.
+//! - Corruption, truncation, a foreign file and a newer format are distinct errors.
+//! - Lengths in a file are limited to [`BLOCK_BYTES_MAX`] and [`HEADER_BYTES_MAX`].
+//!
+//! Verification reads through the operating system, so it cannot detect a disk that loses fsynced data in a power cut.
+//! Scheduling, retention, transfer and encryption of snapshots are in `raft`, `backup` and `encryption`.
 
 mod draft;
 mod error;

@@ -1,8 +1,7 @@
-//! Reading a snapshot, from a file or from anything that gives bytes, and verifying it on the way.
+//! Reads and verifies a snapshot from a file or a stream.
 //!
-//! Guarantees: every byte is covered by a checksum that is checked before the byte is used; the memory taken is three
-//! blocks at most ([`BLOCK_BYTES_MAX`] each) and the read buffer; after an error nothing more is handed out. Leaves
-//! out: putting records anywhere.
+//! Every byte is verified by a checksum before it is used. Memory use is at most three blocks ([`BLOCK_BYTES_MAX`]
+//! each) plus the read buffer. No records are returned after an error.
 
 use std::fmt;
 use std::io::{self, BufReader, Read};

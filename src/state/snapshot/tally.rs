@@ -1,7 +1,7 @@
-//! What writer and reader both count while records pass: their order, number, state hash, and live keys where the order
-//! tells them. Internal records come behind all others, and count for order and hash alone.
+//! Totals and checks that the snapshot writer and reader share: record order, record count, state hash, and live keys
+//! where the order allows counting them.
 //!
-//! Guarantees: both sides judge by the same rules. Leaves out: bytes and blocks.
+//! Internal records come last, and count only for order and hash.
 
 use super::SnapshotMeta;
 use crate::state::targets::Later;

@@ -1,4 +1,4 @@
-//! What a snapshot file promises: it comes back, and whatever is wrong with one is found and named.
+//! Tests that a snapshot round-trips, and that every kind of bad file is detected and reported.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,8 +1,7 @@
-//! Writing a snapshot file, in a way that leaves a verified file or none.
+//! Writes a snapshot file atomically.
 //!
-//! Guarantees: the file appears under its name only after it was synced, read back in full and found to be what was
-//! meant; the same meta and records give the same bytes with the same compressor. Leaves out: keeping two writers from
-//! the same path; the caller writes one snapshot at a time.
+//! The file appears under its name only after it was fsynced, read back in full and verified. With the same compressor,
+//! the same metadata and records give the same bytes. The caller must not write to one path concurrently.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

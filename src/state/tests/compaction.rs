@@ -1,4 +1,4 @@
-//! Compaction: what goes, what stays, and whom it waits for. Random histories with it are in `model`.
+//! Tests of what compaction removes, what it keeps, and which readers it waits for. Random histories are in `model`.
 
 use bytes::Bytes;
 

@@ -1,5 +1,6 @@
-//! Threads. Property: while one thread applies and another one checkpoints, every view and every pinned state stays
-//! exact. Method: the value that each key has at each revision is known from the revision alone.
+//! Tests that views and pinned states stay exact while one thread applies and another checkpoints.
+//!
+//! The expected value of each key is computed from the revision alone.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};

@@ -1,4 +1,4 @@
-//! Crashes and timing. Property: after a crash at any moment, replay gives the state that an uninterrupted twin has.
+//! Tests that replay after a crash at any point gives the same state as an uninterrupted run.
 
 use std::sync::Arc;
 

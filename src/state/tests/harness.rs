@@ -1,4 +1,4 @@
-//! A state machine on an engine in memory, with the log that a crash is recovered from.
+//! Test harness: a state machine on an in-memory engine, with a log for crash recovery.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Internal records: whom they move for, where they go, and when their past ends. Random histories with them are in `model`, crashes
-//! in `crash`.
+//! Tests of the revisions, storage and compaction of internal records. Random histories are in `model`, crashes in
+//! `crash`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Loading a copy, and refusing what is not one.
+//! Tests of loading a copy of the state, and of rejecting an invalid copy.
 
 use std::convert::Infallible;
 use std::ops::Bound;

@@ -1,5 +1,5 @@
-//! Long values in files. Property: whatever is interrupted, moved, removed and lost in between, each record has its value, and the
-//! engine counts exactly what its records lead to.
+//! Tests of value files: after any interruption, move, removal or crash, each record has its value and the usage counts
+//! are exact.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! Mirrors as commands change them, and what they keep others from.
+//! Tests of mirror commands, and of the writes that a mirror blocks.
 
 mod promotion;
 

@@ -1,6 +1,8 @@
-//! Random histories against a plain map. Property: whatever was checkpointed, interrupted, lost and replayed in between,
-//! every answer, every read of every past revision, the change index, the copy of all records and the hash are those of
-//! a map that is cloned at each revision; and internal records are those of the newest turn, whatever else is.
+//! Tests random histories against a model: a map that is cloned at each revision.
+//!
+//! Across checkpoints, interruptions, crashes and replays, these must match the model: every response, reads at every
+//! past revision, the change index, the copy of all records, and the hash. Internal records must be those of the newest
+//! internal revision.
 
 use std::collections::BTreeSet;
 

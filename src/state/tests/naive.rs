@@ -1,6 +1,6 @@
-//! What transactions mean, worked out on maps: slow and plain, to compare the state machine with.
+//! A slow, simple reference implementation of transactions on maps.
 //!
-//! Leaves out: limits in bytes, which random transactions don't reach.
+//! It omits the byte limits, which random transactions do not reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 

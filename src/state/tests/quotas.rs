@@ -1,5 +1,5 @@
-//! Quotas against a count by hand. Property: whatever is put, overwritten and deleted, and whatever was checkpointed,
-//! interrupted, lost and replayed in between, each quota tells what a plain map holds, and exactly what it would exceed is refused.
+//! Tests quotas against a map. Across writes, checkpoints, crashes and replays, usage matches the map, and exactly the
+//! writes that would exceed a quota are rejected.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What transactions do from format level 4 on: the rules that random histories meet too seldom to rely on.
+//! Tests of the transaction rules of format level 4 that random histories rarely reach.
 
 use bytes::Bytes;
 

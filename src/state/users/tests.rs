@@ -1,4 +1,4 @@
-//! Users as commands change them, and what they are then allowed: by the state machine itself.
+//! Tests of user and role commands, and of authorization in the state machine.
 
 use super::*;
 use crate::state::{

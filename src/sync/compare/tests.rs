@@ -1,4 +1,4 @@
-//! What a comparison finds, whatever the pages.
+//! Tests that a comparison finds the same differences for any page boundaries.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a watch of several parts brings over, and which sources are refused.
+//! Tests of the watch that covers several prefixes, and of which sources are refused.
 
 use super::*;
 use crate::sync::follow::step;

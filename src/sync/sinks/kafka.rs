@@ -1,7 +1,7 @@
-//! Kafka, or what speaks like it: events are appended to a topic, those of a key to one partition.
+//! The sink for Kafka and compatible brokers. The topic must already exist.
 //!
-//! Guarantees: an event has arrived once all replicas in sync have it; keys are spread as Kafka's own clients spread them; signs are in
-//! every partition. Leaves out: making the topic.
+//! An event is delivered once all in-sync replicas have it. The events of a key go to one partition, chosen as Kafka's
+//! own clients choose it. Status events go to every partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

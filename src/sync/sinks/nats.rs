@@ -1,7 +1,7 @@
-//! JetStream of NATS: events are published to a subject, and kept by the stream that has it.
+//! The sink for NATS JetStream. A stream for the subject must already exist.
 //!
-//! Guarantees: an event has arrived once the stream says so; a change that comes twice within the stream's window for duplicates is
-//! kept once. Leaves out: making the stream.
+//! An event is delivered once the stream acknowledges it. A change that is sent twice within the stream's duplicate
+//! window is stored once.
 
 use async_nats::jetstream::context::{Context, ContextBuilder};
 use async_nats::jetstream::message::PublishMessage;

@@ -1,7 +1,7 @@
-//! A webhook: events are posted to a URL, signed as Standard Webhooks say.
+//! The webhook sink: posts events to a URL, signed according to Standard Webhooks.
 //!
-//! Guarantees: any answer but 2xx leaves the event to be sent again; nothing that the receiver answers is followed or shown. Leaves out:
-//! what stands in an event.
+//! An event is sent again after any status other than 2xx. Redirects are not followed, and response bodies are never
+//! shown.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Drafts: a new snapshot file that takes over an old one and goes on; one that is not finished leaves nothing.
+//! Tests of drafts: a new snapshot extends an old one, and an unfinished draft leaves no file.
 
 use super::*;
 

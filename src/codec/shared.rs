@@ -77,9 +77,6 @@ pub(crate) fn optional<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Opt
 #[serde(transparent)]
 struct BytesVisitor(#[serde(deserialize_with = "bytes")] Bytes);
 
-// Former names, kept for compatibility.
-pub(crate) use LocatedBytes as Found;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn fuzzed_credentials_are_read_or_refused() {
-        crate::codec::fuzz::run(["Basic YWRhOnBhc3N3b3Jk", "Bearer quorate_1_2"], |bytes| {
+        crate::test_support::fuzz::run(["Basic YWRhOnBhc3N3b3Jk", "Bearer quorate_1_2"], |bytes| {
             let request = http::Request::builder().header(AUTHORIZATION, bytes).body(());
             request.is_ok_and(|request| of(&request.into_parts().0).is_ok())
         });

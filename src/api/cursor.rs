@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn fuzzed_cursors_with_right_checksums_are_read_or_refused() {
         let sound = URL_SAFE_NO_PAD.decode(cursor("c", false).encode()).unwrap();
-        crate::codec::fuzz::run([framed::open(MAGIC, VERSION, &sound).unwrap().1], |body| {
+        crate::test_support::fuzz::run([framed::open(MAGIC, VERSION, &sound).unwrap().1], |body| {
             Cursor::decode(&URL_SAFE_NO_PAD.encode(framed::seal(MAGIC, VERSION, body)))
                 .is_ok_and(|cursor| cursor.rest().is_some())
         });

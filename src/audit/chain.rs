@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn fuzzed_records_are_read_or_refused() {
-        crate::codec::fuzz::run([lines()[..2].join("\n")], |bytes| {
+        crate::test_support::fuzz::run([lines()[..2].join("\n")], |bytes| {
             let mut chain = Chain::default();
             crate::audit::number(bytes).is_some()
                 & String::from_utf8_lossy(bytes).lines().all(|line| chain.read(line).is_ok())

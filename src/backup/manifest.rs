@@ -247,7 +247,7 @@ mod tests {
     fn a_manifest_comes_back_and_its_bytes_stay_as_they_are() {
         let bytes = manifest().encode();
         assert_eq!(Manifest::decode(&bytes, ClusterId::new(0xAB), 2), Ok(manifest()));
-        let stored = crate::codec::golden::check("backup-manifest-v1", [("manifest", bytes)]);
+        let stored = crate::test_support::golden::check("backup-manifest-v1", [("manifest", bytes)]);
         assert_eq!(Manifest::decode(&stored["manifest"], ClusterId::new(0xAB), 2), Ok(manifest()));
     }
 

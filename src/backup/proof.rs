@@ -232,7 +232,7 @@ mod tests {
             ..proof(ProofKind::Verify, false, 30)
         };
         let bytes = serde_json::to_vec(&full).unwrap();
-        let stored = crate::codec::golden::check("backup-proof-v1", [("proof", bytes)]);
+        let stored = crate::test_support::golden::check("backup-proof-v1", [("proof", bytes)]);
         assert_eq!(serde_json::from_slice::<Proof>(&stored["proof"]).unwrap(), full);
     }
 }

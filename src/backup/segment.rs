@@ -328,7 +328,7 @@ mod tests {
         let mut shortest = SegmentWriter::new(Vec::new(), &begin).unwrap();
         shortest.push(&first).unwrap();
         let shortest = shortest.finish(None).unwrap().1;
-        let stored = crate::codec::golden::check(
+        let stored = crate::test_support::golden::check(
             "backup-segment-v1",
             [("three_entries", written(&entries())), ("one_entry", shortest)],
         );

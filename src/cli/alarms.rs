@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, heading};
-use crate::api::model::AlarmInfo;
 use crate::clock;
+use crate::wire::AlarmInfo;
 
 /// Show the active alarms of all members
 ///

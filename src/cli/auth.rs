@@ -12,12 +12,12 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, readable};
 use super::prompt::password;
-use crate::api::model::{NewTokenReply, NewTokenRequest, RightInfo, SetRoleRequest, SetUserRequest, SignInRequest};
 use crate::client::Error;
 use crate::config::{InvalidValue, Name, Span, wait};
 use crate::service::NewToken;
 use crate::state::Grant;
 use crate::types::WallTime;
+use crate::wire::{NewTokenReply, NewTokenRequest, RightInfo, SetRoleRequest, SetUserRequest, SignInRequest};
 
 /// Manage authentication and RBAC: users, roles and tokens
 ///

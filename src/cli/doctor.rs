@@ -14,8 +14,8 @@ use self::diagnosis::{Diagnosis, MemberReport, diagnose};
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, Output};
-use crate::api::model::ClusterReply;
 use crate::clock;
+use crate::wire::ClusterReply;
 
 /// Diagnose the cluster: network latency, disks, clocks and zones
 ///

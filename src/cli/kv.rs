@@ -11,11 +11,11 @@ use super::Failure;
 use super::connect::{Global, ReadArgs, key, range, standard_input};
 use super::output::{Format, json_text, readable};
 use super::prompt::ask;
-use crate::api::model::Record;
 use crate::client::{Client, Lasting, ListOptions, Precondition, WriteOptions};
 use crate::config::{Span, wait};
 use crate::types::limits::PAGE_RECORDS_DEFAULT;
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::wire::Record;
 
 /// Write a value
 #[derive(Debug, clap::Args)]

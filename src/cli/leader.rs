@@ -4,7 +4,7 @@ use super::Failure;
 use super::connect::Global;
 use super::member;
 use super::output::Format;
-use crate::api::model::{LeaderReply, MemberInfo, ViewSource};
+use crate::wire::{LeaderReply, MemberInfo, ViewSource};
 
 /// Show the leader, or transfer leadership (planned failover)
 #[derive(Debug, clap::Subcommand)]

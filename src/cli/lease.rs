@@ -138,7 +138,7 @@ impl LeaseCommand {
             Self::List(List {}) => {
                 let mut all = Vec::new();
                 loop {
-                    let after = all.last().map_or(0, |lease: &crate::api::model::LeaseReply| lease.id);
+                    let after = all.last().map_or(0, |lease: &crate::wire::LeaseReply| lease.id);
                     let page = client.leases(LeaseId::new(after)).await?.value;
                     all.extend(page.leases);
                     if !page.more {

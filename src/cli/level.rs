@@ -3,8 +3,8 @@
 use super::Failure;
 use super::connect::Global;
 use super::output::Format;
-use crate::api::model::{CompactReply, FormatInfo, LevelReply};
 use crate::types::Revision;
+use crate::wire::{CompactReply, FormatInfo, LevelReply};
 
 /// Show or raise the format level, for rolling upgrades and downgrades
 ///

@@ -16,11 +16,11 @@ use super::failure::note;
 use super::lease::whole_seconds;
 use super::output::Format;
 use super::run_server::Signals;
-use crate::api::model::{Code, LockReply};
 use crate::client::{Client, Error, ReadOptions};
 use crate::clock::{self, Instant};
 use crate::config::{Span, wait};
 use crate::types::{Key, LeaseId};
+use crate::wire::{Code, LockReply};
 
 /// One request waits for the lock for so long, in seconds.
 const ASK_SECONDS: u64 = 5;

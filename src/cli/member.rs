@@ -5,13 +5,13 @@
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, Output, heading, known};
-use crate::api::model::{
-    AddMemberRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange, QuorumReport,
-    UpdateMemberRequest, ViewSource,
-};
 use crate::client::MemberOptions;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::types::NodeId;
+use crate::wire::{
+    AddMemberRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange, QuorumReport,
+    UpdateMemberRequest, ViewSource,
+};
 
 /// List, add, remove and update cluster members
 #[derive(Debug, clap::Subcommand)]
@@ -320,7 +320,7 @@ pub(super) fn find(cluster: &ClusterReply, wanted: &str) -> Result<NodeId, Failu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::model::{MemberRole, QuorumInfo};
+    use crate::wire::{MemberRole, QuorumInfo};
 
     fn cluster(members: &[(u64, &str)]) -> ClusterReply {
         let member = |(id, name): &(u64, &str)| MemberInfo {

@@ -8,9 +8,9 @@ use super::Failure;
 use super::connect::{Global, key};
 use super::fields::size;
 use super::output::{Format, heading, known, readable};
-use crate::api::model::QuotaInfo;
 use crate::config::Size;
 use crate::types::Key;
+use crate::wire::QuotaInfo;
 
 /// Manage storage quotas, for the whole store or for a prefix
 ///

@@ -18,9 +18,6 @@ use super::connect::Global;
 use super::fields::{self, size};
 use super::prompt::ask;
 use super::scratch::scratch;
-use crate::api::model::{
-    Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnReply, TxnRequest,
-};
 use crate::backup::plan::Plan;
 use crate::backup::rebuild::Reached;
 use crate::backup::repository::Repository;
@@ -32,6 +29,7 @@ use crate::state::{RangeRead, Record};
 use crate::storage::Order;
 use crate::types::KeyRange;
 use crate::types::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
+use crate::wire::{Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnReply, TxnRequest};
 
 /// Keys in one transaction: beside their puts there is one delete.
 const KEYS_MAX: usize = TXN_OPERATIONS_MAX - 1;

@@ -4,8 +4,8 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, known};
 use super::{Failure, level, quota, sync};
-use crate::api::model::StatusReply;
 use crate::client::Error;
+use crate::wire::StatusReply;
 
 /// Show the status of each endpoint
 ///

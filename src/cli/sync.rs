@@ -14,11 +14,11 @@ use super::export::Export;
 use super::failure::note;
 use super::fields::{size, time};
 use super::output::{Format, heading};
-use crate::api::model::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 use crate::client::SyncOrder;
 use crate::config::{BaseUrl, Name, Size, Span};
 use crate::migrate::compare::keep_differing;
 use crate::types::{Sink, WallTime};
+use crate::wire::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 
 /// How often is asked whether a sync has compared everything.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);

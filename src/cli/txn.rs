@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use super::Failure;
 use super::connect::{Global, file_or_standard_input};
 use super::output::{Format, Output, readable};
-use crate::api::model::{FoundReply, GetReply, PutReply, Record, TxnOpReply, TxnRequest};
 use crate::client::WriteOptions;
+use crate::wire::{FoundReply, GetReply, PutReply, Record, TxnOpReply, TxnRequest};
 
 /// Run a transaction
 ///

@@ -10,9 +10,9 @@ use futures::StreamExt as _;
 use super::Failure;
 use super::connect::{Global, key, range};
 use super::output::{Format, json_text, readable};
-use crate::api::model::{WatchEvent, WatchMessage};
 use crate::client::WatchOptions;
 use crate::types::{Revision, Selector};
+use crate::wire::{WatchEvent, WatchMessage};
 
 /// Which changes are told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -9,6 +9,3 @@ pub mod ordered;
 pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;
-
-#[cfg(test)]
-pub(crate) use crate::test_support::{fuzz, golden, pages};

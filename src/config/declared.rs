@@ -189,7 +189,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::api::model::BackupDeclaration;
+    use crate::wire::BackupDeclaration;
 
     /// As a node reads it that allows nothing by its configuration.
     fn declared(json: &str) -> Result<TargetSettings, String> {

@@ -5,7 +5,7 @@
 use serde::de::{Deserialize, Deserializer, Error};
 
 use super::Name;
-use crate::api::model::SyncDeclaration;
+use crate::wire::SyncDeclaration;
 
 /// A sync, as it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]

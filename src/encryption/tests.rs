@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use super::file::BLOCK_BYTES;
 use super::*;
-use crate::codec::{framed, fuzz, golden};
+use crate::codec::framed;
+use crate::test_support::{fuzz, golden};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 

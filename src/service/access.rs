@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn fuzzed_tokens_are_read_or_refused() {
-        crate::codec::fuzz::run([NewToken::new("ada", None, None, String::new()).unwrap().text], |bytes| {
+        crate::test_support::fuzz::run([NewToken::new("ada", None, None, String::new()).unwrap().text], |bytes| {
             let text = String::from_utf8_lossy(bytes).into_owned();
             assert!(by_token(&Users::default(), &text).is_none());
             NewToken::given("ada", text, String::new()).is_some()

@@ -431,7 +431,7 @@ mod tests {
         let (set, header) = (json!({"keys": [issuer.jwk("b")]}).to_string(), json!({"alg": "ES256", "kid": "b"}));
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX, "nbf": 1});
         let keys = open(&set).unwrap();
-        crate::codec::fuzz::run([issuer.token(&header, &claims), claims.to_string(), set], |bytes| {
+        crate::test_support::fuzz::run([issuer.token(&header, &claims), claims.to_string(), set], |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let signed = serde_json::from_slice(bytes).map(|claims| issuer.token(&header, &claims));
             open(&text).is_ok() | keys.check(&signed.unwrap_or_else(|_| text.to_string())).is_some()

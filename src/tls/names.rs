@@ -88,7 +88,7 @@ mod tests {
         let file =
             |bytes: &[u8]| tempfile::NamedTempFile::new().inspect(|file| std::fs::write(file, bytes).unwrap()).unwrap();
         let der = crate::tls::pem::certificates(file(issued.certificate.as_bytes()).path()).unwrap();
-        crate::codec::fuzz::run([&der[0][..], issued.certificate.as_bytes(), issued.key.as_bytes()], |bytes| {
+        crate::test_support::fuzz::run([&der[0][..], issued.certificate.as_bytes(), issued.key.as_bytes()], |bytes| {
             let (der, file) = (CertificateDer::from(bytes), file(bytes));
             member(&der).is_ok()
                 | client(&der, &cluster).is_some()

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::codec::pages;
 use crate::state::Level;
 use crate::storage;
+use crate::test_support::pages;
 use crate::types::{Key, LeaseId, NodeId};
 
 /// These errors reach the front end inside a [`ServiceError`].

@@ -9,8 +9,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
+use crate::latest_value;
 use crate::types::{LogIndex, LogPosition, Revision, WallTime};
-use crate::watch;
 
 /// Up to where everything is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +127,7 @@ impl Status {
 /// Where an archiver tells how it stands, and hears what is wanted. Shared with whoever watches it.
 #[derive(Debug)]
 pub struct Desk {
-    status: watch::Sender<Status>,
+    status: latest_value::Sender<Status>,
     nudged: Notify,
     /// A revision that somebody waits for.
     wanted: AtomicU64,
@@ -149,13 +149,13 @@ impl Desk {
     /// sent, in seconds.
     #[must_use]
     pub fn new(exposure: Histogram) -> Self {
-        let (status, nudged) = (watch::Sender::default(), Notify::new());
+        let (status, nudged) = (latest_value::Sender::default(), Notify::new());
         Self { status, nudged, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
     }
 
     /// How it stands, and news of it.
     #[must_use]
-    pub fn status(&self) -> watch::Receiver<Status> {
+    pub fn status(&self) -> latest_value::Receiver<Status> {
         self.status.subscribe()
     }
 

@@ -9,7 +9,6 @@ use std::pin::pin;
 
 use futures::TryStreamExt as _;
 
-use crate::api::model::Code;
 use crate::audit;
 use crate::backup::layout::{Layout, is_encrypted};
 use crate::backup::seal::{Identities, OpenError, OpenReader};
@@ -18,6 +17,7 @@ use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::connect::Global;
 use crate::client::Client;
 use crate::codec::text;
+use crate::wire::Code;
 
 /// The largest object of a repository that is read, in bytes.
 const OBJECT_BYTES_MAX: usize = 64 * 1024 * 1024;

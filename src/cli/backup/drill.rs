@@ -14,7 +14,6 @@ use serde_json::json;
 use super::check::CheckArgs;
 use super::resources;
 use crate::api::ApiConfig;
-use crate::api::model::Code;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::cluster_name;
 use crate::backup::plan::{self, Plan, Target, Window};
@@ -40,6 +39,7 @@ use crate::server::{Server, ServerConfig};
 use crate::service::NewToken;
 use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
 use crate::types::{Key, KeyRange, LogIndex, Member};
+use crate::wire::Code;
 
 /// Keys that are read one by one at most.
 const SAMPLE_MAX: u32 = 1_000;

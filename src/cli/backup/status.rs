@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use crate::api::model::{BackupInfo, TroubleInfo};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::output::{Format, heading, known};
 use crate::clock;
 use crate::config::{Span, wait};
+use crate::wire::{BackupInfo, TroubleInfo};
 
 /// After this time the node that is asked has heard from the one that archives that it took the order.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);

@@ -7,11 +7,11 @@
 
 use serde_json::{Map, Number, Value};
 
-use crate::api::model::{BackupChangeReply, StoreInfo};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::output::Format;
 use crate::client::BackupChangeOptions;
+use crate::wire::{BackupChangeReply, StoreInfo};
 
 /// Settings whose values are texts, whatever they look like.
 const TEXTS: [&str; 2] = ["options", "credentials_env"];

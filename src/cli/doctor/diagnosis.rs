@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::api::model::{ClusterReply, MemberInfo, MemberRole, StatusReply, Timers, ViewSource};
 use crate::node::advised_rtt;
+use crate::wire::{ClusterReply, MemberInfo, MemberRole, StatusReply, Timers, ViewSource};
 
 /// The least election timeout is this many round trips at least.
 pub(super) const ELECTION_PER_RTT: u64 = 10;

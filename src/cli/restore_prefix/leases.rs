@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::api::model::{Code, TxnReply, TxnRequest};
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::client::{self, Client, WriteOptions};
 use crate::state::{Record, StateView};
 use crate::storage;
 use crate::types::LeaseId;
+use crate::wire::{Code, TxnReply, TxnRequest};
 
 /// How many leases are granted at a time.
 const GRANTS_AT_ONCE: usize = 32;

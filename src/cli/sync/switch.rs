@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::{LOOK_INTERVAL, known_to_leader, print};
-use crate::api::model::{SyncInfo, SyncState};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::failure::note;
@@ -11,6 +10,7 @@ use crate::client::{self, Client, SyncOrder};
 use crate::clock;
 use crate::config::Name;
 use crate::state::Level;
+use crate::wire::{SyncInfo, SyncState};
 
 /// How long the command waits. The switchover continues without it.
 const WAIT_MAX: Duration = Duration::from_secs(120);

@@ -28,8 +28,8 @@ use crate::backup::schedule::Schedule;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::Options;
 use crate::clock;
+use crate::latest_value;
 use crate::types::{ClusterId, WallTime};
-use crate::watch;
 
 /// How long a drill may take: a state of a terabyte at 50 MB/s.
 const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
@@ -78,7 +78,7 @@ impl DrillOrder {
 pub(super) async fn run(
     place: &Place,
     author: &Author,
-    mut active: watch::Receiver<bool>,
+    mut active: latest_value::Receiver<bool>,
     turn: &Arc<Semaphore>,
     repository: &Repository,
 ) {

@@ -17,9 +17,9 @@ use super::news::{Answer, What};
 use super::{Archiving, GONE_AFTER, Shared};
 use crate::backup::archiver::Status;
 use crate::clock::{self, Instant};
+use crate::latest_value;
 use crate::raft::{Leader, Timers};
 use crate::types::{NodeId, Revision};
-use crate::watch;
 
 /// How often a node tells how it stands.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -116,12 +116,12 @@ fn settle(archiving: &Archiving, began: Instant) {
 }
 
 /// What the archivers of this node tell.
-fn desks_of(archiving: &Archiving) -> Vec<watch::Receiver<Status>> {
+fn desks_of(archiving: &Archiving) -> Vec<latest_value::Receiver<Status>> {
     archiving.list().iter().map(|place| place.desk.status()).collect()
 }
 
 /// Returns once one of them has something to tell; never without one.
-async fn news_of(desks: &mut [watch::Receiver<Status>]) {
+async fn news_of(desks: &mut [latest_value::Receiver<Status>]) {
     if desks.is_empty() {
         return std::future::pending().await;
     }

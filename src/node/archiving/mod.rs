@@ -51,12 +51,12 @@ use crate::backup::settings::TargetSettings;
 use crate::backup::target::Stores;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::latest_value;
 use crate::raft::{RaftNode, Timers};
 use crate::state::Targets;
 use crate::telemetry::Metrics;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, LogIndex, NodeId, Revision};
-use crate::watch;
 
 /// A node that was not heard from for so long is gone.
 const GONE_AFTER: Duration = Duration::from_secs(3);
@@ -89,7 +89,7 @@ struct Shared {
     /// Those of the configuration.
     configured: Vec<Arc<Place>>,
     /// These and those that were declared.
-    places: watch::Sender<Arc<Vec<Arc<Place>>>>,
+    places: latest_value::Sender<Arc<Vec<Arc<Place>>>>,
     /// What was declared, but is no place for this node.
     idle: Mutex<BTreeMap<String, Idle>>,
     /// What the list was made of; held while it is made anew.
@@ -100,7 +100,7 @@ struct Shared {
     offsite: OffsiteRule,
     heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// Changes with all that is heard, and with what this node archives.
-    changed: watch::Sender<u64>,
+    changed: latest_value::Sender<u64>,
     /// The newest revision that somebody here waits for.
     wanted: Mutex<Revision>,
     /// Others are to be told at once.
@@ -211,7 +211,7 @@ impl Archiving {
             raft,
             transport,
             timers,
-            places: watch::Sender::new(Arc::new(configured.clone())),
+            places: latest_value::Sender::new(Arc::new(configured.clone())),
             configured,
             idle: Mutex::default(),
             adopted: Mutex::default(),
@@ -220,7 +220,7 @@ impl Archiving {
             exposure,
             offsite: config.offsite.clone(),
             heard: Mutex::default(),
-            changed: watch::Sender::new(0),
+            changed: latest_value::Sender::new(0),
             wanted: Mutex::new(Revision::ZERO),
             telling: Notify::new(),
             board,

@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::codec::fuzz::run([encode(&message())], |bytes| {
+        crate::test_support::fuzz::run([encode(&message())], |bytes| {
             decode::<Message>(bytes).is_some() | decode::<Answer>(bytes).is_some()
         });
     }

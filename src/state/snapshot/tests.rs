@@ -15,8 +15,9 @@ use super::format::{
 use super::tally::{RecordOrder, Tally};
 use super::writer::{Encoder, encode, encode_header};
 use super::*;
-use crate::codec::{framed, golden};
+use crate::codec::framed;
 use crate::state::{Change, Level, Removed, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets, VersionedRecord};
+use crate::test_support::golden;
 use crate::types::limits::{JSON_INTEGER_MAX, VALUE_BYTES_MAX};
 use crate::types::{Key, LeaseId, LogIndex, NodeId, Term, Turn};
 

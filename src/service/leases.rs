@@ -127,6 +127,10 @@ impl Service {
     ) -> Result<(Revision, Option<(WallTime, TxnReply)>), ServiceError> {
         let Request { caller, deadline, operation: key } = request;
         let view = self.newest_view(&caller, deadline).await?;
+        // A line feed separates the key from the user in a stored name. No header holds one, so no request had this key.
+        if key.contains('\n') {
+            return Ok((view.revision(), None));
+        }
         let stored = view.answer_for(&self.node.applied_users()?, &caller.principal, &self.own_name(&caller, key));
         let stored = stored.map_err(ReadError::from)??;
         // Also records these reads in the audit log.

@@ -67,6 +67,18 @@ async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied
 }
 
 #[tokio::test]
+async fn a_user_cannot_name_the_stored_response_of_another_user() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "app/" }])).await;
+    let bob = user(&http, &root, "bob", json!([{ "right": "lock", "prefix": "app/" }])).await;
+    assert_eq!(send_once(&http, &ada, "one", "PUT", "/v1/kv/app/secret").await.0, 201);
+    assert_eq!(ask(&http, &ada, "GET", "/v1/outcomes/one", Value::Null).await.0, 200);
+    for other in [&bob, &root] {
+        assert_eq!(ask(&http, other, "GET", "/v1/outcomes/one%0Aada", Value::Null).await.0, 404);
+    }
+}
+
+#[tokio::test]
 async fn a_repeated_revocation_of_a_large_lease_spares_a_newer_lease_with_its_id() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -99,14 +99,19 @@ impl StateReader {
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
         // First: the refusal says something about the keys in the ranges.
-        if let Err(rejection) = self.authorize(txn, principal, now)? {
-            return Ok(Err(rejection));
-        }
+        let newest = match self.authorize(txn, principal, now)? {
+            Ok(applied) => applied.revision,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
         let (mut total, mut longest) = (0, 0);
         for (range, revision) in txn.history_reads() {
             // Running the transaction reports a revision that can't be read.
             let Ok(_view) = self.view_at(revision) else { continue };
             let mut scan = LiveScan::new(&self.store.users, range, revision, Order::Ascending, usize::MAX);
+            // A replica that was started after that revision can't skip what this one can.
+            if revision < newest {
+                scan.ignore_gaps();
+            }
             let mut live = 0;
             while live <= KEYS_MAX && scan.next()?.is_some() {
                 live += 1;

@@ -55,6 +55,7 @@ pub(super) struct LiveScan<'a> {
     run: DeletedRun<'a>,
     deleted_since: DeletedSince,
     rows: usize,
+    skips_gaps: bool,
 }
 
 impl<'a> LiveScan<'a> {
@@ -74,7 +75,13 @@ impl<'a> LiveScan<'a> {
             run: DeletedRun::new(store, at, order),
             deleted_since: DeletedSince::new(at),
             rows: 0,
+            skips_gaps: true,
         }
+    }
+
+    /// Reads every row, as a replica must whose gap index does not reach back to the revision.
+    pub(super) fn ignore_gaps(&mut self) {
+        self.skips_gaps = false;
     }
 
     /// Reads about `rows` rows from the start of an interval, only to find gaps. Returns what is left, and the rows read.
@@ -143,7 +150,8 @@ impl<'a> LiveScan<'a> {
     fn fill(&mut self, rest: Interval) -> Result<(), Error> {
         let (store, order) = (self.store, self.order);
         let layers = store.layers();
-        let mut covered = match layers.gaps.first_in(&rest, order) {
+        let first_gap = if self.skips_gaps { layers.gaps.first_in(&rest, order) } else { None };
+        let mut covered = match first_gap {
             None => rest.clone(),
             Some((part, gap)) => match part.front_edge(order).filter(|edge| Some(*edge) != rest.front_edge(order)) {
                 Some(edge) => rest.before(edge.clone(), order),

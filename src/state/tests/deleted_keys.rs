@@ -239,6 +239,31 @@ fn a_backlog_of_lease_changes_is_detected_without_reading_them() {
 }
 
 #[test]
+fn ranges_over_history_are_judged_without_the_gap_index_of_the_proposing_node() {
+    let mut harness = emptied(Level::WIDE_TXNS);
+    let reader = harness.machine.reader();
+    let revision = reader.applied().revision;
+    // The first scan records the gap.
+    scan(&harness, &reader.view(), Order::Ascending);
+    assert!(scan(&harness, &reader.view(), Order::Ascending).1 <= FEW_ROWS);
+    harness.done(put("other", "v"));
+    let query = Query {
+        selector: Selector::Range(prefix()),
+        limit: 1,
+        keys_only: true,
+        revision,
+        modified: Span::default(),
+        created: Span::default(),
+        sort: SortBy::Key,
+        descending: false,
+    };
+    let failure = vec![TxnOp::Query(Box::new(query)); 2];
+    let txn = Txn { success: vec![put_op("k", "v")], failure, ..Txn::default() };
+    let refused = reader.check_history_reads(&txn, &Principal::Anonymous, WallTime::ZERO).unwrap().unwrap_err();
+    assert!(refused.to_string().contains("past revisions"), "{refused}");
+}
+
+#[test]
 fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
     let harness = emptied(Level::WIDE_TXNS);
     let txn = |revision: Revision, times: usize| {

@@ -25,7 +25,7 @@ use super::trim::{self, TrimError};
 use super::verify::{self, Level, Scope, VerifyError};
 use crate::clock;
 use crate::types::{ClusterId, WallTime};
-use crate::{host, watch};
+use crate::{host, latest_value};
 
 /// How often proofs are looked at, and what is due.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -123,12 +123,12 @@ pub struct Caretaker {
     /// A folder that may be made and removed, with room for what is verified from level 3 on.
     pub scratch: PathBuf,
     /// Where it is told what the proofs say.
-    pub health: watch::Sender<Option<Health>>,
+    pub health: latest_value::Sender<Option<Health>>,
 }
 
 impl Caretaker {
     /// Works for ever; what takes long is begun only while `active` says so. Can be dropped at any point.
-    pub async fn run(self, active: watch::Receiver<bool>) {
+    pub async fn run(self, active: latest_value::Receiver<bool>) {
         let mut known = Known::default();
         loop {
             if let Err(error) = self.look(&active, &mut known, clock::wall()).await
@@ -141,7 +141,12 @@ impl Caretaker {
         }
     }
 
-    async fn look(&self, active: &watch::Receiver<bool>, known: &mut Known, now: WallTime) -> Result<(), CareError> {
+    async fn look(
+        &self,
+        active: &latest_value::Receiver<bool>,
+        known: &mut Known,
+        now: WallTime,
+    ) -> Result<(), CareError> {
         if !*active.borrow() {
             // Another node tells of it.
             (known.active_since, known.unpruned, known.untrimmed) = (None, None, None);

@@ -37,7 +37,7 @@ use super::transfer::StoreDataError;
 use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::ClusterId;
-use crate::{host, watch};
+use crate::{host, latest_value};
 
 /// Pause before something that failed is tried again, the first time; doubles from time to time, plus chance.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -99,7 +99,7 @@ impl<S: LogSource> Archiver<S> {
 
     /// Archives whenever `active` says so, for ever; ends when nobody can say so any more. Dropped at any point, it leaves
     /// nothing half-done.
-    pub async fn run(self, mut active: watch::Receiver<bool>) {
+    pub async fn run(self, mut active: latest_value::Receiver<bool>) {
         let (mut pauses, mut at_work) = (pauses(), false);
         let mut sent = 0;
         while let Err(error) = self.look(&mut active, &mut at_work).await {
@@ -115,7 +115,7 @@ impl<S: LogSource> Archiver<S> {
 
     /// Finds out whether the store can be used, waits for its turn and archives for as long as it has it. `at_work` is
     /// whether it failed while it archived, the last time.
-    async fn look(&self, active: &mut watch::Receiver<bool>, at_work: &mut bool) -> Result<(), ArchiveError> {
+    async fn look(&self, active: &mut latest_value::Receiver<bool>, at_work: &mut bool) -> Result<(), ArchiveError> {
         loop {
             // Also by those that only wait, so that they know whether they could.
             self.try_store().await?;

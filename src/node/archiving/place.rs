@@ -19,7 +19,7 @@ use crate::backup::settings::TargetSettings;
 use crate::backup::target::{self, Options, Stores};
 use crate::clock::{self, Instant};
 use crate::types::{LogIndex, LogPosition, WallTime};
-use crate::{host, watch};
+use crate::{host, latest_value};
 
 /// How often it is looked whether the credentials of a store that fails were renewed.
 const RENEWED_EVERY: Duration = Duration::from_secs(15);
@@ -32,11 +32,11 @@ pub(super) struct Place {
     pub(super) url: String,
     pub(super) desk: Arc<Desk>,
     /// Whether this node is the one that archives.
-    pub(super) active: watch::Sender<bool>,
+    pub(super) active: latest_value::Sender<bool>,
     /// When this node began to try.
     pub(super) began: Instant,
     /// What the proofs beside the archive tell; `None` until they were read.
-    pub(super) health: watch::Sender<Option<Health>>,
+    pub(super) health: latest_value::Sender<Option<Health>>,
     /// Why the store can't be set up, since when.
     refused: Mutex<Option<(WallTime, String)>>,
     /// What was declared to the cluster; `None` for a place of the configuration.
@@ -53,9 +53,9 @@ impl Place {
             url: target::redacted(&settings.url),
             settings,
             desk: Arc::new(Desk::new(exposure)),
-            active: watch::Sender::new(false),
+            active: latest_value::Sender::new(false),
             began: clock::now(),
-            health: watch::Sender::new(None),
+            health: latest_value::Sender::new(None),
             refused: Mutex::new(None),
             declared: None,
             drill_trouble: Mutex::new(None),

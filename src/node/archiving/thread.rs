@@ -25,7 +25,7 @@ use crate::backup::repository::Repository;
 use crate::backup::target::{Options, Stores};
 use crate::raft::{RaftNode, stand_back};
 use crate::types::ClusterId;
-use crate::{host, watch};
+use crate::{host, latest_value};
 
 /// How long a request to a store that does not answer may hold up the end.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(2);
 const SETUP_PAUSE: Duration = Duration::from_secs(2);
 
 /// The places that there are, at any time.
-pub(super) type Places = watch::Receiver<Arc<Vec<Arc<Place>>>>;
+pub(super) type Places = latest_value::Receiver<Arc<Vec<Arc<Place>>>>;
 
 /// Who archives.
 #[derive(Clone)]
@@ -184,7 +184,7 @@ async fn archive(
         };
         let archiver =
             Archiver::new(author.cluster, author.name.clone(), settings, repository.clone(), Arc::clone(source), desk);
-        let active: watch::Receiver<bool> = place.active.subscribe();
+        let active: latest_value::Receiver<bool> = place.active.subscribe();
         tokio::select! {
             biased;
             () = archiver.run(active.clone()) => return,

@@ -236,13 +236,17 @@ fn local_lease(
     let may_delete = |owner: &String| applied.users.check_user(owner, rights, Keys::one(key.as_bytes())).is_ok();
     let mut id = source.id;
     for _ in 0..ID_ATTEMPTS {
-        let Some(local) = scratch.leases.find(id)? else {
+        let Some(mut local) = scratch.leases.find(id)? else {
             scratch.leases.grant(id, ttl_ms, None)?;
             return Ok(Some(id));
         };
         // Granted for an earlier key, or left from when this cluster was the source.
         let has_same_ttl = local.ttl_ms == ttl_ms || (is_claim && !local.is_ending());
         if has_same_ttl && local.key.is_none() && local.owner.as_ref().is_none_or(may_delete) {
+            // A claim names its lease, so it must share an unrelated one. It must not expire earlier than its holder expects.
+            if source.ttl_ms != 0 {
+                local.ttl_ms = local.ttl_ms.max(ttl_ms);
+            }
             scratch.leases.restart(id, local);
             return Ok(Some(id));
         }

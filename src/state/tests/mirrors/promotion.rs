@@ -105,6 +105,15 @@ fn a_promotion_does_not_attach_keys_to_an_unrelated_lease_with_the_same_id() {
 }
 
 #[test]
+fn a_claim_keeps_its_ttl_although_an_unrelated_shorter_lease_has_the_same_id() {
+    let mut harness = leased(&[("m/lock/7", source_lease(7, 600_000, 20))]);
+    let grant = Txn { success: vec![TxnOp::Grant { lease: LeaseId::new(7), ttl_ms: 1_000 }], ..Txn::default() };
+    harness.done(operation(Operation::Txn(grant)));
+    harness.done(remove());
+    assert_eq!((meta(&harness, "m/lock/7").lease.get(), ttl_ms(&harness, "m/lock/7")), (7, Some(600_000)));
+}
+
+#[test]
 fn an_unfinished_promotion_pauses_the_mirror_and_only_a_paused_one_is_rolled_back() {
     let mut harness = leased(&["m/1", "m/2", "m/3", "m/4"].map(|name| (name, source_lease(7, 9_000, 20))));
     let remove_paused = || change(MirrorChange::RemovePaused { name: "m".to_owned() });

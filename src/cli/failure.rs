@@ -11,7 +11,7 @@ use clap::error::ErrorKind;
 
 use crate::config::ConfigError;
 use crate::node::RecoverError;
-use crate::types::redact_urls;
+use crate::types::{Sink, redact_urls};
 use crate::{client, migrate, raft};
 
 /// The exit codes of the contract, besides 0.
@@ -188,7 +188,17 @@ fn parser_line(rendered: &str, command: &str) -> String {
     let paragraphs = rendered.split("\n\n").map(str::trim).take_while(|paragraph| !paragraph.starts_with("Usage:"));
     let said: Vec<_> = paragraphs.filter(|paragraph| !paragraph.starts_with("For more information")).collect();
     let line = one_line(said.join("; ").trim_start_matches("error: "));
+    let line = if command.ends_with("sync add") { without_webhook_path(line) } else { line };
     format!("{line}; see '{command} --help'")
+}
+
+/// Hides the path of an invalid sink, which the parser quotes. The path of a webhook is often its credential.
+fn without_webhook_path(line: String) -> String {
+    let (before, after) = ("invalid value '", "' for '--to ");
+    match line.strip_prefix(before).and_then(|rest| rest.split_once(after)) {
+        Some((url, rest)) => format!("{before}{}{after}{rest}", Sink::redact(url)),
+        None => line,
+    }
 }
 
 /// The command that was meant: `quorate` and the names of subcommands among the words that were typed.
@@ -262,6 +272,14 @@ mod tests {
         let definition = Command::new("quorate").subcommand(Command::new("member").subcommand(list));
         let words = ["q", "--endpoint", "x", "member", "list", "--zoom"].map(OsString::from);
         assert_eq!(command_of(&definition, words.into_iter()), "quorate member list");
+    }
+
+    #[test]
+    fn an_invalid_sink_is_shown_without_the_path_of_its_webhook() {
+        let rendered = "error: invalid value 'htps://hooks.example/T0/hunter2' for '--to <URL>': unknown scheme\n";
+        let expected =
+            "invalid value 'htps://hooks.example/***' for '--to <URL>': unknown scheme; see 'quorate sync add --help'";
+        assert_eq!(parser_line(rendered, "quorate sync add"), expected);
     }
 
     #[test]

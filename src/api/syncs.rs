@@ -24,7 +24,8 @@ const EXAMPLE: &str =
 const DECLARATION_BYTES_MAX: usize = 16 * 1024;
 
 fn info(status: SyncStatus) -> SyncInfo {
-    let SyncStatus { name, mirror, seen, reached: revision, failed_switch } = status;
+    let SyncStatus { name, mirror, seen, reached: revision, failed_switch, lost_leases } = status;
+    let warning = lost_leases.then(|| SyncInfo::LEASES_NOT_RECORDED.to_owned());
     let declaration: SyncDeclaration = serde_json::from_slice(&mirror.declaration).unwrap_or_default();
     let SyncDeclaration { source, sink, data, .. } = declaration.redacted();
     let state = match &mirror {
@@ -50,7 +51,7 @@ fn info(status: SyncStatus) -> SyncInfo {
         behind_ms: looked_at.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
         behind_bytes: looked_at.map(|seen| seen.bytes_behind(revision)),
         upstream: looked_at.map(|seen| seen.upstream.clone()).unwrap_or_default(),
-        trouble: seen.and_then(|SourceStatus { trouble, .. }| trouble).or(failed_switch),
+        trouble: warning.or(seen.and_then(|SourceStatus { trouble, .. }| trouble)).or(failed_switch),
         compared: compared.map(|compared| ComparedInfo {
             at_unix_ms: compared.at.get(),
             revision: compared.revision.get(),

@@ -232,6 +232,9 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
     // Only the leader knows of the source, and only while the sync lasts.
     let known = known_to_leader(global).await.map(|reply| reply.syncs).unwrap_or_default();
     let mut sync = global.client()?.order_sync(name, SyncOrder::Promote).await?.value;
+    if sync.trouble.as_deref() == Some(SyncInfo::LEASES_NOT_RECORDED) {
+        note(SyncInfo::LEASES_NOT_RECORDED);
+    }
     if sync.source_revision.is_none()
         && let Some(known) = known.into_iter().find(|known| known.name == sync.name)
     {

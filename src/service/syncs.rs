@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Caller, Request, Service, ServiceError};
 use crate::node::{SourceStatus, SyncCheck, WriteError};
-use crate::state::{Denial, Mirror, MirrorChange, MirrorRefusal, Rejection};
+use crate::state::{Denial, Level, Mirror, MirrorChange, MirrorRefusal, Rejection};
 use crate::types::Revision;
 
 /// A sync and its progress, as this node knows it.
@@ -19,6 +19,8 @@ pub(crate) struct SyncStatus {
     pub(crate) reached: Revision,
     /// Why this node recently rolled back a switchover.
     pub(crate) failed_switch: Option<String>,
+    /// Whether the mirror was just promoted before it had recorded the leases of its keys.
+    pub(crate) lost_leases: bool,
 }
 
 /// Declares a sync.
@@ -115,8 +117,17 @@ impl Service {
             }
             SyncAction::Promote => MirrorChange::Remove { name: name.to_owned() },
         };
+        let lost_leases = action == SyncAction::Promote && self.lacks_leases(&before);
         node.change_mirrors(change, deadline).await?;
-        Ok(self.sync_status(name).unwrap_or(before))
+        Ok(SyncStatus { lost_leases, ..self.sync_status(name).unwrap_or(before) })
+    }
+
+    /// Whether a mirror has not recorded its leases although the level allows it: the source was lost before the level rose.
+    fn lacks_leases(&self, status: &SyncStatus) -> bool {
+        let has_copied = !status.mirror.is_feed() && status.mirror.progress.source.is_some();
+        has_copied
+            && self.node.applied_level() >= Level::CHECKED_APPLY
+            && !self.node.mirrors().has_source_leases(&status.name)
     }
 
     fn sync_status(&self, name: &str) -> Result<SyncStatus, ServiceError> {
@@ -128,6 +139,6 @@ impl Service {
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
         let (seen, reached) = (self.node.source_seen(name), self.node.mirror_reached(name, mirror));
         let failed_switch = self.node.failed_switch(name);
-        SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch }
+        SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }
 }

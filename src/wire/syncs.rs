@@ -181,6 +181,12 @@ pub struct SyncInfo {
     pub compared: Option<ComparedInfo>,
 }
 
+impl SyncInfo {
+    /// The `trouble` in the response to a promotion that could not restore all leases.
+    pub(crate) const LEASES_NOT_RECORDED: &str = "the mirror had not recorded the leases of all its keys: keys that had \
+        a lease at the source may not expire here, and held locks may be free; delete such keys, or put them again with a TTL";
+}
+
 /// All syncs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SyncsReply {

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use quorate::api::model::SyncState;
-use quorate::state::MirrorChange;
+use quorate::state::{MirrorChange, MirrorStep, Progress};
+use quorate::types::{ClusterId, Revision};
 use serde_json::{Value, json};
 
 use crate::http::Http;
@@ -201,6 +202,20 @@ async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_befor
     equal((&pair.there, "k/"), (&pair.here, "k/")).await;
     said(&pair.here, "sync promote k");
     assert_eq!(ttl_of(&pair.here, "k/b").await, 600);
+}
+
+#[tokio::test]
+async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorded() {
+    let pair = Pair::new().await;
+    pair.start().await;
+    assert!(!said(&pair.here, "sync promote k").contains("may not expire"));
+    // This mirror never reaches a source. Its progress is what a copy below level 9 leaves.
+    add(&pair.here, "/v1/syncs/old", &[&pair.mirror.url], "old/", "old/").await;
+    let was = pair.mirror.node.mirrors().get("old").unwrap().progress.clone();
+    let now = Progress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };
+    let take = MirrorChange::Take { name: "old".into(), was, steps: vec![MirrorStep { now, writes: Vec::new() }] };
+    pair.mirror.node.change_mirrors(take, quorate::clock::now() + PATIENCE).await.unwrap();
+    assert!(said(&pair.here, "sync promote old").contains("may not expire"));
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ fn caretaker(repository: &Repository, keep: Option<Keep>) -> (Caretaker, tempfil
     let level = Level::Replay;
     let care = Care { verify: always.clone(), level, identity_file: None, keep, prune: always };
     let (author, repository, scratch) = ("n1".to_owned(), repository.clone(), dir.path().join("scratch"));
-    (Caretaker { cluster: CLUSTER, author, care, repository, scratch, health: watch::Sender::new(None) }, dir)
+    (Caretaker { cluster: CLUSTER, author, care, repository, scratch, health: latest_value::Sender::new(None) }, dir)
 }
 
 fn names(archive: &Archive) -> BTreeSet<String> {
@@ -70,7 +70,7 @@ async fn a_file_of_private_keys_that_never_ends_does_not_hold_up_the_place() {
 async fn that_a_place_is_still_empty_is_nothing_to_warn_of() {
     let (repository, _) = Faults::repository();
     let (caretaker, _dir) = caretaker(&repository, None);
-    let active = watch::Sender::new(false);
+    let active = latest_value::Sender::new(false);
     for is_active in [false, true] {
         active.send_replace(is_active);
         let looked = caretaker.look(&active.subscribe(), &mut known(), in_minutes(2)).await;
@@ -103,7 +103,7 @@ fn what_was_missed_while_no_node_ran_is_done_once_one_has_run_for_a_while() {
 async fn the_node_that_archives_verifies_and_the_others_hear_of_it() {
     let mut archive = archive().await;
     let (caretaker, _dir) = caretaker(&archive.repository, None);
-    let (active, mut known) = (watch::Sender::new(false), known());
+    let (active, mut known) = (latest_value::Sender::new(false), known());
     let before = names(&archive);
     caretaker.look(&active.subscribe(), &mut known, in_minutes(2)).await.unwrap();
     assert_eq!(caretaker.health.borrow().as_ref().unwrap().verified, None, "another node archives");
@@ -125,7 +125,7 @@ async fn what_is_not_to_be_kept_is_removed_by_the_node_that_archives_alone() {
     let mut archive = archive().await;
     let none = Keep { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
     let (caretaker, _dir) = caretaker(&archive.repository, Some(none));
-    let active = watch::Sender::new(false);
+    let active = latest_value::Sender::new(false);
     let before = names(&archive);
     caretaker.look(&active.subscribe(), &mut known(), in_minutes(2)).await.unwrap();
     assert_eq!(reread(&mut archive).await, before);
@@ -146,7 +146,7 @@ async fn damage_is_told_until_a_verification_passes() {
     let kept = archive.repository.get(&victim, 1 << 24).await.unwrap();
     archive.repository.delete(&victim).await.unwrap();
     let (caretaker, _dir) = caretaker(&archive.repository, None);
-    let active = watch::Sender::new(true);
+    let active = latest_value::Sender::new(true);
     caretaker.look(&active.subscribe(), &mut known(), in_minutes(2)).await.unwrap();
     let failed = caretaker.health.borrow().clone().unwrap().failed.unwrap().1;
     assert!(failed.starts_with("verify: ") && failed.contains(&victim), "{failed}");
@@ -167,7 +167,7 @@ async fn superseded_manifests_go_without_a_retention_and_each_hour_alone() {
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 5).await;
     let (caretaker, _dir) = caretaker(&archive.repository, None);
-    let (active, mut known) = (watch::Sender::new(false), known());
+    let (active, mut known) = (latest_value::Sender::new(false), known());
     let before = names(&archive);
     caretaker.look(&active.subscribe(), &mut known, in_minutes(61)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "another node archives");
@@ -193,7 +193,7 @@ async fn who_may_not_remove_is_told_so_once_it_matters_and_tries_no_more_for_a_d
     faults.set_ahead(Duration::from_secs(61 * 60));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let (caretaker, _dir) = caretaker(&archive.repository, None);
-    let (active, mut known) = (watch::Sender::new(true), known());
+    let (active, mut known) = (latest_value::Sender::new(true), known());
     faults.set(Fault::Forbid("delete"));
     caretaker.look(&active.subscribe(), &mut known, in_minutes(62)).await.unwrap();
     let unpruned = |caretaker: &Caretaker| caretaker.health.borrow().clone().unwrap().unpruned;
@@ -219,7 +219,7 @@ async fn of_a_chain_that_is_not_whole_nothing_is_removed_and_that_is_kept_as_pro
     let (caretaker, _dir) = caretaker(&archive.repository, None);
     let care = Care { verify: "0 0 1 1 *".parse().unwrap(), level: Level::Exist, ..caretaker.care.clone() };
     let caretaker = Caretaker { care, ..caretaker };
-    let (active, mut known) = (watch::Sender::new(true), known());
+    let (active, mut known) = (latest_value::Sender::new(true), known());
     for hours in 1..4 {
         caretaker.look(&active.subscribe(), &mut known, in_minutes(hours * 61)).await.unwrap_err();
         let health = caretaker.health.borrow().clone().unwrap();

@@ -44,7 +44,7 @@ struct Node {
     dir: TempDir,
     inner: Mutex<Inner>,
     /// Whether snapshots come to an end.
-    snapshots: watch::Sender<bool>,
+    snapshots: latest_value::Sender<bool>,
 }
 
 struct Inner {
@@ -61,7 +61,8 @@ impl Node {
     fn new() -> Arc<Self> {
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let inner = Inner { machine, log: Vec::new(), purged: None, marks: BTreeMap::new(), bytes: 0, stuck: false };
-        let (dir, inner, snapshots) = (tempfile::tempdir().unwrap(), Mutex::new(inner), watch::Sender::new(true));
+        let (dir, inner, snapshots) =
+            (tempfile::tempdir().unwrap(), Mutex::new(inner), latest_value::Sender::new(true));
         Arc::new(Self { dir, inner, snapshots })
     }
 
@@ -171,13 +172,13 @@ fn settings() -> TargetSettings {
 /// An archiver at work; ends with this.
 struct Running {
     desk: Arc<Desk>,
-    active: watch::Sender<bool>,
+    active: latest_value::Sender<bool>,
     _task: tokio::task::JoinSet<()>,
 }
 
 impl Running {
     fn start(node: &Arc<Node>, repository: &Repository, settings: TargetSettings, name: &str) -> Self {
-        let (desk, active) = (Arc::new(Desk::default()), watch::Sender::new(true));
+        let (desk, active) = (Arc::new(Desk::default()), latest_value::Sender::new(true));
         let archiver =
             Archiver::new(CLUSTER, name.into(), settings, repository.clone(), Arc::clone(node), Arc::clone(&desk));
         let mut task = tokio::task::JoinSet::new();
@@ -271,7 +272,7 @@ async fn stopped_anywhere_it_leaves_an_archive_that_the_next_one_continues() {
     node.write(10);
     for polls in 1..60_usize {
         node.write(30);
-        let (desk, active) = (Arc::new(Desk::default()), watch::Sender::new(true));
+        let (desk, active) = (Arc::new(Desk::default()), latest_value::Sender::new(true));
         if polls % 7 == 0 {
             desk.want_full();
         }

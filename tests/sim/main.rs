@@ -135,19 +135,23 @@ fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
 /// when the write was committed counts for the answer that comes then.
 #[test]
 fn an_answer_that_comes_once_one_of_its_disks_is_out_and_emptied_is_no_violation() {
-    let rounds = (0..2).flat_map(|round| {
-        let at = 4_000 + 4_000 * round;
-        [
-            (at, Fault::Transfer { to: 0 }),
-            (at + 1_000, Fault::Pause { place: 1, steps: 1_400 }),
-            (at + 1_100, Fault::Remove { place: 2 }),
-            (at + 2_600, Fault::Join { place: 2 }),
-        ]
-    });
-    let plan = staged(11_000, [(1_500, Fault::Join { place: 3 })].into_iter().chain(rounds));
-    // So far from each other that writes are always under way which the machine that sleeps does not have in its own log yet.
-    let report = run_through(&Plan { weather: Weather { delay: (15, 25), ..plan.weather }, ..plan });
-    assert!(report.came_about.outlived > 0, "no such answer: {report}");
+    let has_such_an_answer = |shift: u64| {
+        let rounds = (0..2).flat_map(|round| {
+            let at = 4_000 + 4_000 * round + shift;
+            [
+                (at, Fault::Transfer { to: 0 }),
+                (at + 1_000, Fault::Pause { place: 1, steps: 1_400 }),
+                (at + 1_100, Fault::Remove { place: 2 }),
+                (at + 2_600, Fault::Join { place: 2 }),
+            ]
+        });
+        let plan = staged(11_000, [(1_500, Fault::Join { place: 3 })].into_iter().chain(rounds));
+        // So far from each other that writes are always under way which the machine that sleeps does not have in its own log yet.
+        let report = run_through(&Plan { weather: Weather { delay: (15, 25), ..plan.weather }, ..plan });
+        report.came_about.outlived > 0
+    };
+    // It takes a write that is under way at the pause, and any change of the product's timing moves the writes.
+    assert!((1..=12).map(|attempt| 17 * attempt).any(has_such_an_answer), "no run had such an answer");
 }
 
 /// The first compaction raises the format level; the member that joins is given a snapshot of what is left.

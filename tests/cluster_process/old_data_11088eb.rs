@@ -51,7 +51,8 @@ impl Fixture {
     }
 
     fn answers(&self, file: &str) -> Value {
-        serde_json::from_str(&self.read(file)).unwrap()
+        // The path of a webhook may be a secret, and is no longer shown.
+        serde_json::from_str(&self.read(file).replace(":17482/quorate", ":17482/***")).unwrap()
     }
 
     /// Every member answers as the old program did. It may add fields.

@@ -52,7 +52,7 @@ async fn show(global: &Global) -> Result<(), Failure> {
     match out.format {
         Format::Json => out.json(leader)?,
         Format::Text => {
-            out.text(&format!("{} (id {}) is the leader in term {}\n", leader.name, leader.id, cluster.term))?
+            out.text(&format!("{} (id {}) is the leader in term {}\n", leader.name, leader.id, cluster.term))?;
         }
     }
     out.finish()

@@ -40,7 +40,7 @@ pub(crate) async fn accept(listener: &TcpListener, shutdown: &CancellationToken)
             Ok(accepted) => return Some(accepted),
             // The one connection is gone, the listener is well.
             Err(error) if of_one_connection(error.kind()) => {
-                tracing::debug!(%error, "connection aborted before it was accepted")
+                tracing::debug!(%error, "connection aborted before it was accepted");
             }
             Err(error) => {
                 let port = listener.local_addr().map_or(0, |address| address.port());

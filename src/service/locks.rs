@@ -156,7 +156,7 @@ impl Service {
             // Who else wants it is told to nobody.
             let mut reply = self.step(&Caller::SYSTEM, ask, deadline).await?;
             // The caller may have lost its credential or permission while it waited.
-            self.check(caller, &[Right::Lock], Keys::one(key.as_ref())).map_err(ServiceError::from)?;
+            self.check(caller, &[Right::Lock], Keys::one(key.as_ref()))?;
             let seen = reply.revision;
             let Some(OpReply::Found { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
             if own(reply, lease)?.token != mine.token {

@@ -216,7 +216,7 @@ async fn remove_fence(source: &Source, reverse: &Reverse) -> Result<Phase, Error
     match source.client.remove_paused_sync(&reverse.name).await {
         // An earlier release has no conditional removal.
         Err(error) if error.code() == Some(Code::BadRequest) => {
-            source.client.remove_sync(&reverse.name).await.map(drop)?
+            source.client.remove_sync(&reverse.name).await.map(drop)?;
         }
         removed => removed?,
     }

@@ -142,7 +142,7 @@ impl Run {
             match out.format {
                 Format::Json => out.json(&taken)?,
                 Format::Text => {
-                    out.line(&format!("node {} is uploading a full snapshot to {}", taken.node, taken.name))?
+                    out.line(&format!("node {} is uploading a full snapshot to {}", taken.node, taken.name))?;
                 }
             }
             return out.finish();

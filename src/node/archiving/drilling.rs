@@ -119,7 +119,7 @@ pub(super) async fn run(
         last = now;
         match &made {
             Ok(()) => {
-                tracing::info!(backup = place.settings.name, "restore drill finished; the result is in its report")
+                tracing::info!(backup = place.settings.name, "restore drill finished; the result is in its report");
             }
             Err(error) => tracing::warn!(backup = place.settings.name, %error, "restore drill could not run"),
         }

@@ -358,7 +358,7 @@ impl Node {
                 LeaseResponse::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
                 LeaseResponse::NoQuorum => return Err(WriteError::NoQuorum),
                 LeaseResponse::NotLeader if clock::now() + RETRY_PAUSE < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 LeaseResponse::NotLeader => return Err(WriteError::NoLeader),
             }

@@ -17,7 +17,7 @@ use crate::host;
 use crate::node::{Node, SyncCheck};
 use crate::state::{Level, Mirror, Progress};
 use crate::types::{Revision, Selector, redact_urls};
-use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart};
+use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// How long a mirror gets to finish its first copy, or to recover from a problem, before its switchover is refused.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -177,6 +177,7 @@ fn check_no_conflict(reverse: &Reverse, syncs: &[SyncInfo]) -> Result<(), String
     if reverse.phase(syncs) == Phase::NameTaken {
         return Err(reverse.name_taken());
     }
+    check_source_not_switching(reverse.name.as_str(), syncs)?;
     let overlaps = |theirs: &SyncPart| {
         let overlap = |ours: &SyncPart| ours.into.starts_with(&theirs.into) || theirs.into.starts_with(&ours.into);
         reverse.declaration.data.iter().any(overlap)
@@ -189,6 +190,14 @@ fn check_no_conflict(reverse: &Reverse, syncs: &[SyncInfo]) -> Result<(), String
         }
         None => Ok(()),
     }
+}
+
+/// Opposite switchovers would each take the other's mirror for their own commit, and both clusters would become writable.
+fn check_source_not_switching(name: &str, syncs: &[SyncInfo]) -> Result<(), String> {
+    if syncs.iter().any(|sync| sync.name == name && sync.state == SyncState::Switching) {
+        return Err(format!("the source is still switching its sync {name}; wait until that is complete"));
+    }
+    Ok(())
 }
 
 async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, Stop> {
@@ -207,4 +216,20 @@ async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, St
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_switch_back_is_refused_while_the_first_switch_is_not_complete() {
+        let sync = |name: &str, state: &str| -> SyncInfo {
+            let json = serde_json::json!({ "name": name, "source": [], "data": [], "state": state, "revision": 1 });
+            serde_json::from_value(json).unwrap()
+        };
+        let refused = check_source_not_switching("dr", &[sync("dr", "switching")]).unwrap_err();
+        assert!(refused.contains("still switching its sync dr"), "{refused}");
+        assert_eq!(check_source_not_switching("dr", &[sync("dr", "following"), sync("other", "switching")]), Ok(()));
+    }
 }

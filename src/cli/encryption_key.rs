@@ -15,7 +15,7 @@ const GIVE_KEY: &str = "give the key with --encryption-key-from or --config";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EncryptionArg {
-    /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE; a new data directory is encrypted with it
+    /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE. 'restore' and 'recover' encrypt a new data directory with it
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
     /// Configuration file of the node; only its encryption_key_from is used

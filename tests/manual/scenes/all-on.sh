@@ -5,6 +5,7 @@
 # With QUORATE_OLD_PROGRAM, that program serves first, and the upgrade is a rolling one.
 
 # The manual's examples are for a cluster without TLS.
+# shellcheck disable=SC2016 # the blocks contain the variable by name
 sed -i 's|http://127.0.7.|https://127.0.7.|g; s|http://${HOST}|https://${HOST}|g' blocks/*
 SCHEME=https QUORATE_CACERT=$SITE/tls/ca.crt CURL_CA_BUNDLE=$SITE/tls/ca.crt
 

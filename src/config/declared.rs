@@ -158,7 +158,7 @@ fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), Strin
         ));
     }
     if value.contains("://") && value.contains(['@', '?']) {
-        return Err(format!("the URL in the option {option} holds credentials or a query; remove them"));
+        return Err(format!("the URL in the option {option} contains credentials or a query; remove them"));
     }
     if by_node {
         return check_allowed(&format!("options.{name}"), value, allow);

@@ -253,7 +253,7 @@ async fn what_is_wrong_with_an_archive_is_told_by_name() {
     let recipients = Recipients::parse(&[public]).unwrap();
     for kind in [Kind::Full, Kind::Log] {
         let damages: [(&str, Damage); 3] = [
-            ("damaged", |bytes| {
+            ("corrupt", |bytes| {
                 let middle = bytes.len() / 2;
                 bytes[middle] ^= 1;
             }),

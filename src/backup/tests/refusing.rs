@@ -110,7 +110,7 @@ async fn what_s3_refuses_is_told_with_what_to_do() {
             "RequestTimeTooSkewed",
             "the difference is too large",
             |error| matches!(error, StoreError::Clock { .. }),
-            "by NTP",
+            "with NTP",
         ),
         (
             "400 Bad Request",

@@ -159,10 +159,13 @@ impl Drill {
         let restored = emptied.restore_within(memory, staged, plan.target, member.clone(), raise, |_| {}).await;
         let restored = restored.map_err(restore_failure)?;
         let built_at = clock::now();
+        let hash = restored.made.state_hash(&data_dir);
+        let hash =
+            hash.map_err(|error| Failure::unavailable(format!("the restored snapshot can't be read: {error}")))?;
         let server = Server::open(config(data_dir, member, by_node)).await;
         let server =
             server.map_err(|error| Failure::unavailable(format!("the restored cluster can't be started: {error}")))?;
-        let asked = ask(&server, &restored).await;
+        let asked = ask(&server, &restored, hash).await;
         server.stop().await;
         let (served_at, read_keys) = asked?;
         let reached = restored.reached;
@@ -249,13 +252,13 @@ fn wrong(what: &str) -> Failure {
 }
 
 /// Starts the node and asks it; tells when it served, and how many keys were read one by one.
-async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), Failure> {
+async fn ask(server: &Server, restored: &Restored, hash: u128) -> Result<(Instant, usize), Failure> {
     // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
     let here = |what: String| {
         Failure::unavailable(format!("the restored cluster {what}; the cause may be this machine, not the archive"))
     };
     server.start().await.map_err(|error| here(format!("can't be started: {error}")))?;
-    check_hash(&server.node().status(), &restored.made)?;
+    check_hash(&server.node().status(), &restored.made, hash)?;
     let deadline = clock::now() + SERVE_TIMEOUT;
     while let Err(why) = server.node().ready(clock::now() + REQUEST_TIMEOUT).await {
         if clock::now() > deadline {
@@ -278,10 +281,10 @@ async fn ask(server: &Server, restored: &Restored) -> Result<(Instant, usize), F
 /// Compares the state that the node has loaded with the one that was built, which replay has compared with the archive.
 ///
 /// Called right after the start, before the node expires leases, counts quotas or raises the format level: each changes the hash.
-fn check_hash(status: &NodeStatus, made: &Recovered) -> Result<(), Failure> {
+fn check_hash(status: &NodeStatus, made: &Recovered, hash: u128) -> Result<(), Failure> {
     // The first leader appends one blank entry.
     let is_unchanged = status.applied_index <= Some(made.position.index.next());
-    let expected = format!("{:032x}", made.hash);
+    let expected = format!("{hash:032x}");
     if is_unchanged && status.state_hash != expected {
         return Err(wrong(&format!("has the state hash {}, not {expected}", status.state_hash)));
     }

@@ -21,10 +21,10 @@ use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
 use crate::raft::store::generations::Generations;
 use crate::raft::store::membership::{decode_membership, encode_membership};
-use crate::raft::store::snapshot_store::file_name;
+use crate::raft::store::snapshot_store::{file_name, file_name_at};
 use crate::raft::store::startup::load_from;
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
-use crate::state::snapshot::{Draft, SnapshotMeta, SnapshotReader, SnapshotSummary};
+use crate::state::snapshot::{self, Draft, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -126,12 +126,12 @@ async fn establish(
     machine.pause_mirrors()?;
     machine.publish();
     let (folder, cluster) = (into.join(SNAPSHOTS), founder.cluster);
-    let SnapshotSummary { meta, keys, file_bytes, .. } =
+    let SnapshotSummary { keys, file_bytes, .. } =
         blocking(move || complete(&machine, draft, &folder, cluster)).await?;
     begin_log(&into.join("log"), position, config).await?;
     sync(&into.join(ENGINES))?;
     sync(into)?;
-    Ok(Recovered { position, revision_before, revision, keys, snapshot_bytes: file_bytes, hash: meta.hash })
+    Ok(Recovered { position, revision_before, revision, keys, snapshot_bytes: file_bytes })
 }
 
 /// Brings a state to disk: into its engine and, beside that, into the snapshot.
@@ -149,6 +149,14 @@ fn complete(
         joined(moving.join())?;
         written
     })
+}
+
+impl Recovered {
+    /// The state hash that the new cluster starts with. It differs from that of the source where syncs were paused.
+    pub(crate) fn state_hash(&self, data_dir: &Path) -> Result<u128, RecoverError> {
+        let name = file_name_at(Some(self.position));
+        Ok(snapshot::inspect(&data_dir.join(SNAPSHOTS).join(name))?.hash)
+    }
 }
 
 fn joined<T>(thread: thread::Result<T>) -> T {

@@ -147,8 +147,6 @@ pub struct Recovered {
     pub keys: u64,
     /// Size of the snapshot file in bytes.
     pub snapshot_bytes: u64,
-    /// The state hash that the new cluster starts with. It differs from that of the source where syncs were paused.
-    pub hash: u128,
 }
 
 /// Why a cluster can't be recovered.

@@ -215,7 +215,12 @@ fn digest_of(path: &Path) -> io::Result<(u64, [u8; 32])> {
 
 /// What the file of a snapshot is called.
 pub(in crate::raft) fn file_name(meta: &snapshot::SnapshotMeta) -> String {
-    let (term, index) = meta.position.map_or((0, 0), |position| (position.term.get(), position.index.get()));
+    file_name_at(meta.position)
+}
+
+/// The file name of the snapshot at a log position.
+pub(in crate::raft) fn file_name_at(position: Option<LogPosition>) -> String {
+    let (term, index) = position.map_or((0, 0), |position| (position.term.get(), position.index.get()));
     format!("{term}-{index}.{EXTENSION}")
 }
 

@@ -234,7 +234,7 @@ mod tests {
         engine.commit(vec![Write::Delete(StorageKey::Part { place: place(3), part: 1 }.encode().into())]).unwrap();
         let text = damage(record(&engine, b"k", place(3)));
         let (len, left) = (2 * PART_BYTES + 1, PART_BYTES + 1);
-        assert_eq!(text, format!("a value of revision 3 has {len} bytes, but {left} are there"));
+        assert_eq!(text, format!("a value of revision 3 has {len} bytes, but {left} were found"));
     }
 
     #[test]

@@ -167,9 +167,9 @@ fn the_environment_decides_what_is_logged_before_the_default() {
 #[test]
 fn directives_that_are_none_are_named() {
     let environment = filter(Some("quorate=loud".to_owned()), "info").unwrap_err().to_string();
-    assert!(environment.starts_with("RUST_LOG=\"quorate=loud\" is not understood: "), "{environment}");
+    assert!(environment.starts_with("RUST_LOG=\"quorate=loud\" is invalid: "), "{environment}");
     let default = filter(None, "a=b=c").unwrap_err().to_string();
-    assert!(default.starts_with("the log level \"a=b=c\" is not understood: "), "{default}");
+    assert!(default.starts_with("the log level \"a=b=c\" is invalid: "), "{default}");
 }
 
 #[test]

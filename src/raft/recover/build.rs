@@ -153,7 +153,7 @@ fn complete(
 
 impl Recovered {
     /// The state hash that the new cluster starts with. It differs from that of the source where syncs were paused.
-    pub(crate) fn state_hash(&self, data_dir: &Path) -> Result<u128, RecoverError> {
+    pub(crate) fn state_hash(&self, data_dir: &Path) -> Result<u128, snapshot::SnapshotError> {
         let name = file_name_at(Some(self.position));
         Ok(snapshot::inspect(&data_dir.join(SNAPSHOTS).join(name))?.hash)
     }

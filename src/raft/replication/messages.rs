@@ -363,7 +363,7 @@ mod tests {
         assert_eq!((refusal(0, 9).as_str(), refusal(0, 1).as_str()), (newer, older));
         assert_eq!(refusal(0, 0), "not a peer message: no version");
         assert_eq!(refusal(1, 9), "not a peer message: its encoding is unknown");
-        assert_eq!(refusal(1, Form::Zstd as u8), "not a peer message: it is packed");
+        assert_eq!(refusal(1, Form::Zstd as u8), "not a peer message: it is compressed");
     }
 
     #[test]

@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(refusals.lately(), None);
         refusals.note_at(start, NodeId::new(2), "h2:1", "no");
         refusals.note_at(start + PAUSE / 2, NodeId::new(3), "h3:1", "never");
-        assert_eq!(refusals.lately_at(start + PAUSE).as_deref(), Some("member 3 refuses this node: never"));
+        assert_eq!(refusals.lately_at(start + PAUSE).as_deref(), Some("member 3 rejects this node: never"));
         assert_eq!(refusals.lately_at(start + PAUSE * 3 / 2), None);
     }
 

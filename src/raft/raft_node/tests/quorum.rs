@@ -142,7 +142,7 @@ async fn a_panic_of_consensus_ends_the_node() {
     let node = cluster.node(cluster.leader().await);
     node.0.raft.external_request(|_state| panic!("as a broken assertion would")).await.unwrap();
     let reason = tokio::time::timeout(PATIENCE, node.fatal().raised()).await.unwrap();
-    assert_eq!(reason, "consensus stopped: it panicked");
+    assert_eq!(reason, "Raft stopped: it panicked");
 }
 
 fn files_of(dir: &std::path::Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {

@@ -48,7 +48,10 @@ async fn who_rejoins_keeps_in_a_file_what_differs() {
         (code, said, fs::read_to_string(folder.path().join(file)).unwrap())
     };
     let (code, told, saved) = rejoin(&old.url, "all.jsonl");
-    assert!(code != Some(0) && told.contains("this cluster itself") && told.contains("are saved in all.jsonl"), "{told}");
+    assert!(
+        code != Some(0) && told.contains("this cluster itself") && told.contains("are saved in all.jsonl"),
+        "{told}"
+    );
     assert_eq!(saved.lines().count(), 602);
     assert!(said(&http, "sync promote k").contains("its first copy was not finished"));
 

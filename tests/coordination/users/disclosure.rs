@@ -67,15 +67,15 @@ async fn a_node_that_holds_an_uncommitted_entry_that_enables_authentication_serv
         let leader = cluster.leader().await;
         let (node, http) = (cluster.nodes[leader].node.clone(), Http::new(&cluster.nodes[leader].url));
         http.put("a", "v").await;
+        // Enabling authentication needs this level, which can't be raised while a member is down.
+        node.raise_level(quorate::state::Level::USERS, clock::now() + PATIENCE).await.unwrap();
         cluster.stop(1 - leader).await;
         assert_eq!(http.get("/v1/kv/a?consistency=stale").await.status(), 200);
         let token = Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };
         let enable = UserChange::TurnOn { id: "0123456789abcdef".into(), token };
         let logged = node.status().last_log_index;
         let outcome = node.change_users(enable, clock::now() + Duration::from_secs(1)).await;
-        if !matches!(outcome, Err(WriteError::OutcomeUnknown(_)))
-            || node.has_level(quorate::state::Level::USERS).is_err()
-        {
+        if !matches!(outcome, Err(WriteError::OutcomeUnknown(_))) {
             continue;
         }
         assert!(node.status().last_log_index > logged);

@@ -142,7 +142,7 @@ impl LogKeeper {
     fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
         let today = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
         let is_outgrown = |today| retention::is_outgrown(newest.file_bytes(), today);
-        is_outgrown(0) && is_outgrown(today()) && newest.mark_outgrown()
+        is_outgrown(0) && !self.state.reader().is_compacting() && is_outgrown(today()) && newest.mark_outgrown()
     }
 
     /// Up to where the log should be removed now, if at all.

@@ -215,6 +215,11 @@ impl Compaction {
         u32::try_from(percent).unwrap_or(u32::MAX)
     }
 
+    /// Whether compacted versions of user keys are still to be removed.
+    pub(super) fn has_user_versions_to_remove(&self) -> bool {
+        self.removals[0].due(Revision::new(u64::MAX)).is_some()
+    }
+
     /// Whether there is something to remove, now or once nobody needs it.
     fn is_behind(&self) -> bool {
         self.removals.iter().any(|removal| removal.due(Revision::new(u64::MAX)).is_some())

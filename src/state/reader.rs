@@ -100,6 +100,12 @@ impl StateReader {
         }
     }
 
+    /// Whether compaction is still removing versions of user keys. A snapshot taken now would include some of them.
+    pub(crate) fn is_compacting(&self) -> bool {
+        // The serving thread asks, and must not wait for the checkpointer.
+        self.store.compaction.try_lock().is_none_or(|compaction| compaction.has_user_versions_to_remove())
+    }
+
     /// The changes of the revisions `from` to `to`, both included and as far as published, in order of
     /// `(revision, sub)`. Ends early, between two revisions, once `limit` records are there; so it may return more than
     /// `limit` where one revision has many, and the next call starts behind the last revision returned. Blocks on the

@@ -264,6 +264,8 @@ async fn no_member_serves_a_stranger_after_a_kill_right_after_authentication_was
     let mut cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let (follower, absent) = ((leader + 1) % 3, (leader + 2) % 3);
+    // The level can't be raised once a member is down.
+    done(&cluster.nodes[leader], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
     done(&cluster.nodes[leader], "", "PUT /v1/kv/secret", json!("v")).await;
     done(&cluster.nodes[absent], "", "GET /v1/kv/secret", Value::Null).await;
     cluster.nodes[absent].terminate().await;

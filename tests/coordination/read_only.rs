@@ -1,9 +1,11 @@
 //! Transactions that only read: served without a log entry, and authorized like any other.
 
+use quorate::state::Level;
 use serde_json::{Value, json};
 
 use crate::http::Http;
 use crate::support;
+use crate::syncs::until;
 use crate::users::{ask, guarded, user};
 
 /// How many commands the node has applied.
@@ -24,7 +26,8 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
         "compare": [{"prefix": "a/", "target": "version", "op": "==", "value": 1}],
         "success": [{"txn": {"success": [{"get": {"prefix": "a/", "revision": 1}}]}}, {"get": {"prefix": "a/", "revision": 2}}],
     });
-    // The first one raises the format level.
+    // A new cluster raises its format level by itself, and that is a command too.
+    until("the newest level", async || (node.node.levels().level == Level::NEWEST).then_some(())).await;
     http.txn(ranges.clone()).await;
     let before = commands(&http).await;
     assert_eq!(http.txn(point.clone()).await.revision, 2);

@@ -6,6 +6,7 @@
 
 pub mod framed;
 pub mod ordered;
+pub(crate) mod secret;
 pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;

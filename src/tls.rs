@@ -5,6 +5,7 @@
 
 mod authority;
 mod client;
+mod der;
 mod expiry;
 mod members;
 mod names;

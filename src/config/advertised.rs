@@ -5,8 +5,9 @@
 
 use std::path::Path;
 
+use super::error::{ConfigError, invalid};
+use super::settings::Settings;
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
-use super::{ConfigError, Settings, invalid};
 use crate::node::{AdvertisedAddress, AdvertisedLocation};
 
 /// What a node's settings say of its place.

@@ -8,27 +8,21 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::declared::{self, DECLARE};
+use super::error::ConfigError;
+use super::paths;
 use super::values::{Name, Rate, Size, Span};
-use super::{ConfigError, Settings, invalid, paths};
-use crate::backup::address::normal;
 use crate::backup::care::Care;
 use crate::backup::credentials::Credentials;
 use crate::backup::retention::Keep;
 use crate::backup::schedule::Schedule;
 use crate::backup::seal::Recipients;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::{self, Options, Stores};
+use crate::backup::target::{self, Options};
 use crate::backup::verify::Level;
-use crate::node::{ArchiveConfig, Declare, OffsiteRule};
-
-/// The most places for backups.
-const BACKUPS_MAX: usize = 16;
 
 /// Full snapshots go there at this time where none is named.
 const FULL_DEFAULT: &str = "0 3 * * *";
@@ -233,56 +227,6 @@ fn care(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
         keep: block.keep.as_ref().map(KeepSettings::keep),
         prune: schedule("prune", block.prune.as_ref(), PRUNE_DEFAULT)?,
     })
-}
-
-/// Checks all that is said of backups.
-pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError> {
-    let blocks = settings.backup.as_deref().unwrap_or_default();
-    if blocks.len() > BACKUPS_MAX {
-        return invalid(format!("{} [[backup]] blocks are given; the maximum is {BACKUPS_MAX}", blocks.len()));
-    }
-    let mut places: Vec<TargetSettings> = Vec::new();
-    for block in blocks {
-        let place = target_settings(block, Lookup::Now)?;
-        let same = |other: &&TargetSettings| other.name == place.name || normal(&other.url) == normal(&place.url);
-        if let Some(other) = places.iter().find(same) {
-            return invalid(format!(
-                "[[backup]] {} and {} have the same name or url; give each its own",
-                other.name, place.name
-            ));
-        }
-        places.push(place);
-    }
-    let allow = declared::allowed(settings.backup_declare_allow.as_deref().unwrap_or_default());
-    let allow = allow.map_err(|error| ConfigError::Invalid(format!("backup_declare_allow: {error}")))?;
-    let declare = Declare { allow, ..DECLARE };
-    Ok(ArchiveConfig { offsite: offsite(settings, &places)?, places, declare, stores: Stores::ByUrl })
-}
-
-fn offsite(settings: &Settings, places: &[TargetSettings]) -> Result<OffsiteRule, ConfigError> {
-    let min_copies = settings.offsite_min_copies.unwrap_or(1);
-    let prefixes: Vec<Bytes> = settings.offsite_prefixes.iter().flatten().flat_map(|text| meant(text)).collect();
-    if !(1..=BACKUPS_MAX).contains(&min_copies) {
-        return invalid(format!("offsite_min_copies is {min_copies}; it must be 1 to {BACKUPS_MAX}"));
-    }
-    let durable = places.iter().filter(|place| place.durable && place.log).count();
-    if (settings.offsite_min_copies.is_some() || !prefixes.is_empty()) && durable < min_copies {
-        return invalid(format!(
-            "offsite_min_copies is {min_copies}, but {durable} [[backup]] blocks count for it: those with data \"log\" and \
-             durable = true; add blocks, or ask for fewer copies"
-        ));
-    }
-    Ok(OffsiteRule { min_copies, prefixes })
-}
-
-/// The prefixes that somebody means by one with a `*`, or with a `/` in front as paths have it: rather too many writes wait than
-/// too few.
-fn meant(text: &str) -> impl Iterator<Item = Bytes> {
-    let prefix = text.split('*').next().unwrap_or_default();
-    [Some(prefix), prefix.strip_prefix('/')]
-        .into_iter()
-        .flatten()
-        .map(|prefix| Bytes::copy_from_slice(prefix.as_bytes()))
 }
 
 /// When a point of the archive is restored to try it, if it is on this node.

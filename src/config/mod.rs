@@ -4,8 +4,10 @@
 //! port or directory in use are found later, at start-up.
 
 mod advertised;
+mod archive;
 mod backup;
 mod declared;
+mod error;
 pub mod paths;
 mod settings;
 mod sync;
@@ -15,21 +17,22 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
-
 pub(crate) use crate::backup::credentials::read as credentials;
+pub use crate::codec::secret::unquote as bare;
 pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
+pub use error::ConfigError;
 pub use settings::Settings;
 pub use sync::SyncSettings;
 #[doc(hidden)]
 pub use values::HistoryRetention as Kept;
 pub use values::{
     Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
-    InvalidValue, KeyFrom, NAME_CHARS_MAX, Name, Rate, Size, Span, bare, wait,
+    InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
 };
 
 use self::advertised::Advertised;
+use self::error::invalid;
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT};
@@ -99,51 +102,6 @@ const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 
 /// The round trips that are added to the time that writes may take where none is named.
 const WRITE_ROUND_TRIPS: u32 = 4;
-
-/// Why a configuration can't be used. Each is one line for the operator.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// The file can't be read.
-    #[error("can't read the configuration file {}: {why}", .path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What the system says.
-        why: String,
-    },
-    /// The file can't be understood.
-    #[error("{}:{line}: {why}", .path.display())]
-    Syntax {
-        /// The file.
-        path: PathBuf,
-        /// The line, from 1.
-        line: usize,
-        /// What is wrong there.
-        why: String,
-    },
-    /// A setting that has no default is missing.
-    #[error("--{flag} is missing; give the flag, {variable}, or {key} in the configuration file", key = flag.replace('-', "_"))]
-    Missing {
-        /// The flag.
-        flag: &'static str,
-        /// The environment variable.
-        variable: &'static str,
-    },
-    /// A setting is out of its range, or contradicts another.
-    #[error("{0}")]
-    Invalid(String),
-}
-
-/// How logs are written.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    /// Human-readable lines
-    #[default]
-    Text,
-    /// One JSON object per line
-    Json,
-}
 
 /// What a node weighs memory and disk by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -308,7 +266,7 @@ impl ServeConfig {
             },
             log_format: settings.log_format.unwrap_or_default(),
             tuning: tuning(&settings, rtt)?,
-            archive: backup::archive(&settings)?,
+            archive: archive::archive(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),
             sync_files: settings.sync_files.clone(),
@@ -359,10 +317,6 @@ impl ServeConfig {
             })
             .collect()
     }
-}
-
-fn invalid<T>(message: impl Into<String>) -> Result<T, ConfigError> {
-    Err(ConfigError::Invalid(message.into()))
 }
 
 fn loopback(port: u16) -> HostPort {

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use serde::de::{Deserialize, Deserializer, Error as _};
 
-use super::values::{InvalidValue, bare};
+use crate::codec::secret::unquote;
+use crate::types::InvalidValue;
 
 /// The name without what stands around it by accident, unless something is really called that.
 #[must_use]
 pub fn named(text: &str) -> &str {
-    if Path::new(text).exists() { text } else { bare(text) }
+    if Path::new(text).exists() { text } else { unquote(text) }
 }
 
 /// The path with `~` replaced as a shell does it.

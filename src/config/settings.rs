@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::backup::BackupSettings;
+use super::error::ConfigError;
+use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
-    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, InitialCluster, KeyFrom, Name, Rate, Size, Span,
+    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat, Name, Rate, Size,
+    Span,
 };
-use super::{ConfigError, LogFormat, paths};
 use crate::codec::text;
 use crate::types::redact_urls;
 

@@ -4,7 +4,7 @@
 
 use serde::de::{Deserialize, Deserializer, Error};
 
-use super::Name;
+use crate::types::Name;
 use crate::wire::SyncDeclaration;
 
 /// A sync, as it was given.

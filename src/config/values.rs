@@ -68,6 +68,17 @@ from_file_as_string!(HostPort, "an address as \"host:port\"");
 
 from_file_as_string!(BaseUrl, "a URL");
 
+/// The format of the log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Human-readable lines
+    #[default]
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
 /// A span of time, written as `80ms` or `1m 30s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
@@ -132,15 +143,6 @@ pub fn wait(text: &str) -> Result<Span, InvalidValue> {
         return Err(InvalidValue::new(format!("'{text}' is in months; minutes are 'm', as in 10m")));
     }
     Ok(span)
-}
-
-/// A value without what stands around it by accident: spaces, line ends, a byte order mark, one pair of quotes.
-#[must_use]
-pub fn bare(text: &str) -> &str {
-    let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
-    let quotes = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
-    let inner = quotes.into_iter().find_map(|(begin, end)| text.strip_prefix(begin)?.strip_suffix(end));
-    inner.map_or(text, str::trim)
 }
 
 /// A size in bytes, written as a plain number or as `64MiB` (2^20) or `64MB` (10^6).
@@ -359,6 +361,7 @@ from_file_as_string!(InitialCluster, "members like \"n1=h1:7481,n2=h2:7481\"", j
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::bare;
 
     #[test]
     fn addresses_are_host_and_port() {

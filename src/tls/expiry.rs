@@ -11,6 +11,7 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 
+use super::der::elements;
 use crate::types::WallTime;
 
 /// A certificate expires soon once less than this time is left.
@@ -89,24 +90,6 @@ fn not_after(certificate: &[u8]) -> Option<u64> {
     let time = format!("{century}{}", str::from_utf8(time).ok()?);
     let time = NaiveDateTime::parse_from_str(&time, "%Y%m%d%H%M%SZ").ok()?;
     u64::try_from(time.and_utc().timestamp()).ok()
-}
-
-/// Tag and content of each DER element in a sequence, up to the first that is malformed.
-fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
-        let (length, rest) = match first {
-            0..=0x7F => (usize::from(first), rest),
-            0x81..=0x83 => {
-                let (digits, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
-                (digits.iter().fold(0, |length, digit| length * 256 + usize::from(*digit)), rest)
-            }
-            _ => return None,
-        };
-        let (content, rest) = rest.split_at_checked(length)?;
-        der = rest;
-        Some((tag, content))
-    })
 }
 
 #[cfg(test)]

@@ -8,16 +8,16 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::{Caller, Credentials, Service, ServiceError};
-use crate::codec::text;
+use crate::codec::secret;
 use crate::state::Credential;
 use crate::types::InvalidValue;
 
 /// How many characters it has: too many to be guessed, and few enough for a header.
 const CHARS: std::ops::RangeInclusive<usize> = 32..=256;
 
-/// See the module.
+/// The digests of the secret without and with its quotes. Clients of earlier versions send the quotes.
 #[derive(Debug, Clone)]
-pub struct SetupSecret([u8; 32]);
+pub struct SetupSecret([[u8; 32]; 2]);
 
 impl SetupSecret {
     /// Reads it from a file.
@@ -26,16 +26,21 @@ impl SetupSecret {
     /// What is wrong with the file; nothing of what is in it.
     pub fn read(path: &Path) -> Result<Self, InvalidValue> {
         let wrong = |why: String| InvalidValue::new(format!("--setup-secret-file {}: {why}", path.display()));
-        let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-        let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
-        let secret = text.trim();
-        if !CHARS.contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let secret = secret::read_with_quotes(path).map_err(|error| wrong(error.to_string()))?;
+        let unquoted = secret::unquote(&secret);
+        let is_valid = |text: &str| CHARS.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_valid(unquoted) && !is_valid(&secret) {
             let (least, most) = CHARS.into_inner();
             return Err(wrong(format!(
-                "it must be one word of {least} to {most} characters, as of 'openssl rand -hex 32'"
+                "it must be one word of {least} to {most} characters, as from 'openssl rand -hex 32'"
             )));
         }
-        Ok(Self(Sha256::digest(secret).into()))
+        Ok(Self([Sha256::digest(unquoted).into(), Sha256::digest(&secret).into()]))
+    }
+
+    fn matches(&self, token: &str) -> bool {
+        let digest = Sha256::digest(token);
+        bool::from(digest.as_slice().ct_eq(&self.0[0]) | digest.as_slice().ct_eq(&self.0[1]))
     }
 }
 
@@ -47,9 +52,7 @@ impl Service {
 
     /// Whether the credentials are the setup secret.
     pub(super) fn is_setup_secret(&self, shown: &Credentials) -> bool {
-        self.setup.get().is_some_and(|SetupSecret(digest)| {
-            matches!(shown, Credentials::Token(text) if bool::from(Sha256::digest(text).as_slice().ct_eq(digest)))
-        })
+        self.setup.get().is_some_and(|secret| matches!(shown, Credentials::Token(text) if secret.matches(text)))
     }
 
     /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
@@ -59,5 +62,19 @@ impl Service {
             return Err(ServiceError::SetupSecretRequired);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quoted_secret_matches_with_and_without_its_quotes() {
+        let (file, word) = (tempfile::NamedTempFile::new().unwrap(), "a".repeat(32));
+        std::fs::write(&file, format!("\"{word}\"\n")).unwrap();
+        let secret = SetupSecret::read(file.path()).unwrap();
+        assert!(secret.matches(&word) && secret.matches(&format!("\"{word}\"")));
+        assert!(!secret.matches(&word[1..]) && !secret.matches(""));
     }
 }

@@ -7,6 +7,7 @@ mod authority;
 mod client;
 mod der;
 mod expiry;
+mod identity;
 mod members;
 mod names;
 mod node;
@@ -14,9 +15,11 @@ mod pem;
 mod stream;
 
 pub use authority::{Authority, Issued};
+pub(crate) use client::certificate_rejection;
 pub use client::{ClientTls, what_to_do};
 pub(crate) use expiry::{ChainLink, Expiry};
 pub use node::{NodeTls, TlsFiles};
+pub(crate) use pem::ignored_certificates;
 pub use stream::Stream;
 
 /// What to do where [`has_roots`] says no.

@@ -95,6 +95,8 @@ pub(super) struct Reply {
 enum Miss {
     /// The request did not leave: no connection.
     Unsent(String),
+    /// The TLS handshake failed because of the client certificate, so the request was not processed.
+    CertificateRejected(&'static str),
     /// It left, and no whole answer came.
     Lost(String),
     /// A problem document, its `Retry-After`, and its reason.
@@ -104,10 +106,18 @@ enum Miss {
 }
 
 impl Miss {
+    fn of_transport(error: &reqwest::Error) -> Self {
+        match tls::certificate_rejection(error) {
+            Some(why) => Self::CertificateRejected(why),
+            None if error.is_connect() || error.is_builder() => Self::Unsent(root_cause(error)),
+            None => Self::Lost(format!("the connection broke: {}", root_cause(error))),
+        }
+    }
+
     /// Whether a write may have been done.
     fn leaves_open(&self) -> bool {
         match self {
-            Self::Unsent(_) => false,
+            Self::Unsent(_) | Self::CertificateRejected(_) => false,
             Self::Lost(_) => true,
             Self::Problem(problem, ..) => problem.outcome == OutcomeKind::Unknown,
             Self::Foreign(status, _) => !status.is_client_error(),
@@ -144,6 +154,7 @@ impl fmt::Display for Miss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unsent(why) | Self::Lost(why) => f.write_str(why),
+            Self::CertificateRejected(why) => f.write_str(why),
             Self::Problem(problem, ..) => f.write_str(&problem.detail),
             Self::Foreign(status, excerpt) => {
                 write!(f, "the response is not from Quorate: status {}, '{excerpt}'", status.as_u16())
@@ -256,7 +267,7 @@ impl Client {
             .with_jitter()
             .build();
         let first = endpoints.preferred();
-        let (mut attempts, mut unknown) = (0, None);
+        let (mut attempts, mut rejections, mut unknown) = (0, 0, None);
         loop {
             let place = first + attempts as usize;
             let endpoint = endpoints.at(place);
@@ -269,6 +280,11 @@ impl Client {
                 }
                 Err(miss) => miss,
             };
+            // During the rotation of a CA, another node may accept the certificate.
+            rejections = if matches!(miss, Miss::CertificateRejected(_)) { rejections + 1 } else { 0 };
+            if rejections == endpoints.len() && unknown.is_none() {
+                return Err(unauthenticated(format!("{endpoint}: {miss}")).into());
+            }
             if call.ends_where_refused
                 && let Miss::Problem(problem, ..) = &miss
                 && problem.status == StatusCode::CONFLICT.as_u16()
@@ -332,8 +348,7 @@ impl Client {
         }
         let response = match tokio::time::timeout_at(give_up, request.send()).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) if error.is_connect() || error.is_builder() => return Err(Miss::Unsent(root_cause(&error))),
-            Ok(Err(error)) => return Err(Miss::Lost(format!("the connection broke: {}", root_cause(&error)))),
+            Ok(Err(error)) => return Err(Miss::of_transport(&error)),
             Err(_) => {
                 return Err(Miss::Lost(format!("no answer within {}", humantime::format_duration(whole(budget)))));
             }
@@ -371,7 +386,9 @@ struct Response {
 fn judge(effect: Effect, endpoint: &str, miss: &Miss, attempts: u32) -> Result<Duration, Error> {
     let unknown = |problem| Error::OutcomeUnknown { why: format!("{endpoint}: {miss}"), problem };
     match (effect, miss) {
-        (_, Miss::Unsent(_)) | (Effect::Read | Effect::Once, Miss::Lost(_)) => Ok(Duration::ZERO),
+        (_, Miss::Unsent(_) | Miss::CertificateRejected(_)) | (Effect::Read | Effect::Once, Miss::Lost(_)) => {
+            Ok(Duration::ZERO)
+        }
         (Effect::Once, Miss::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
             Ok(pause.unwrap_or_default())
         }
@@ -392,6 +409,22 @@ fn judge(effect: Effect, endpoint: &str, miss: &Miss, attempts: u32) -> Result<D
         }
         (_, Miss::Foreign(..)) => Err(unknown(None)),
     }
+}
+
+/// The refusal for a client that could not authenticate in the TLS handshake, where no problem document can be sent.
+fn unauthenticated(detail: String) -> Error {
+    let code = Code::Unauthenticated;
+    Error::Refused(Box::new(Problem {
+        kind: format!("urn:quorate:problem:{code}"),
+        title: code.title().to_owned(),
+        status: StatusCode::UNAUTHORIZED.as_u16(),
+        detail,
+        code,
+        retryable: false,
+        outcome: OutcomeKind::NotApplied,
+        request_id: String::new(),
+        leader: None,
+    }))
 }
 
 fn unavailable(endpoint: &str, miss: &Miss, attempts: u32) -> Error {

@@ -13,6 +13,8 @@ mod error;
 mod kv;
 mod leases;
 mod legacy;
+#[cfg(test)]
+mod mtls_tests;
 mod options;
 mod quotas;
 mod snapshot;

@@ -13,6 +13,7 @@ use rcgen::{
 };
 use rustls::pki_types::DnsName;
 
+use super::identity::Identity;
 use super::names::{self, MemberName, client_uri, cluster_uri};
 use super::pem;
 use crate::clock;
@@ -78,13 +79,16 @@ impl Authority {
     /// # Errors
     /// [`InvalidValue`], which names the file; also for an authority that this program has not made.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, InvalidValue> {
-        let wrong = |path: &Path, why: &str| InvalidValue::new(format!("{}: {why}", path.display()));
-        let cluster = names::cluster(&pem::certificates(certificate)?[0]);
+        let identity = Identity::read(certificate, key)?;
+        let cluster = names::cluster(&identity.chain[0]);
         let cluster = cluster.ok_or_else(|| {
-            wrong(certificate, "the CA was not created by 'quorate tls init'; ask its owner to sign the certificates")
+            pem::file_error(
+                certificate,
+                "the CA was not created by 'quorate tls init'; ask its owner to sign the certificates",
+            )
         })?;
-        let pair = KeyPair::try_from(&pem::key(key)?).map_err(failed)?;
-        let text = std::fs::read_to_string(certificate).map_err(|error| wrong(certificate, &error.to_string()))?;
+        let pair = KeyPair::try_from(&identity.key).map_err(|error| pem::file_error(key, error))?;
+        let text = pem::read(certificate)?;
         // Its name and its key are all that stands in what it signs.
         Ok(Self { issuer: Issuer::new(of_authority(&cluster, 1)?, pair), cluster, certificate: text })
     }

@@ -11,24 +11,66 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertSt
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::identity::Identity;
 use super::{NO_ROOTS, Stream, install, pem};
 use crate::types::InvalidValue;
 
-/// What a client can do about an error of TLS, if it is one and there is something.
+/// The TLS error in an error or among its causes.
+fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
+    if let Some(error) = error.downcast_ref() {
+        return Some(error);
+    }
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        Some(wrapped) => tls_error(wrapped),
+        None => tls_error(error.source()?),
+    }
+}
+
+/// Why the server rejected the client certificate, if that is the error. The server has then processed no request.
+///
+/// In TLS 1.3 the client sends its first request before the server has checked the certificate, so the rejection arrives
+/// in place of a response. These alerts are sent only during the handshake (RFC 8446, 6.2).
+pub(crate) fn certificate_rejection(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    let Error::AlertReceived(alert) = tls_error(error)? else { return None };
+    Some(match alert {
+        AlertDescription::CertificateRequired => "the node requires a client certificate (--cert and --cert-key)",
+        // The second is sent if a trusted CA has the issuer's name, but another key.
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => {
+            "the client certificate was rejected: it is not signed by a CA that the server trusts (--tls-client-ca)"
+        }
+        AlertDescription::CertificateExpired => {
+            "the client certificate was rejected: it has expired or is not valid yet; renew it, or check the clocks"
+        }
+        AlertDescription::CertificateRevoked => {
+            "the client certificate was rejected: it has been revoked; get a new one"
+        }
+        AlertDescription::UnsupportedCertificate => {
+            "the client certificate was rejected: it does not allow client authentication (extended key usage clientAuth)"
+        }
+        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown | AlertDescription::AccessDenied => {
+            "the client certificate was rejected; check that it was issued for a client of this server, and is not a CA's own"
+        }
+        _ => return None,
+    })
+}
+
+/// What a client can do about a TLS error; `None` for other errors.
 #[must_use]
 pub fn what_to_do(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
-    // An error of a socket hides what it was made of.
-    let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-    let error = inner.and_then(|inner| inner.downcast_ref()).or_else(|| error.downcast_ref::<Error>())?;
-    Some(match error {
-        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+    Some(match tls_error(error)? {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "its certificate is not signed by a trusted CA: pass the CA certificate (--cacert)"
         }
-        Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "the node requires a client certificate (--cert and --cert-key)"
+        Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
+            "renew the server's certificate, or check the clock of this machine"
+        }
+        Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }) => "check the clock of this machine",
+        Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
+            "connect to a name in the server's certificate, or issue the certificate again with this name"
         }
         Error::InvalidMessage(_) => "it does not speak TLS: use http:// instead of https://",
-        _ => return None,
+        _ => return certificate_rejection(error),
     })
 }
 
@@ -45,7 +87,7 @@ impl ClientTls {
     pub fn new(authorities: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         install();
         let roots = match authorities {
-            Some(path) => pem::authorities(path)?,
+            Some(path) => pem::trusted_cas(path)?,
             None => {
                 let mut roots = RootCertStore::empty();
                 // One that can't be read is as good as none: systems keep some of that kind.
@@ -60,8 +102,8 @@ impl ClientTls {
         let config = match identity {
             None => client.with_no_client_auth(),
             Some((certificate, key)) => {
-                let with = client.with_client_auth_cert(pem::certificates(certificate)?, pem::key(key)?);
-                with.map_err(|error| InvalidValue::new(format!("{}: {error}", certificate.display())))?
+                let Identity { chain, key } = Identity::read(certificate, key)?;
+                client.with_client_auth_cert(chain, key).map_err(|error| pem::file_error(certificate, error))?
             }
         };
         Ok(Self(Arc::new(config)))

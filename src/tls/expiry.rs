@@ -11,7 +11,7 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 
-use super::der::elements;
+use super::der;
 use crate::types::WallTime;
 
 /// A certificate expires soon once less than this time is left.
@@ -20,8 +20,7 @@ const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// The last second of the year 9999, up to which a certificate can be valid.
 const END_OF_TIME: u64 = 253_402_300_799;
 
-/// DER tags.
-const VERSION: u8 = 0xA0;
+/// The DER tag of a time with a two-digit year.
 const UTC_TIME: u8 = 0x17;
 
 /// The position of a certificate in a chain.
@@ -77,11 +76,7 @@ fn roots(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> BT
 
 /// The `notAfter` field of a certificate (RFC 5280, 4.1). webpki does not expose it, and does not read it from roots.
 fn not_after(certificate: &[u8]) -> Option<u64> {
-    let (_, signed) = elements(certificate).next()?;
-    let (_, fields) = elements(signed).next()?;
-    // Serial number, signature algorithm and issuer come first.
-    let (_, validity) = elements(fields).filter(|(tag, _)| *tag != VERSION).nth(3)?;
-    let (tag, time) = elements(validity).nth(1)?;
+    let (tag, time) = der::elements(der::validity(certificate)?).nth(1)?;
     let century = match (tag, time.first()?) {
         (UTC_TIME, b'5'..) => "19",
         (UTC_TIME, _) => "20",

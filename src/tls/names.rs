@@ -38,8 +38,7 @@ pub(super) fn cluster_uri(cluster: &Name) -> String {
 
 fn names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, InvalidValue> {
     let certificate = webpki::EndEntityCert::try_from(certificate);
-    let certificate =
-        certificate.map_err(|error| InvalidValue::new(format!("is not a valid X.509 certificate ({error})")))?;
+    let certificate = certificate.map_err(|_| InvalidValue::new("is not valid X.509"))?;
     Ok(certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(SCHEME)).collect())
 }
 
@@ -92,7 +91,8 @@ mod tests {
             let (der, file) = (CertificateDer::from(bytes), file(bytes));
             member(&der).is_ok()
                 | client(&der, &cluster).is_some()
-                | crate::tls::pem::authorities(file.path()).is_ok()
+                | crate::tls::pem::trusted_cas(file.path()).is_ok()
+                | crate::tls::identity::Identity::read(file.path(), file.path()).is_ok()
                 | crate::tls::pem::key(file.path()).is_ok()
         });
     }

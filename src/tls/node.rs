@@ -20,10 +20,12 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 use sha2::{Digest, Sha256};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
+use super::identity::Identity;
 use super::members::MemberVerifier;
 use super::names::{self, MemberName};
 use super::pem::{self, file_error as wrong};
@@ -37,6 +39,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// How often it is told, in looks at the files: twice a day.
 const TELL_EVERY_LOOKS: u64 = 12 * 60 * 60 / LOOK_EVERY.as_secs();
+
+/// How long, and for how many bytes, a rejected client may keep sending before its connection is closed.
+const LINGER_TIME: Duration = Duration::from_secs(2);
+const LINGER_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The type of the first record of TLS. No other protocol here begins like that.
 const HANDSHAKE: u8 = 0x16;
@@ -136,7 +142,14 @@ impl NodeTls {
             return Ok((stream.into(), None));
         }
         let loaded = self.0.loaded.load_full();
-        let stream = loaded.from_clients.accept(stream).await?;
+        let stream = match loaded.from_clients.accept(stream).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, stream)) => {
+                // Either way, the connection is closed next.
+                let _ = tokio::time::timeout(LINGER_TIME, linger(stream)).await;
+                return Err(error);
+            }
+        };
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let user = certificate.and_then(|certificate| names::client(certificate, &loaded.cluster));
         let user = user.map(|user| user.to_string());
@@ -229,6 +242,13 @@ impl NodeTls {
     }
 }
 
+/// Discards what a rejected client still sends. Closing a socket with unread data resets the connection, which could hide
+/// the alert and leave the outcome of the client's request unknown.
+async fn linger(mut stream: TcpStream) -> io::Result<u64> {
+    stream.shutdown().await?;
+    tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink()).await
+}
+
 async fn begins_encrypted(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(stream.peek(&mut first).await? > 0 && first == [HANDSHAKE])
@@ -254,8 +274,13 @@ fn digest(files: &TlsFiles) -> Result<[u8; 32], InvalidValue> {
 impl Loaded {
     fn read(files: &TlsFiles, node: &str) -> Result<Self, InvalidValue> {
         let digest = digest(files)?;
-        let (chain, key) = (pem::certificates(&files.certificate)?, pem::key(&files.key)?);
-        let authorities = Arc::new(pem::authorities(&files.authority)?);
+        let Identity { chain, key } = Identity::read(&files.certificate, &files.key)?;
+        for path in [&files.certificate, &files.authority].into_iter().chain(&files.clients) {
+            if let Some(warning) = pem::ignored_certificates(path) {
+                tracing::warn!(warning, "a certificate file has blocks that are ignored");
+            }
+        }
+        let authorities = Arc::new(pem::trusted_cas(&files.authority)?);
         let own =
             |why: InvalidValue| InvalidValue::new(format!("{}: the certificate {why}", files.certificate.display()));
         let name = names::member(&chain[0]).map_err(own)?;
@@ -271,13 +296,7 @@ impl Loaded {
         check(&verifier, &chain, files, &name)?;
         let expires = Expiry::earliest(&chain, &pem::certificates(&files.authority)?);
         let verifier = Arc::new(verifier);
-        let broken = |error: Error| match error {
-            Error::InconsistentKeys(_) => wrong(
-                &files.key,
-                format!("the key does not belong to the certificate in {}", files.certificate.display()),
-            ),
-            error => wrong(&files.certificate, error),
-        };
+        let broken = |error: Error| wrong(&files.certificate, error);
 
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let server = server.with_protocol_versions(&[&TLS13]).map_err(broken)?;
@@ -298,7 +317,7 @@ impl Loaded {
         let server = match &files.clients {
             None => server.with_no_client_auth(),
             Some(path) => {
-                let authorities = Arc::new(pem::authorities(path)?);
+                let authorities = Arc::new(pem::trusted_cas(path)?);
                 let callers = WebPkiClientVerifier::builder_with_provider(authorities, provider).build();
                 server.with_client_cert_verifier(callers.map_err(|error| wrong(path, error))?)
             }
@@ -330,12 +349,15 @@ fn check(
     at(now).and_then(|()| calls()).map_err(|error| {
         let Error::InvalidCertificate(error) = error else { return wrong(&files.certificate, error) };
         let why = match error {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired".to_owned(),
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired; renew it".to_owned(),
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                 "is not valid yet, by the clock of this machine".to_owned()
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!("is not signed by a CA in {}", files.authority.display())
+                format!(
+                    "is not signed by a CA in {}; add its CA there, or its intermediate certificates to this file",
+                    files.authority.display()
+                )
             }
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
                 "does not allow both server and client authentication, which a member certificate requires".to_owned()

@@ -2,9 +2,10 @@
 //! line, several in one file.
 //!
 //! An error names the file and the problem, and never quotes the content. The blocks are split here because rustls needs exact line
-//! ends and puts the offending line, which may be a key, into its errors. `node` and `client` check that the files belong together.
+//! ends and puts the offending line, which may be a key, into its errors. `identity` checks that the files belong together.
 
 use std::fs;
+use std::io::Read as _;
 use std::path::Path;
 
 use base64::Engine as _;
@@ -12,14 +13,12 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::der::{self, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE};
 use crate::codec::text;
 use crate::types::InvalidValue;
 
-/// The largest file that is read, in bytes: all authorities of a system fit several times over.
+/// The largest file that is read, in bytes: all root certificates of a system fit several times over.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-
-/// The first byte of a DER file: the tag of a sequence.
-const DER_SEQUENCE: u8 = 0x30;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -27,6 +26,9 @@ const DASHES: &str = "-----";
 
 /// The longest label of a block, in bytes. Anything longer is content, and is not shown.
 const LABEL_BYTES_MAX: usize = 40;
+
+/// The most labels that an error lists.
+const LABELS_MAX: usize = 5;
 
 /// One PEM block.
 struct Block<'a> {
@@ -53,37 +55,66 @@ pub(super) fn file_error(path: &Path, why: impl std::fmt::Display) -> InvalidVal
 }
 
 /// The text of a file, with every kind of line end as `\n`.
-fn read(path: &Path) -> Result<String, InvalidValue> {
-    let size = fs::metadata(path).map_err(|error| file_error(path, error))?.len();
-    if size > FILE_BYTES_MAX {
-        let why = format!("it has {size} bytes; a file of certificates or keys has at most {FILE_BYTES_MAX}");
-        return Err(file_error(path, why));
+pub(super) fn read(path: &Path) -> Result<String, InvalidValue> {
+    let mut bytes = Vec::new();
+    let read = fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| file_error(path, error))? as u64 > FILE_BYTES_MAX {
+        return Err(file_error(path, format!("a file of certificates or keys has at most {FILE_BYTES_MAX} bytes")));
     }
-    let bytes = fs::read(path).map_err(|error| file_error(path, error))?;
     let text = text::read_in_part(&bytes);
-    if bytes.first() == Some(&DER_SEQUENCE) && !text.contains(BEGIN) && text::read(&bytes).is_err() {
-        let why = "it is in a binary form (DER or PKCS#12); convert it to PEM with 'openssl x509 -inform der', \
-                   'openssl pkey -inform der' or 'openssl pkcs12 -nodes'";
-        return Err(file_error(path, why));
+    if !text.contains(BEGIN)
+        && let Some((format, command)) = other_format(&bytes)
+    {
+        return Err(file_error(path, format!("it is {format}; convert it to PEM: {command}")));
     }
     // JSON and environment files escape line ends.
     Ok(text.replace("\\r", "\n").replace("\\n", "\n").replace('\r', "\n"))
+}
+
+/// The format of a file that is not PEM, and the command that converts it.
+fn other_format(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
+    let pkcs12 = ("a PKCS#12 archive (.p12, .pfx)", "openssl pkcs12 -in FILE -nodes -out NEW");
+    let fields: Vec<_> = der::elements(der::content(bytes).unwrap_or_default()).take(2).collect();
+    Some(match (bytes, fields.as_slice()) {
+        ([0xFE, 0xED, 0xFE, 0xED, ..], _) => (
+            "a Java keystore (JKS)",
+            "keytool -importkeystore -srckeystore FILE -destkeystore NEW.p12, then openssl pkcs12 -in NEW.p12 -nodes",
+        ),
+        // The second form has an indefinite length.
+        ([SEQUENCE, ..], [(INTEGER, [3]), ..]) | ([SEQUENCE, 0x80, INTEGER, 1, 3, ..], _) => pkcs12,
+        ([SEQUENCE, ..], [(INTEGER, [0 | 1]), _] | [(SEQUENCE, _), (OCTET_STRING, _)]) => {
+            ("a private key in DER", "openssl pkey -inform der -in FILE -out NEW")
+        }
+        ([SEQUENCE, ..], [(OBJECT_ID, _), (0xA0, _)]) => {
+            ("a PKCS#7 bundle in DER", "openssl pkcs7 -inform der -print_certs -in FILE -out NEW")
+        }
+        ([SEQUENCE, 0x81..=0x83, ..], _) => ("a certificate in DER", "openssl x509 -inform der -in FILE -out NEW"),
+        // The beginning of a PEM file in base64.
+        _ if bytes.starts_with(b"LS0tLS1CRUdJTi") => {
+            ("base64-encoded, as in a Kubernetes Secret", "base64 -d FILE > NEW")
+        }
+        _ => return None,
+    })
+}
+
+fn is_comment(line: &str) -> bool {
+    ["#", ";", "//"].iter().any(|mark| line.trim_start().starts_with(mark))
 }
 
 /// The blocks of a text, in order.
 fn blocks(text: &str) -> Vec<Block<'_>> {
     let mut parts = text.split(BEGIN);
     let mut before = parts.next().unwrap_or_default();
-    let (mut blocks, mut is_comment) = (Vec::new(), false);
+    let (mut blocks, mut in_comment) = (Vec::new(), false);
     for (number, part) in parts.enumerate() {
         let prefix = before.rsplit('\n').next().unwrap_or_default();
         if number == 0 || before.contains('\n') {
-            is_comment = ["#", ";", "//"].iter().any(|mark| prefix.trim_start().starts_with(mark));
+            in_comment = is_comment(prefix);
         }
         // A marker after other text may have been disabled on purpose, unless the whole block is on that line.
         let begins_line = prefix.ends_with(DASHES) || prefix.chars().all(is_padding);
         let is_one_line = part.split('\n').next().is_some_and(|line| line.contains(END));
-        if !is_comment && (begins_line || is_one_line) {
+        if !in_comment && (begins_line || is_one_line) {
             blocks.extend(block(part));
         }
         before = part;
@@ -107,7 +138,12 @@ fn block(text: &str) -> Option<Block<'_>> {
 fn instead(blocks: &[Block<'_>]) -> String {
     match blocks.iter().map(|block| block.label).collect::<Vec<_>>().as_slice() {
         [] => "it holds nothing in PEM form, which begins with '-----BEGIN'".to_owned(),
-        labels => format!("it holds only: {}", labels.join(", ")),
+        ["PKCS7", ..] => "it is a PKCS#7 bundle; convert it: openssl pkcs7 -print_certs -in FILE -out NEW".to_owned(),
+        ["TRUSTED CERTIFICATE" | "X509 CERTIFICATE", ..] => {
+            "it is in an OpenSSL-specific form; convert it: openssl x509 -in FILE -out NEW".to_owned()
+        }
+        ["OPENSSH PRIVATE KEY"] => "it is an SSH key; give the key of the TLS certificate".to_owned(),
+        labels => format!("it holds only: {}", labels[..labels.len().min(LABELS_MAX)].join(", ")),
     }
 }
 
@@ -125,6 +161,23 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         return Err(file_error(path, format!("there is no certificate; {}", instead(&blocks))));
     }
     Ok(certificates)
+}
+
+/// A warning if a file has certificates that [`certificates`] ignores, other than those that are commented out.
+pub(crate) fn ignored_certificates(path: &Path) -> Option<String> {
+    // A pipe can be read only once.
+    let text = read(Some(path).filter(|path| path.is_file())?).ok()?;
+    let markers = text.lines().filter(|line| !is_comment(line)).flat_map(|line| line.split("END ").skip(1));
+    let labels = markers.filter_map(|rest| rest.split(['-', '–', '—']).next());
+    let total = labels.filter(|label| label.trim_end().ends_with("CERTIFICATE") || *label == "PKCS7").count();
+    let used = blocks(&text).iter().filter(|block| block.label == "CERTIFICATE").count();
+    (used > 0 && total > used).then(|| {
+        format!(
+            "{}: only {used} of its {total} certificate blocks are used; each must start with the line \
+             '-----BEGIN CERTIFICATE-----'. Convert other forms with 'openssl x509' or 'openssl pkcs7 -print_certs'",
+            path.display()
+        )
+    })
 }
 
 /// The first private key of a file.
@@ -148,11 +201,12 @@ pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, InvalidValue> {
     Err(file_error(path, why))
 }
 
-/// The authorities of a file.
-pub(super) fn authorities(path: &Path) -> Result<RootCertStore, InvalidValue> {
+/// The CA certificates of a file.
+pub(super) fn trusted_cas(path: &Path) -> Result<RootCertStore, InvalidValue> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| file_error(path, format!("a certificate can't be used ({error})")))?;
+    for (number, certificate) in (1..).zip(certificates(path)?) {
+        let invalid = |_| file_error(path, format!("certificate {number} is not valid X.509; remove or replace it"));
+        roots.add(certificate).map_err(invalid)?;
     }
     Ok(roots)
 }
@@ -212,6 +266,40 @@ mod tests {
         assert!(said(&[0x30, 0x82, 1, 2], a_certificate).contains("openssl x509 -inform der"));
         let locked = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n";
         assert!(said(locked.as_bytes(), a_key).contains("has a passphrase"));
+    }
+
+    #[test]
+    fn a_file_in_another_format_is_named_with_the_command_that_converts_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let key_der = |kind| rcgen::KeyPair::generate_for(kind).unwrap().serialize_der();
+        let pem = Authority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
+        let pkcs12 = der::encode(SEQUENCE, &[der::encode(INTEGER, &[3]), der::encode(SEQUENCE, &[7; 300])].concat());
+        for (bytes, advice) in [
+            (key_der(&rcgen::PKCS_ED25519), "a private key in DER; convert it to PEM: openssl pkey -inform der"),
+            (key_der(&rcgen::PKCS_ECDSA_P256_SHA256), "a private key in DER"),
+            (blocks(&pem)[0].decode().unwrap(), "a certificate in DER; convert it to PEM: openssl x509 -inform der"),
+            (pkcs12, "PKCS#12 archive (.p12, .pfx); convert it to PEM: openssl pkcs12"),
+            (STANDARD_NO_PAD.encode(&pem).into(), "base64 -d"),
+        ] {
+            fs::write(&file, bytes).unwrap();
+            let error = key(file.path()).unwrap_err().to_string();
+            assert!(error.contains(advice), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_that_is_ignored_gets_a_warning() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let pem = Authority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
+        let warning = |second: String| {
+            fs::write(&file, format!("{pem}{second}")).unwrap();
+            ignored_certificates(file.path())
+        };
+        for ignored in [pem.replace(" CERT", " TRUSTED CERT"), pem[1..].to_owned(), format!("text{pem}")] {
+            assert!(warning(ignored).unwrap().contains("only 1 of its 2 certificate blocks"));
+        }
+        assert_eq!(warning(format!("\u{feff}{pem}")), None);
+        assert_eq!(warning(pem.lines().flat_map(|line| ["# ", line, "\n"]).collect()), None);
     }
 
     #[test]

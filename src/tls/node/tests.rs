@@ -87,7 +87,7 @@ fn an_expired_certificate_is_refused_both_ways() {
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), &[&ours], &issue(&ours, "n1", 10));
     let (chain, authorities) =
-        (pem::certificates(&files.certificate).unwrap(), pem::authorities(&files.authority).unwrap());
+        (pem::certificates(&files.certificate).unwrap(), pem::trusted_cas(&files.authority).unwrap());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = MemberVerifier::new("prod".parse().unwrap(), Arc::new(authorities), provider).unwrap();
     let anybody = ServerName::try_from("member").unwrap();

@@ -147,13 +147,19 @@ fn options(call: &Call, may_be_tried: bool) -> Result<BackupChangeOptions, Inval
 async fn change(
     api: &Api,
     call: &Call,
-    change: BackupChange,
+    mut change: BackupChange,
     options: BackupChangeOptions,
     success: StatusCode,
 ) -> Result<Response, Failure> {
+    let warnings = match &mut change {
+        BackupChange::Add(block) | BackupChange::Update(_, block) => crate::wire::spelling::normalize_backup(block),
+        BackupChange::Remove(_) => Vec::new(),
+    };
     let changed = api.service().change_backups(call.request(api, (change, options))?).await?;
     let status = if options.dry_run { StatusCode::OK } else { success };
-    json(status, &BackupChangeReply::of(changed, options.dry_run))
+    let mut reply = BackupChangeReply::of(changed, options.dry_run);
+    reply.warnings.extend(warnings);
+    json(status, &reply)
 }
 
 /// Start a full backup

@@ -15,7 +15,7 @@ use super::context::Api;
 use super::problem::{Failure, HttpError};
 use crate::codec::text;
 use crate::service::{Admission, Permit};
-use crate::wire::Invalid;
+use crate::wire::{Invalid, spelling};
 
 /// What is set aside of the byte budget before a body has shown more. Not what it declares: a few clients that declare
 /// much and send nothing would shut out everybody else.
@@ -75,7 +75,7 @@ pub(super) async fn ordered(api: &Api, call: &Call, body: Body, limit: usize) ->
     Ok(held)
 }
 
-/// What a body says that must be an object, such as `example`; also with a byte order mark.
+/// Parses a body that must be an object such as `example`. It may have a byte order mark, and values with units.
 pub(super) fn object<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Invalid> {
     let wrong = |why: String| Invalid::request(format!("the body must be an object such as {example}: {why}"));
     let text = text::read(body).map_err(|error| wrong(error.to_string()))?;
@@ -83,7 +83,13 @@ pub(super) fn object<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<
     if text.trim_ascii_start().starts_with('[') {
         return Err(Invalid::request(format!("the body is a list; it must be an object such as {example}")));
     }
-    serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))
+    serde_json::from_str(&text).or_else(|error| {
+        let mut object = serde_json::from_str(&text).unwrap_or_default();
+        if !spelling::to_canonical(&mut object).map_err(|error| wrong(error.to_string()))? {
+            return Err(wrong(error.to_string()));
+        }
+        serde_json::from_value(serde_json::Value::Object(object)).map_err(|error| wrong(error.to_string()))
+    })
 }
 
 /// The data of all frames, of which there are at most `most` bytes if the body is as declared. A body in one frame, as small

@@ -132,7 +132,7 @@ impl Call {
         if values.next().is_some() {
             return Err(Invalid::request("the header quorate-timeout is given twice"));
         }
-        let parsed = value.to_str().ok().and_then(|text| humantime::parse_duration(text).ok());
+        let parsed = value.to_str().ok().and_then(|text| crate::types::units::parse_duration(text).ok());
         parsed.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX).map(Some).ok_or_else(|| {
             Invalid::request(format!(
                 "the header quorate-timeout is \"{}\"; it must be a duration such as 5s or 500ms, at most {}",

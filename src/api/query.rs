@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::path::decode;
 use crate::types::Revision;
 use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::units::{self, Quantity};
 use crate::wire::Invalid;
 
 /// The most characters of a foreign name or value that are shown in a message.
@@ -100,8 +101,16 @@ impl<'a> Query<'a> {
     /// A duration such as `2s` or `500ms`, at most `most`.
     pub(super) fn duration(&self, name: &'static str, most: Duration) -> Result<Option<Duration>, Invalid> {
         let Some(text) = self.text(name)? else { return Ok(None) };
-        match humantime::parse_duration(text) {
-            Ok(duration) if duration <= most => Ok(Some(duration)),
+        match units::parse_duration(text) {
+            Ok(duration) if duration <= most => {
+                // Only once, because a client may send it with every request.
+                static WARNING: std::sync::Once = std::sync::Once::new();
+                if let Some(warning) = Quantity::Duration.ambiguity(text) {
+                    WARNING
+                        .call_once(|| tracing::warn!(parameter = name, warning, "a request has an ambiguous duration"));
+                }
+                Ok(Some(duration))
+            }
             _ => {
                 let allowed = format!("a duration such as 2s or 500ms, at most {}", humantime::format_duration(most));
                 Err(wrong(name, text.as_bytes(), &allowed))

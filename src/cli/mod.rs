@@ -45,6 +45,7 @@ mod status;
 mod sync;
 mod tls;
 mod txn;
+mod warnings;
 mod watch;
 mod workload;
 
@@ -135,22 +136,26 @@ pub fn run() -> ExitCode {
         return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")
             .report();
     }
+    let warnings = matches.as_ref().map(|matches| warnings::of_arguments(&definition, matches)).unwrap_or_default();
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),
     };
-    match dispatch(cli, &environment::unknown(&Cli::command(), &variables)) {
+    match dispatch(cli, &environment::unknown(&Cli::command(), &variables), warnings) {
         Ok(code) => code,
         Err(failure) => failure.report(),
     }
 }
 
-/// `unread` are variables that look like settings and are none.
-fn dispatch(cli: Cli, unknown: &[String]) -> Result<ExitCode, Failure> {
+/// `unknown` are environment variables that look like settings and are none. `warnings` are about the arguments.
+fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     // A node tells it in its log. A script may take all that a command says for the answer.
     if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
         unknown.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
+    }
+    if !matches!(cli.command, Command::Serve(_)) {
+        warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
     }
     prepare_process(&cli.command)?;
     let done = match cli.command {
@@ -158,7 +163,7 @@ fn dispatch(cli: Cli, unknown: &[String]) -> Result<ExitCode, Failure> {
         Command::Elect(elect) => return of_command(client_command(async { elect.run(global).await })),
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
-        Command::Serve(serve) => serve.run(unknown),
+        Command::Serve(serve) => serve.run(unknown, warnings),
         Command::Dev(dev) => dev.run(),
         Command::Tls(command) => command.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),

@@ -48,11 +48,14 @@ const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 /// With room for fewer clients a process does not begin.
 const CONNECTIONS_MIN: usize = 8;
 
-/// Runs one node until SIGTERM or Ctrl-C; warns of variables that nothing reads.
-pub(super) fn run(config: ServeConfig, unknown: &[String]) -> Result<(), Failure> {
+/// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
+pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) -> Result<(), Failure> {
     init_logs(config.log_format, LOG_DEFAULT)?;
     for variable in unknown {
         tracing::warn!(variable, "ignoring an unknown environment variable; see 'quorate serve --help'");
+    }
+    for warning in warnings {
+        tracing::warn!(warning, "a setting may not mean what was intended");
     }
     raise_file_limit(std::slice::from_ref(&config))?;
     let stop = CancellationToken::new();

@@ -29,16 +29,22 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    /// `unread` are variables that look like settings and are none: they may be why one is missing.
-    pub(super) fn run(self, unknown: &[String]) -> Result<(), Failure> {
-        let config = ServeConfig::load(self.settings, self.config.as_deref()).map_err(|error| match unknown {
+    /// `unknown` are variables that look like settings and are none: they may be why one is missing.
+    pub(super) fn run(self, unknown: &[String], mut warnings: Vec<String>) -> Result<(), Failure> {
+        let file = self.config.as_deref().map(Settings::from_file_with_warnings).transpose();
+        let config = file.and_then(|file| {
+            let (file, of_file) = file.unwrap_or_default();
+            warnings.extend(of_file);
+            ServeConfig::resolve(self.settings.or(file))
+        });
+        let config = config.map_err(|error| match unknown {
             [] => Failure::from(error),
             names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
         })?;
         secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
         secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
         secret_file::require_key(config.encryption_key.as_ref())?;
-        run_server::run(config, unknown)
+        run_server::run(config, unknown, &warnings)
     }
 }
 

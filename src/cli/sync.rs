@@ -81,7 +81,7 @@ pub(super) struct SyncArgs {
     #[arg(long, value_name = "PREFIX[=PREFIX]", required = true)]
     data: Vec<String>,
     /// Send changes in batches at this interval, instead of immediately
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", value_parser = crate::config::wait)]
     period: Option<Span>,
     /// Interval between full comparisons with the source [default: 1day]
     #[arg(long, value_name = "DURATION")]

@@ -18,6 +18,7 @@ use super::values::{
 };
 use crate::codec::text;
 use crate::types::redact_urls;
+use crate::types::units::Quantity;
 
 /// The largest configuration file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -340,6 +341,7 @@ pub struct Settings {
     pub sync_files: Option<PathBuf>,
     /// Mirrors and feeds that this node declares to the cluster at start-up, one `[[sync]]` block each
     #[arg(skip)]
+    #[serde(default, deserialize_with = "super::sync::blocks")]
     pub sync: Option<Vec<SyncSettings>>,
     /// Backup targets, one `[[backup]]` block each
     #[arg(skip)]
@@ -363,6 +365,11 @@ impl Settings {
     /// # Errors
     /// [`ConfigError::File`] if it can't be read, [`ConfigError::Syntax`] with the line if it can't be understood.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
+        Self::from_file_with_warnings(path).map(|(settings, _)| settings)
+    }
+
+    /// As [`Self::from_file`], with a warning for each ambiguous duration or size.
+    pub(crate) fn from_file_with_warnings(path: &Path) -> Result<(Self, Vec<String>), ConfigError> {
         let unreadable = |why: String| ConfigError::File { path: path.to_owned(), why };
         let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
         if size > FILE_BYTES_MAX {
@@ -370,7 +377,9 @@ impl Settings {
         }
         let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
         let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;
-        Self::from_toml(&text, path)
+        let settings = Self::from_toml(&text, path)?;
+        let warnings = text.parse().map(|table| ambiguities(&table)).unwrap_or_default();
+        Ok((settings, warnings.iter().map(|warning| format!("{}: {warning}", path.display())).collect()))
     }
 
     /// Reads settings out of the text of a file; `path` only stands in errors.
@@ -385,6 +394,22 @@ impl Settings {
             ConfigError::Syntax { path: path.to_owned(), line, why }
         })
     }
+}
+
+/// Describes the ambiguous durations and sizes in a table and in its backup blocks.
+fn ambiguities(table: &toml::Table) -> Vec<String> {
+    let of_entry = |(key, value): (&String, &toml::Value)| match (key.as_str(), value) {
+        ("backup" | "keep", toml::Value::Table(block)) => ambiguities(block),
+        ("backup", toml::Value::Array(blocks)) => {
+            blocks.iter().filter_map(toml::Value::as_table).flat_map(ambiguities).collect()
+        }
+        (_, toml::Value::String(text)) => {
+            let ambiguity = Quantity::of_setting(key).and_then(|quantity| quantity.ambiguity(text));
+            Vec::from_iter(ambiguity.map(|ambiguity| format!("{key}: {ambiguity}")))
+        }
+        _ => Vec::new(),
+    };
+    table.iter().flat_map(of_entry).collect()
 }
 
 /// A parser's message without the string that it quotes from the input, and without credentials in URLs.

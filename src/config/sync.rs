@@ -2,10 +2,14 @@
 //!
 //! An invalid block is rejected before the node starts.
 
-use serde::de::{Deserialize, Deserializer, Error};
+use std::fmt;
+
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
 
 use crate::types::Name;
-use crate::wire::SyncDeclaration;
+use crate::wire::{SyncDeclaration, spelling};
 
 /// A sync, as it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,15 +22,48 @@ pub struct SyncSettings {
 
 impl<'de> Deserialize<'de> for SyncSettings {
     fn deserialize<D: Deserializer<'de>>(file: D) -> Result<Self, D::Error> {
-        let mut block = toml::Table::deserialize(file)?;
+        let mut block = Map::<String, Value>::deserialize(file)?;
         let name = block.remove("name").ok_or_else(|| D::Error::missing_field("name"))?;
         let name: Name = name.as_str().unwrap_or_default().parse().map_err(D::Error::custom)?;
         let wrong = |error: String| D::Error::custom(format!("the sync {name}: {error}"));
-        let declaration: SyncDeclaration = block.try_into().map_err(|error| wrong(error.to_string()))?;
-        // Made to be thrown away: it is checked with it.
+        // As on the command line, a list may be one string.
+        if let Some(Value::String(urls)) = block.get("source") {
+            let urls = urls.split(',').map(str::trim).collect();
+            block.insert("source".to_owned(), urls);
+        }
+        if let Some(prefix @ Value::String(_)) = block.get_mut("data") {
+            *prefix = Value::Array(vec![prefix.take()]);
+        }
+        spelling::to_canonical(&mut block).map_err(|error| wrong(error.to_string()))?;
+        let declaration =
+            SyncDeclaration::deserialize(Value::Object(block)).map_err(|error| wrong(error.to_string()))?;
+        // Building the command validates the declaration.
         declaration.add(&name, false, false).map_err(|invalid| wrong(invalid.detail))?;
         Ok(Self { name, declaration })
     }
+}
+
+/// Reads the `[[sync]]` blocks.
+pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<SyncSettings>>, D::Error> {
+    struct Blocks;
+
+    impl<'de> Visitor<'de> for Blocks {
+        type Value = Vec<SyncSettings>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a [[sync]] block for each sync")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, blocks: A) -> Result<Self::Value, A::Error> {
+            Vec::deserialize(SeqAccessDeserializer::new(blocks))
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, _: A) -> Result<Self::Value, A::Error> {
+            Err(A::Error::custom("write [[sync]], with two brackets, above each sync, and its name as name = \"NAME\""))
+        }
+    }
+
+    file.deserialize_any(Blocks).map(Some)
 }
 
 #[cfg(test)]
@@ -45,6 +82,23 @@ mod tests {
         assert_eq!(syncs.iter().map(|sync| sync.name.as_str()).collect::<Vec<_>>(), ["orders", "shop"]);
         assert_eq!(syncs[0].declaration.sink.as_deref(), Some("kafka://a/orders"));
         assert_eq!((syncs[1].declaration.period_ms, syncs[1].declaration.data[0].into.as_str()), (Some(5_000), "b/"));
+    }
+
+    #[test]
+    fn a_block_can_be_written_as_on_the_command_line() {
+        let declaration = |lines: &str| read(&format!("[[sync]]\nname = 's'\n{lines}")).unwrap().sync.unwrap();
+        assert_eq!(
+            declaration("source = 'http://a:1, http://b:1'\ndata = ['a/', 'b/=c/']\nperiod = '1h'\nverify = '1D'"),
+            declaration(
+                "source = ['http://a:1', 'http://b:1']\ndata = [{ from = 'a/' }, { from = 'b/', into = 'c/' }]\n\
+                 period_ms = 3600000\nverify_ms = 86400000"
+            )
+        );
+        for hold in ["hold = '1KiB'", "hold_bytes = '1KiB'", "hold = 1024"] {
+            let syncs = declaration(&format!("sink = 'https://a'\ndata = 'a/'\n{hold}"));
+            assert_eq!(syncs[0].declaration.hold_bytes, Some(1_024), "{hold}");
+        }
+        assert!(read("[sync]\nname = 'shop'").unwrap_err().contains("write [[sync]]"));
     }
 
     #[test]

@@ -96,6 +96,18 @@ fn errors_in_the_file_name_the_file_and_the_line() {
 }
 
 #[test]
+fn ambiguous_values_in_the_file_get_a_warning() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "audit_bytes = '30m'\nrtt = '1m'\n[[backup]]\nname = 'a'\nurl = 's3://b'\nkeep = { window = '6M' }";
+    std::fs::write(&file, text).unwrap();
+    let (settings, warnings) = Settings::from_file_with_warnings(file.path()).unwrap();
+    assert_eq!(settings.audit_bytes, Some(Size(30_000_000)));
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[0].contains("audit_bytes: '30m' is read as a size of 30 MB"), "{warnings:?}");
+    assert!(warnings[1].contains("window: '6M' is read as 6months"), "{warnings:?}");
+}
+
+#[test]
 fn a_file_is_read_as_windows_saves_it() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.toml");

@@ -13,6 +13,7 @@ use super::paths;
 use crate::encryption::KeySource;
 use crate::node::History;
 use crate::state::Grant;
+use crate::types::units;
 pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 
 /// The most members a cluster can be formed with. A group of more than seven voters only gets slower.
@@ -87,9 +88,7 @@ impl FromStr for Span {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        humantime::parse_duration(text)
-            .map(Self)
-            .map_err(|_| InvalidValue::new(format!("'{text}' is not a duration; it must be like 80ms, 2s or 1m30s")))
+        units::parse_duration(text).map(Self)
     }
 }
 
@@ -109,15 +108,16 @@ impl FromStr for HistoryRetention {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let kept = if text == "all" {
+        let unit = text.trim_start_matches(|character: char| !character.is_alphabetic()).trim_end();
+        let kept = if text.eq_ignore_ascii_case("all") {
             Some(History::All)
         } else if let Ok(count) = text.parse() {
             Some(History::Revisions(count))
-        } else if text.ends_with(['B', 'b']) {
-            text.parse().ok().map(|Size(bytes)| History::Bytes(bytes))
+        } else if ["", "k", "K"].contains(&unit) || unit.ends_with('M') {
+            // 10k may count bytes or revisions, and 10M may also mean months.
+            None
         } else {
-            // A capital M alone may mean months or megabytes.
-            humantime::parse_duration(text).ok().filter(|_| !text.ends_with('M')).map(History::Age)
+            units::parse_duration(text).map(History::Age).or_else(|_| units::parse_size(text).map(History::Bytes)).ok()
         };
         match kept {
             Some(History::Revisions(0) | History::Bytes(0) | History::Age(Duration::ZERO)) => {
@@ -133,16 +133,12 @@ impl FromStr for HistoryRetention {
 
 from_file_as_string!(HistoryRetention, "an age, a size, a number of revisions or \"all\"");
 
-/// Reads a [`Span`] that somebody waits for. Nobody does for months, which is what a capital `M` means.
+/// Parses a timeout, TTL or interval. A capital `M` means months, which is a typo for minutes here.
 ///
 /// # Errors
-/// [`InvalidValue`], also for months.
+/// [`InvalidValue`], also for `M`.
 pub fn wait(text: &str) -> Result<Span, InvalidValue> {
-    let span = text.parse()?;
-    if text.contains('M') {
-        return Err(InvalidValue::new(format!("'{text}' is in months; minutes are 'm', as in 10m")));
-    }
-    Ok(span)
+    units::parse_unambiguous_duration(text).map(Span)
 }
 
 /// A size in bytes, written as a plain number or as `64MiB` (2^20) or `64MB` (10^6).
@@ -161,9 +157,7 @@ impl FromStr for Size {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        text.parse::<bytesize::ByteSize>()
-            .map(|size| Self(size.as_u64()))
-            .map_err(|_| InvalidValue::new(format!("'{text}' is not a size; it must be like 65536, 64KiB or 256MiB")))
+        units::parse_size(text).map(Self)
     }
 }
 
@@ -388,6 +382,24 @@ mod tests {
         }
         assert_eq!("64MB".parse(), Ok(Size(64_000_000)));
         assert!("64 horses".parse::<Size>().is_err());
+    }
+
+    #[test]
+    fn history_accepts_every_spelling_that_is_not_ambiguous() {
+        for (text, history) in [
+            ("10G", History::Bytes(10_000_000_000)),
+            ("10Gi", History::Bytes(10 << 30)),
+            ("7D", History::Age(Duration::from_secs(7 * 86_400))),
+            ("1week", History::Age(Duration::from_secs(7 * 86_400))),
+            ("24H", History::Age(Duration::from_secs(86_400))),
+            ("30m", History::Age(Duration::from_secs(1_800))),
+            ("ALL", History::All),
+        ] {
+            assert_eq!(text.parse(), Ok(HistoryRetention(history)), "{text}");
+        }
+        for ambiguous in ["10M", "100k", "100 K", "1000 "] {
+            assert!(ambiguous.parse::<HistoryRetention>().is_err(), "{ambiguous}");
+        }
     }
 
     #[test]

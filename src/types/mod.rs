@@ -11,6 +11,7 @@ mod member;
 mod prefixes;
 mod redact;
 mod sink;
+pub(crate) mod units;
 
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use ids::{ClusterId, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, Turn, WallTime};

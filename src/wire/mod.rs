@@ -18,6 +18,7 @@ mod problem;
 mod quotas;
 mod selector;
 pub(crate) mod size;
+pub(crate) mod spelling;
 mod syncs;
 mod txn;
 mod txn_reply;

@@ -2,14 +2,20 @@
 //!
 //! [`Node`] is the entry point. It can be called as soon as it is open, and returns "not ready" until it has started.
 //! It refuses a data directory of another node. A node whose log is corrupt or missing never votes under its old id.
+//!
+//! `Node` only connects the parts: this file creates them, `lifecycle::start` starts their tasks, and `facade` forwards
+//! each call to one of them. The parts share a `context`, and none of them refers to `Node`.
 
 mod alarms;
 mod archiving;
 mod auth;
 mod changes;
 mod cluster;
+mod context;
 mod datadir;
+mod facade;
 mod kv;
+mod legacy;
 mod lifecycle;
 mod membership;
 mod mirrors;
@@ -61,45 +67,52 @@ pub use self::{
     WatchError as Lost, WatchSpec as Wanted, Watcher as Follower,
 };
 
+use self::auth::AuthState;
+use self::cluster::format_level::FormatLevel;
+use self::cluster::probes::Prober;
+use self::cluster::view::ClusterView;
+use self::context::Context;
+use self::datadir::DataDir;
+use self::kv::compaction::{Compactor, ManualCompaction};
+use self::kv::leases::LeaseManager;
+use self::kv::quotas::QuotaManager;
+use self::kv::space::SpaceCheck;
+use self::kv::submit::Submitter;
+use self::kv::write::Writer;
 use self::lifecycle::bootstrap::LocalIdentity;
 use self::peer_rpc::PeerRouter;
-use self::tasks::Tasks;
 use crate::audit::AuditLog;
-use crate::clock::{self, Instant};
-use crate::host;
-use crate::raft::{Fatal, Leader, RaftNode, SnapshotHandle, Timers};
 use crate::state::Principal;
-use crate::transport::{PeerHandler, Transport};
-use crate::types::{Member, NodeId, Revision};
+use crate::transport::Transport;
 
-/// One running member of the group: a cheap handle.
+/// One running member of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Node(
     Arc<Inner>,
-    /// The caller that commands proposed through this handle carry; `None` for the node's own commands.
-    Option<Arc<Principal>>,
+    /// Proposes the commands of this handle, on behalf of its caller.
+    Submitter,
 );
 
-/// The parts of a node. Each keeps its state private to its own module.
+/// The parts of a node. Each owns its state and its tasks, and holds only the parts that it needs.
 struct Inner {
-    member: Member,
-    timers: Timers,
-    local: Arc<LocalIdentity>,
+    context: Arc<Context>,
+    datadir: Arc<DataDir>,
     peer_router: Arc<PeerRouter>,
-    transport: Arc<dyn Transport>,
-    fatal: Fatal,
-    raft: OnceLock<RaftNode>,
-    tasks: Tasks,
-    membership: membership::LocalMembership,
-    archiving: OnceLock<archiving::Archiving>,
-    alarms: alarms::Board,
-    datadir: datadir::DataDir,
-    cluster: cluster::ClusterMonitor,
+    prober: Arc<Prober>,
+    level: Arc<FormatLevel>,
+    view: ClusterView,
+    writer: Writer,
+    compactor: Arc<Compactor>,
+    quotas: Arc<QuotaManager>,
+    auth: Arc<AuthState>,
     mirrors: mirrors::MirrorState,
-    changes: OnceLock<changes::Changes>,
-    kv: kv::KvState,
-    auth: auth::AuthState,
+    alarms: alarms::Board,
     audit: OnceLock<AuditLog>,
+    // These need Raft, so `start` creates them.
+    membership: OnceLock<membership::Membership>,
+    archiving: OnceLock<archiving::Archiving>,
+    leases: OnceLock<LeaseManager>,
+    changes: OnceLock<changes::Changes>,
 }
 
 impl Node {
@@ -110,163 +123,86 @@ impl Node {
         local: Arc<LocalIdentity>,
         open_error: Option<DirectoryError>,
     ) -> Self {
-        let datadir = datadir::DataDir::new(open_error, config.raft.log.chunk_bytes);
-        // An identity without a log may have been left by an older version, so only a node without identity counts as new.
-        let cluster = cluster::ClusterMonitor::new(local.identity().is_none());
-        Self::from_inner(Arc::new(Inner {
-            member: config.member.clone(),
-            timers: config.raft.timers,
-            peer_router: Arc::new(PeerRouter::new(local.clone(), datadir.free_space().clone())),
-            local,
-            transport,
-            fatal: Fatal::default(),
-            raft: OnceLock::new(),
-            tasks: Tasks::default(),
-            membership: membership::LocalMembership::default(),
-            archiving: OnceLock::new(),
-            alarms: alarms::Board::default(),
-            datadir,
-            cluster,
+        let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local.clone(), transport));
+        let datadir = Arc::new(DataDir::new(open_error, config.raft.log.chunk_bytes));
+        let prober = Arc::new(Prober::new(context.clone()));
+        let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
+        let compactions = Arc::new(ManualCompaction::default());
+        let space = SpaceCheck::new(datadir.free_space().clone(), prober.clone());
+        let submitter = Submitter::new(context.clone());
+        let parts = Inner {
+            peer_router: Arc::new(PeerRouter::new(local, datadir.free_space().clone(), compactions.clone())),
+            view: ClusterView::new(context.clone()),
+            writer: Writer::new(context.clone(), level.clone(), space),
+            compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
+            quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
+            auth: Arc::new(AuthState::new(context.clone())),
             mirrors: mirrors::MirrorState::default(),
-            changes: OnceLock::new(),
-            kv: kv::KvState::default(),
-            auth: auth::AuthState::new(),
+            alarms: alarms::Board::default(),
             audit: OnceLock::new(),
-        }))
-    }
-
-    /// A handle for the node's own work.
-    const fn from_inner(inner: Arc<Inner>) -> Self {
-        Self(inner, None)
+            membership: OnceLock::new(),
+            archiving: OnceLock::new(),
+            leases: OnceLock::new(),
+            changes: OnceLock::new(),
+            context,
+            datadir,
+            prober,
+            level,
+        };
+        Self(Arc::new(parts), submitter)
     }
 
     /// A handle whose admin commands carry `principal` and are authorized as that caller's.
     pub(crate) fn on_behalf_of(&self, principal: Principal) -> Self {
-        Self(Arc::clone(&self.0), Some(Arc::new(principal)))
+        Self(Arc::clone(&self.0), self.1.on_behalf_of(principal))
     }
 
-    /// The caller that admin commands proposed through this handle carry.
-    fn principal(&self) -> Principal {
-        self.1.as_deref().cloned().unwrap_or(Principal::System)
-    }
-
-    /// Raft, once it runs and as long as this is a member; otherwise why not.
-    fn raft(&self) -> Result<&RaftNode, String> {
-        if let Some(why) = self.0.membership.removal().get() {
-            return Err(why.clone());
-        }
-        self.0.raft.get().ok_or_else(|| match self.0.local.identity() {
-            Some(_) => "it is starting".into(),
-            None if self.0.local.has_given_up() => {
-                "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
-            }
-            None => "the cluster is not bootstrapped yet".into(),
-        })
-    }
-
-    /// Has the node look after its audit log: copies beside its archives, an alarm where it can't be written, its end. To be called
-    /// once, before [`Self::start`].
-    pub fn audit_to(&self, log: AuditLog) {
-        let _ = self.0.audit.set(log);
-    }
-
-    /// Other machines can reach its client port, whatever URL it tells.
-    pub(crate) fn mark_exposed(&self) {
-        self.0.auth.mark_exposed();
-    }
-
-    /// Answers the calls of other members, from the first moment on.
-    #[must_use]
-    pub fn peer_handler(&self) -> Arc<dyn PeerHandler> {
-        self.0.peer_router.clone()
-    }
-
-    /// Whether linearizable reads can be served, proven now by a read barrier.
-    ///
-    /// # Errors
-    /// Why not.
-    pub async fn ready(&self, deadline: Instant) -> Result<(), String> {
-        let raft = self.raft()?;
-        if let Some(reason) = self.0.fatal.reason() {
-            return Err(reason);
-        }
-        raft.read_barrier(deadline).await.map_err(|error| self.with_refusal(error.to_string()))
-    }
-
-    /// The newest revision applied here. Cheap.
-    #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.0.raft.get().map_or(Revision::ZERO, |raft| raft.applied().borrow().revision)
-    }
-
-    /// The leader, where known and heard from lately. Cheap.
-    #[must_use]
-    pub fn leader(&self) -> Option<(NodeId, Member)> {
-        let raft = self.0.raft.get()?;
-        match raft.leader_heard(self.0.timers.leader_silence()) {
-            Leader::Me => Some((raft.id(), self.member(raft.id()))),
-            Leader::Other(id, member) => Some((id, member)),
-            Leader::None => None,
-        }
-    }
-
-    /// What the group knows of a member; nothing but its id as a name where it knows none.
-    #[must_use]
-    pub fn member(&self, id: NodeId) -> Member {
-        let members = self.0.raft.get().map(|raft| raft.status().members()).unwrap_or_default();
-        let found = members.into_iter().find(|(member, ..)| *member == id).map(|(_, member, _)| member);
-        found.unwrap_or_else(|| Member { name: id.get().to_string(), ..Member::default() })
-    }
-
-    /// A snapshot file that holds at least everything applied before the call.
-    ///
-    /// # Errors
-    /// It was not built by `deadline`, or this node is not ready.
-    pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
-        let raft = self.raft().map_err(ReadError::NotReady)?;
-        let handle = raft.snapshot(deadline).await.map_err(|error| match error {
-            crate::raft::BarrierError::Lagging => {
-                ReadError::NotReady("the snapshot was not finished within the deadline; allow more time".into())
-            }
-            error => kv::read::barrier_error(error),
-        })?;
-        // A file of an earlier life of the process is read whole for its digest.
-        let file = host::blocking(move || snapshot_file(handle)).await;
-        file.map_err(|error| ReadError::NotReady(error.to_string()))?
-    }
-
-    /// The failure after which this process must end.
-    #[must_use]
-    pub fn fatal(&self) -> &Fatal {
-        &self.0.fatal
-    }
-
-    /// Stops. What was acknowledged is on disk already.
+    /// Stops Raft and all background tasks. Every acknowledged write is already on disk.
     pub async fn stop(&self) {
-        self.0.tasks.stopping().cancel();
-        if let Some(raft) = self.0.raft.get() {
+        let context = &self.0.context;
+        context.tasks.stopping().cancel();
+        if let Some(raft) = context.started() {
             raft.stop().await;
         }
-        self.0.tasks.wait().await;
+        context.tasks.wait().await;
         if let Some(audit) = self.0.audit.get() {
             audit.end().await;
         }
     }
+}
 
-    /// Now plus a duration, for callers that think in timeouts.
-    #[must_use]
-    pub fn deadline_in(timeout: std::time::Duration) -> Instant {
-        clock::now() + timeout
+// `mirrors` and `archiving` still add methods to `Node`, and use these.
+impl Node {
+    fn from_inner(inner: Arc<Inner>) -> Self {
+        let submitter = Submitter::new(inner.context.clone());
+        Self(inner, submitter)
+    }
+
+    fn raft(&self) -> Result<&crate::raft::RaftNode, String> {
+        self.0.context.raft()
+    }
+
+    async fn command(
+        &self,
+        operation: crate::state::Operation,
+        deadline: crate::clock::Instant,
+    ) -> Result<(), WriteError> {
+        self.1.command(operation, deadline).await
+    }
+
+    async fn change_targets(
+        &self,
+        change: crate::state::TargetChange,
+        deadline: crate::clock::Instant,
+    ) -> Result<(), WriteError> {
+        self.1.command(crate::state::Operation::Target(change), deadline).await
     }
 }
 
-fn snapshot_file(handle: SnapshotHandle) -> Result<SnapshotFile, ReadError> {
-    let sha256 = handle.sha256().map_err(|error| ReadError::NotReady(error.to_string()))?;
-    Ok(SnapshotFile {
-        path: handle.path().to_owned(),
-        size: handle.file_bytes(),
-        revision: handle.meta().revision,
-        sha256,
-        _held: handle,
-    })
+impl std::ops::Deref for Inner {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
 }

@@ -22,7 +22,7 @@ use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
 use super::membership::{self, MEMBERSHIP, Membership};
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
-/// Who answers once Raft runs.
+/// The handlers that exist once Raft runs.
 struct Running {
     raft: Arc<dyn PeerHandler>,
     group: ViewHandler,
@@ -31,20 +31,24 @@ struct Running {
     leases: LeaseManager,
 }
 
-/// Answers other members.
+/// The handler of all peer RPCs.
 pub(super) struct PeerRouter {
-    forming: Arc<LocalIdentity>,
-    room: FreeSpace,
+    bootstrap: Arc<LocalIdentity>,
+    free_space: FreeSpace,
     raft: OnceLock<Running>,
-    pub(super) commanded: ManualCompaction,
+    compactions: Arc<ManualCompaction>,
 }
 
 impl PeerRouter {
-    pub(super) fn new(forming: Arc<LocalIdentity>, room: FreeSpace) -> Self {
-        Self { forming, room, raft: OnceLock::new(), commanded: ManualCompaction::default() }
+    pub(super) fn new(
+        bootstrap: Arc<LocalIdentity>,
+        free_space: FreeSpace,
+        compactions: Arc<ManualCompaction>,
+    ) -> Self {
+        Self { bootstrap, free_space, raft: OnceLock::new(), compactions }
     }
 
-    /// From now on Raft's messages, questions about the group and orders are answered, too.
+    /// Enables the handlers that need Raft.
     pub(super) fn open(
         &self,
         raft: Arc<dyn PeerHandler>,
@@ -60,7 +64,7 @@ impl PeerRouter {
 
 impl PeerHandler for PeerRouter {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        self.pass_on(None, channel, request)
+        self.route(None, channel, request)
     }
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
@@ -70,20 +74,20 @@ impl PeerHandler for PeerRouter {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
         }
-        self.pass_on(Some(caller), channel, request)
+        self.route(Some(caller), channel, request)
     }
 }
 
 impl PeerRouter {
     /// Hands a request to whom it is for. `caller` is the name in the caller's certificate, if it has one.
-    fn pass_on(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         match (request.first(), self.raft.get()) {
             (Some(&BOOTSTRAP), _) => {
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
-                let answer = self.forming.handle(&request);
+                let answer = self.bootstrap.handle(&request);
                 Box::pin(std::future::ready(answer))
             }
-            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.room.is_short()))),
+            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.free_space.is_short()))),
             (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
             (Some(&TRANSFER), Some(running)) => {
                 Box::pin(async move { running.membership.transfers.handle(&request).await })
@@ -95,7 +99,7 @@ impl PeerRouter {
             (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
             (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),
             (Some(&COMPACTED), Some(running)) => {
-                Box::pin(std::future::ready(self.commanded.hear(running.membership.transfers.cluster, request)))
+                Box::pin(std::future::ready(self.compactions.handle(running.membership.transfers.cluster, request)))
             }
             (Some(_), Some(running)) => match caller {
                 Some(caller) => running.raft.handle_of(caller, channel, request),
@@ -103,7 +107,7 @@ impl PeerRouter {
             },
             // Who asks to be taken in reads this.
             (Some(&MEMBERSHIP), None) => {
-                let why = if self.forming.has_given_up() {
+                let why = if self.bootstrap.has_given_up() {
                     "its data is corrupt or missing as well"
                 } else {
                     "it is starting"

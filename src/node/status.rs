@@ -9,9 +9,11 @@ use super::Node;
 use super::alarms::Alarm;
 use super::cluster::format_level::Levels;
 use super::cluster::probes::PeerLatency;
-use crate::clock;
-use crate::raft::SnapshotHandle;
-use crate::raft::{RaftNode, RaftRole, RaftStatus};
+use super::kv::read::barrier_error;
+use super::request::ReadError;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::raft::{BarrierError, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
 use crate::state::Quota;
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
@@ -157,7 +159,33 @@ pub struct SnapshotFile {
     /// SHA-256 of the file.
     pub sha256: [u8; 32],
     /// Keeps the file from being removed.
-    pub(super) _held: SnapshotHandle,
+    _held: SnapshotHandle,
+}
+
+impl SnapshotFile {
+    /// Returns a snapshot that contains at least everything applied before the call.
+    pub(super) async fn take(raft: &RaftNode, deadline: Instant) -> Result<Self, ReadError> {
+        let handle = raft.snapshot(deadline).await.map_err(|error| match error {
+            BarrierError::Lagging => {
+                ReadError::NotReady("the snapshot was not finished within the deadline; allow more time".into())
+            }
+            error => barrier_error(error),
+        })?;
+        // A file from before the last restart is read in full for its digest.
+        let file = host::blocking(move || Self::open(handle)).await;
+        file.map_err(|error| ReadError::NotReady(error.to_string()))?
+    }
+
+    fn open(handle: SnapshotHandle) -> Result<Self, ReadError> {
+        let sha256 = handle.sha256().map_err(|error| ReadError::NotReady(error.to_string()))?;
+        Ok(Self {
+            path: handle.path().to_owned(),
+            size: handle.file_bytes(),
+            revision: handle.meta().revision,
+            sha256,
+            _held: handle,
+        })
+    }
 }
 
 impl Node {
@@ -182,12 +210,13 @@ impl Node {
 
     fn status_with(&self, sizes: fn(&RaftNode) -> Sizes) -> NodeStatus {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let timers = self.0.timers;
-        let identity = self.0.local.identity();
+        let context = &self.0.context;
+        let timers = context.timers;
+        let identity = context.local.identity();
         let mut status = NodeStatus {
             id: identity.as_ref().map_or(NodeId::ZERO, |identity| identity.id),
             cluster_id: identity.as_ref().map_or(ClusterId::ZERO, |identity| identity.cluster),
-            member: self.0.member.clone(),
+            member: context.member.clone(),
             role: Role::Starting,
             leader: None,
             term: Term::ZERO,
@@ -198,19 +227,19 @@ impl Node {
             purged_index: None,
             revision: Revision::ZERO,
             compacted_revision: Revision::ZERO,
-            levels: self.levels(),
+            levels: self.0.level.status(),
             state_hash: String::new(),
             sizes: Sizes::default(),
             readiness: Ok(()),
             timers_ms: (ms(timers.heartbeat), ms(timers.election_min), ms(timers.election_max)),
             timers_rtt_ms: ms(timers.rtt),
-            neighbours: self.neighbours(),
-            sync_time: self.sync_time(),
+            neighbours: self.0.prober.peer_latencies(),
+            sync_time: self.0.prober.fsync_latency(),
             wall: clock::wall(),
-            alarms: self.own_alarms(),
-            quotas: self.filling_quotas(),
+            alarms: self.0.alarms.all(),
+            quotas: self.0.quotas.nearly_full(),
         };
-        let raft = match (self.0.raft.get(), self.raft()) {
+        let raft = match (context.started(), context.raft()) {
             // One that was taken out still has what it had.
             (Some(raft), _) | (None, Ok(raft)) => raft,
             (None, Err(reason)) => return NodeStatus { readiness: Err(reason), ..status },
@@ -226,7 +255,7 @@ impl Node {
         status.role = match role(&of_raft) {
             // Without a quorum it leads nobody, whatever Raft calls it until it hears of the next leader.
             Role::Leader if !raft.leads() => Role::Follower,
-            _ if self.0.membership.removal().get().is_some() => Role::Removed,
+            _ if self.0.context.removal.get().is_some() => Role::Removed,
             role => role,
         };
         status.leader = self.leader();
@@ -247,29 +276,19 @@ impl Node {
 
     /// Readiness as far as it can be told without asking others; `/readyz` proves it.
     fn believed_ready(&self, status: &NodeStatus, raft: &RaftStatus) -> Result<(), String> {
-        if let Some(reason) = self.0.fatal.reason() {
+        if let Some(reason) = self.0.context.fatal.reason() {
             return Err(reason);
         }
-        if let Some(reason) = self.0.membership.removal().get() {
+        if let Some(reason) = self.0.context.removal.get() {
             return Err(reason.clone());
         }
         if status.leader.is_none() && raft.role() == RaftRole::Leader {
             return Err("it can't reach a quorum and is no longer the leader".into());
         }
         if status.leader.is_none() {
-            return Err(self.with_refusal("there is no leader at present".into()));
+            return Err(self.0.context.explain_not_ready("there is no leader at present".into()));
         }
         Ok(())
-    }
-
-    /// A reason not to be ready, with what may explain it: that a leader does not reach this node, or what a member says that
-    /// refuses it.
-    pub(super) fn with_refusal(&self, reason: String) -> String {
-        let unreached = self.0.membership.get().and_then(|membership| membership.unreached.lock().clone());
-        match unreached.or_else(|| self.0.raft.get().and_then(crate::raft::RaftNode::refusal)) {
-            Some(why) => format!("{reason}; {why}"),
-            None => reason,
-        }
     }
 }
 

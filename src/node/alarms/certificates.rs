@@ -4,23 +4,21 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{AlarmSource, Cause, Causes, INTERVAL};
+use super::{AlarmSource, Board, Cause, Causes, INTERVAL};
 use crate::clock;
-use crate::node::Node;
+use crate::node::tasks::Tasks;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
 use crate::types::WallTime;
 
-impl Node {
-    /// Raises and ends the alarm `certificate_expiring` until the node stops.
-    pub(crate) fn watch_certificates(&self, tls: NodeTls) {
-        let (board, stopping) = (self.0.alarms.clone(), self.0.tasks.stopping().clone());
-        self.0.tasks.spawn(async move {
-            while !stopping.is_cancelled() {
-                board.update(AlarmSource::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
-                stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
-            }
-        });
-    }
+/// Spawns the task that raises and clears the alarm `certificate_expiring`.
+pub(in crate::node) fn spawn(tasks: &Tasks, board: Board, tls: NodeTls) {
+    let stopping = tasks.stopping().clone();
+    tasks.spawn(async move {
+        while !stopping.is_cancelled() {
+            board.update(AlarmSource::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
+            stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
+        }
+    });
 }
 
 fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Causes {

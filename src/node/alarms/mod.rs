@@ -7,7 +7,7 @@
 //! An alarm keeps its name and start time while its cause lasts, and says what to do. It is logged once when it is
 //! raised, and once when it is cleared.
 
-mod certificates;
+pub(super) mod certificates;
 mod clocks;
 mod disk;
 mod quorum;
@@ -26,9 +26,11 @@ use serde::{Deserialize, Serialize};
 
 use self::disk::Disk;
 use self::quorum::QuorumAlarms;
-use super::Node;
-use super::kv::quotas::{QuotaAlarms, QuotaCollector};
-use super::mirrors::MirrorCollector;
+use super::auth::AuthState;
+use super::cluster::probes::Prober;
+use super::context::Context;
+use super::kv::quotas::QuotaAlarms;
+use crate::audit::AuditLog;
 use crate::clock;
 use crate::host::files;
 use crate::raft::RaftNode;
@@ -110,40 +112,46 @@ impl Board {
     }
 }
 
-/// What is looked at beside backups.
-struct AlarmChecks {
-    node: Node,
-    raft: RaftNode,
-    group: QuorumAlarms,
-    disk: Disk,
-    quotas: QuotaAlarms,
+/// The task that checks for all alarms except those of backups and certificates.
+pub(super) struct AlarmChecks {
+    pub(super) context: Arc<Context>,
+    pub(super) raft: RaftNode,
+    pub(super) prober: Arc<Prober>,
+    pub(super) auth: Arc<AuthState>,
+    pub(super) audit: Option<AuditLog>,
+    /// Returns the causes of the alarms of mirrors and feeds.
+    pub(super) syncs: Box<dyn Fn() -> Causes + Send>,
 }
 
 impl AlarmChecks {
-    /// All that is found now.
-    fn causes(&mut self) -> Causes {
-        let mut found = self.group.causes(&self.node, &self.raft);
-        found.extend(self.disk.causes());
-        found.extend(self.quotas.causes(&self.raft));
-        found.extend(super::mirrors::causes(&self.node));
-        found.extend(few_files());
-        found.extend(clocks::causes(&self.raft));
-        found.extend(open_access(&self.node));
-        found.extend(unrecorded(&self.node));
-        found
-    }
-
-    /// Looks again and again.
-    async fn run(mut self, board: Board) {
-        loop {
-            board.update(AlarmSource::Node, self.causes());
-            tokio::time::sleep(INTERVAL).await;
-        }
+    /// Registers the metrics of alarms, quorum and disk, then updates the board until the node stops.
+    pub(super) fn spawn(self, board: Board, data_dir: &Path, metrics: &Metrics) {
+        let (mut quorum, mut disk, mut quotas) = (QuorumAlarms::default(), Disk::new(data_dir), QuotaAlarms::default());
+        metrics.register(|registry| {
+            registry.register_collector(Box::new(AlarmCollector(board.clone())));
+            registry.register_collector(Box::new(quorum.metrics()));
+            registry.register_collector(Box::new(disk.metrics()));
+        });
+        let context = self.context.clone();
+        context.tasks.spawn_until_stopped(async move {
+            loop {
+                let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
+                found.extend(disk.causes());
+                found.extend(quotas.causes(&self.raft));
+                found.extend((self.syncs)());
+                found.extend(few_files());
+                found.extend(clocks::causes(&self.raft));
+                found.extend(open_access(&self.context, &self.auth));
+                found.extend(self.audit.as_ref().and_then(audit_failing));
+                board.update(AlarmSource::Node, found);
+                tokio::time::sleep(INTERVAL).await;
+            }
+        });
     }
 }
 
-/// Whether strangers may do everything: whoever is on the machine itself does not count as one.
-fn open_access(node: &Node) -> Option<(String, Cause)> {
+/// Whether other machines can reach the client port while authentication is disabled.
+fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     let cause = || Cause {
         name: "open_access",
         since: None,
@@ -153,14 +161,14 @@ fn open_access(node: &Node) -> Option<(String, Cause)> {
                 .into(),
         action: "give the clients tokens, then enable authentication ('quorate auth enable'); see docs/security.md",
     };
-    let url = node.0.member.client_url.as_str();
-    let is_exposed = node.0.auth.is_exposed() || !(url.is_empty() || is_local(url));
-    (is_exposed && !node.asks_for_users()).then(|| ("clients".into(), cause()))
+    let url = context.member.client_url.as_str();
+    let is_exposed = auth.is_exposed() || !(url.is_empty() || is_local(url));
+    (is_exposed && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
 }
 
 /// Whether the audit log can't be written.
-fn unrecorded(node: &Node) -> Option<(String, Cause)> {
-    let (since, why) = node.0.audit.get()?.trouble()?;
+fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
+    let (since, why) = audit.trouble()?;
     let cause = Cause {
         name: "audit_failing",
         since: Some(since),
@@ -191,28 +199,6 @@ fn few_files() -> Option<(String, Cause)> {
         action: files::RAISE_LIMIT,
     };
     (files::client_connection_capacity() == 0).then(|| ("process".into(), cause()))
-}
-
-impl Node {
-    /// The alarms of this node.
-    #[must_use]
-    pub fn own_alarms(&self) -> Vec<Alarm> {
-        self.0.alarms.all()
-    }
-
-    /// Raises and ends alarms until the node stops.
-    pub(super) fn watch_alarms(&self, raft: &RaftNode, data_dir: &Path, metrics: &Metrics) {
-        let (node, raft, quotas) = (self.clone(), raft.clone(), QuotaAlarms::default());
-        let look = AlarmChecks { node, raft, group: QuorumAlarms::default(), disk: Disk::new(data_dir), quotas };
-        metrics.register(|registry| {
-            registry.register_collector(Box::new(AlarmCollector(self.0.alarms.clone())));
-            registry.register_collector(Box::new(look.group.metrics()));
-            registry.register_collector(Box::new(look.disk.metrics()));
-            registry.register_collector(Box::new(QuotaCollector::new(self)));
-            registry.register_collector(Box::new(MirrorCollector::new(self)));
-        });
-        self.0.tasks.spawn_until_stopped(look.run(self.0.alarms.clone()));
-    }
 }
 
 /// Tells which alarms stand, at each scrape.

@@ -14,9 +14,10 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::{Cause, Causes, Node};
+use super::{Cause, Causes};
 use crate::clock::{self, Instant};
-use crate::node::cluster::probes;
+use crate::node::cluster::probes::{self, Prober};
+use crate::node::context::Context;
 use crate::raft::{LostEntries, RaftNode, Roster};
 use crate::types::{NodeId, WallTime};
 
@@ -95,20 +96,20 @@ impl QuorumAlarms {
         QuorumCollector(Arc::clone(&self.metrics))
     }
 
-    pub(super) fn causes(&mut self, node: &Node, raft: &RaftNode) -> Causes {
+    pub(super) fn causes(&mut self, context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
         let me = raft.id();
         let roster = raft.roster();
-        if node.0.membership.removal().get().is_some() || !roster.members.contains_key(&me) {
+        if context.removal.get().is_some() || !roster.members.contains_key(&me) {
             // It is no member any more, or none yet.
             *self.metrics.lock() = None;
             *self = Self { metrics: Arc::clone(&self.metrics), ..Self::default() };
             return Causes::new();
         }
-        let answering = node.neighbours().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
+        let answering = prober.peer_latencies().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
         let reachable = answering.chain([me]).collect();
-        let view = View { me, roster, reachable, leader: node.leader().map(|(id, _)| id) };
+        let view = View { me, roster, reachable, leader: context.leader().map(|(id, _)| id) };
         // By then it is known who is missing.
-        let mut found = self.judge(&view, probes::silence(node.0.timers));
+        let mut found = self.judge(&view, probes::silence(context.timers));
         found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), forgot(&one))));
         found
     }

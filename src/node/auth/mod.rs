@@ -6,12 +6,15 @@ pub(crate) mod admin_recovery;
 mod status;
 mod users;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::context::Context;
 use crate::latest_value;
 
-/// What a node knows about authentication, beyond the replicated users.
+/// Reads and changes users, and tracks whether authentication is enabled.
 pub(super) struct AuthState {
+    context: Arc<Context>,
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
     confirmed: latest_value::Sender<bool>,
     /// Whether clients are served on another address than loopback.
@@ -19,8 +22,8 @@ pub(super) struct AuthState {
 }
 
 impl AuthState {
-    pub(super) fn new() -> Self {
-        Self { confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
     }
 
     pub(super) fn mark_exposed(&self) {

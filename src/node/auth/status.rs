@@ -4,10 +4,11 @@
 //! no quorum is reachable, and while its log holds an entry that enables authentication and is not applied yet. While authentication
 //! is enabled the node catches up regularly, so that the age of its permissions is known.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::AuthState;
 use crate::clock::{self, Instant};
-use crate::node::Node;
 use crate::node::request::ReadError;
 use crate::raft::{BarrierError, RaftNode};
 
@@ -49,16 +50,16 @@ fn has_joined(raft: &RaftNode) -> bool {
     roster.members.contains_key(&raft.id()) && raft.applied().borrow().position >= roster.position
 }
 
-impl Node {
+impl AuthState {
     /// Whether authentication is enabled. Cheap.
     fn auth_status(&self) -> AuthStatus {
-        let Some(raft) = self.0.raft.get() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
+        let Some(raft) = self.context.started() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
         let applied = raft.reader().applied();
         if applied.users.are_asked() {
             AuthStatus::Enabled
         } else if raft.enables_auth_after(applied.position) {
             AuthStatus::Unknown(Uncertainty::BeingEnabled)
-        } else if self.0.membership.removal().get().is_some() {
+        } else if self.context.removal.get().is_some() {
             AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.is_auth_confirmed(raft) {
             AuthStatus::Disabled
@@ -68,26 +69,26 @@ impl Node {
     }
 
     /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
-    pub(crate) fn is_starting_or_removed(&self) -> bool {
+    pub(in crate::node) fn is_starting_or_removed(&self) -> bool {
         matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::NotRunning | Uncertainty::CatchingUp))
     }
 
     fn is_auth_confirmed(&self, raft: &RaftNode) -> bool {
-        *self.0.auth.confirmed.borrow() || raft.staleness().is_some()
+        *self.confirmed.borrow() || raft.staleness().is_some()
     }
 
     /// Whether the node's state is more than a replay of history from before it became a member.
-    pub(crate) fn has_member_state(&self) -> bool {
-        self.0.raft.get().is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
+    pub(in crate::node) fn has_member_state(&self) -> bool {
+        self.context.started().is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
     }
 
     /// Whether authentication is enabled. Waits, at most until `deadline`, where the node is about to find out.
-    pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
+    pub(in crate::node) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
         let status = match self.auth_status() {
             AuthStatus::Unknown(Uncertainty::CatchingUp) => Box::pin(self.await_auth_status(deadline)).await,
             // Such an entry is committed within a round trip, or there is no quorum to wait for.
             AuthStatus::Unknown(Uncertainty::BeingEnabled) => {
-                Box::pin(self.await_auth_status(deadline.min(clock::now() + self.0.timers.election_max))).await
+                Box::pin(self.await_auth_status(deadline.min(clock::now() + self.context.timers.election_max))).await
             }
             status => status,
         };
@@ -98,8 +99,8 @@ impl Node {
     }
 
     async fn await_auth_status(&self, deadline: Instant) -> AuthStatus {
-        let Some(raft) = self.0.raft.get() else { return self.auth_status() };
-        let (mut applied, mut confirmed) = (raft.applied(), self.0.auth.confirmed.subscribe());
+        let Some(raft) = self.context.started() else { return self.auth_status() };
+        let (mut applied, mut confirmed) = (raft.applied(), self.confirmed.subscribe());
         while matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::BeingEnabled)) {
             tokio::select! {
                 biased;
@@ -114,9 +115,9 @@ impl Node {
     fn auth_unknown(&self, why: Uncertainty) -> ReadError {
         match why {
             Uncertainty::NotRunning => {
-                ReadError::NotReady(self.raft().err().unwrap_or_else(|| "it is starting".into()))
+                ReadError::NotReady(self.context.raft().err().unwrap_or_else(|| "it is starting".into()))
             }
-            Uncertainty::CatchingUp if self.leader().is_none() => ReadError::NoLeader,
+            Uncertainty::CatchingUp if self.context.leader().is_none() => ReadError::NoLeader,
             Uncertainty::CatchingUp => ReadError::NotReady(
                 "it has not caught up with the leader, so it does not know whether authentication is enabled; try another node"
                     .into(),
@@ -128,13 +129,13 @@ impl Node {
     }
 
     /// Refuses unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
-    pub(crate) fn check_permissions_current(&self) -> Result<(), ReadError> {
+    pub(in crate::node) fn check_permissions_current(&self) -> Result<(), ReadError> {
         match self.auth_status() {
             AuthStatus::Disabled => Ok(()),
             AuthStatus::Unknown(why) => Err(self.auth_unknown(why)),
             AuthStatus::Enabled => {
-                let age_max = PERMISSIONS_AGE_MAX.max(self.0.timers.election_max * PERMISSIONS_AGE_ELECTIONS);
-                let age = self.0.raft.get().and_then(RaftNode::staleness);
+                let age_max = PERMISSIONS_AGE_MAX.max(self.context.timers.election_max * PERMISSIONS_AGE_ELECTIONS);
+                let age = self.context.started().and_then(RaftNode::staleness);
                 if age.is_some_and(|age| age <= age_max) {
                     return Ok(());
                 }
@@ -147,21 +148,21 @@ impl Node {
     }
 
     /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.
-    pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
+    pub(in crate::node) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
         if self.check_permissions_current().is_ok() {
             return Ok(());
         }
-        let deadline = deadline.min(clock::now() + self.0.timers.election_max);
+        let deadline = deadline.min(clock::now() + self.context.timers.election_max);
         Box::pin(self.catch_up(deadline)).await;
         self.auth_enabled(deadline).await?;
         self.check_permissions_current()
     }
 
     /// Confirms the authentication status after the start, then keeps the permissions current until the node stops.
-    pub(in crate::node) fn keep_auth_current(&self, raft: &RaftNode) {
-        let (node, raft) = (self.clone(), raft.clone());
+    pub(in crate::node) fn spawn_refresh(self: &Arc<Self>, raft: &RaftNode) {
+        let (auth, raft) = (Arc::clone(self), raft.clone());
         let work = async move {
-            let patience = node.0.timers.leader_silence();
+            let patience = auth.context.timers.leader_silence();
             loop {
                 match raft.read_barrier(clock::now() + patience).await {
                     Ok(()) => break,
@@ -170,7 +171,7 @@ impl Node {
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }
-            node.0.auth.confirmed.send_replace(true);
+            auth.confirmed.send_replace(true);
             let mut users = raft.users().clone();
             while users.wait_for(crate::state::Users::are_asked).await.is_ok() {
                 if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
@@ -180,6 +181,6 @@ impl Node {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }
         };
-        self.0.tasks.spawn_until_stopped(work);
+        self.context.tasks.spawn_until_stopped(work);
     }
 }

@@ -22,7 +22,6 @@ use tokio_util::task::TaskTracker;
 
 use self::previous::{Previous, Slot};
 use self::watchers::{Wakeup, WatcherIndex};
-use super::Node;
 use super::request::ReadError;
 use super::tasks::Tasks;
 use crate::host;
@@ -106,7 +105,7 @@ impl SegmentCache {
 
 #[derive(Debug, Default)]
 struct Dispatch {
-    /// Up to which revision followers were told of changes.
+    /// Up to which revision watchers were told of changes.
     to: Revision,
     watchers: WatcherIndex,
     /// Those of the watchers that want previous values.
@@ -132,13 +131,13 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// Why a follower is given nothing more.
+/// Why a watch has ended.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
-    /// What follows was given up.
+    /// The next changes were compacted.
     #[error("history up to revision {oldest} has been compacted")]
     Compacted {
-        /// Everything behind this revision is there.
+        /// The history after this revision is available.
         oldest: Revision,
     },
     /// The local disk failed.
@@ -146,20 +145,20 @@ pub enum WatchError {
     Failed(#[from] ReadError),
 }
 
-/// Which changes are wanted.
+/// The changes that a watcher receives.
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
-    /// Of which keys.
+    /// The keys to watch.
     pub selector: Selector,
-    /// Behind which revision.
+    /// The watch starts after this revision.
     pub behind: Revision,
-    /// Whether it is told what was there before.
+    /// Whether each change comes with the previous value of its key.
     pub previous: bool,
     /// Only deletes, or only puts.
     pub deletes: Option<bool>,
 }
 
-/// Changes that a follower is given: whole revisions, in order.
+/// Changes for one watcher: whole revisions, in order.
 #[derive(Debug)]
 pub struct ChangeBatch {
     segment: Arc<Segment>,
@@ -196,13 +195,13 @@ impl ChangeBatch {
     }
 }
 
-/// Somebody who follows changes.
+/// A position in the history of some keys, from which their changes are read.
 pub struct Watcher {
     changes: Changes,
     wanted: WatchSpec,
     mark: Arc<Wakeup>,
     /// Up to here it was given all.
-    given: Revision,
+    delivered: Revision,
     /// Up to here there may be more for it.
     until: Revision,
     /// The compaction revision, if the watch starts before it.
@@ -239,7 +238,7 @@ impl Changes {
         Self(Arc::new(Inner { reader: Box::new(reader), applied, dispatch, began, reading, tasks }))
     }
 
-    fn follow(&self, wanted: WatchSpec) -> Watcher {
+    pub(super) fn watch(&self, wanted: WatchSpec) -> Watcher {
         let mark = Arc::new(Wakeup::default());
         // The cache may still hold compacted changes. They are for the watchers that were open at the time.
         let compacted = Some((self.0.reader)().applied().compacted).filter(|oldest| wanted.behind < *oldest);
@@ -254,9 +253,9 @@ impl Changes {
         if wanted.previous {
             dispatch.wanting_previous.add(&wanted.selector, mark.clone());
         }
-        let (given, until) = (wanted.behind, dispatch.to);
+        let (delivered, until) = (wanted.behind, dispatch.to);
         drop(dispatch);
-        Watcher { changes: self.clone(), wanted, mark, given, until, compacted, reading: None }
+        Watcher { changes: self.clone(), wanted, mark, delivered, until, compacted, reading: None }
     }
 
     /// Reads what is new, and tells those whom it is for, again and again.
@@ -286,7 +285,7 @@ impl Changes {
         }
     }
 
-    /// Tells followers of what was read behind a revision, unless they were told of something else meanwhile.
+    /// Tells watchers of what was read behind a revision, unless they were told of something else meanwhile.
     fn publish(&self, behind: Revision, read: Result<Arc<Segment>, WatchError>) -> Result<(), ReadError> {
         let mut dispatch = self.0.dispatch.lock();
         match read {
@@ -335,7 +334,7 @@ impl Changes {
         Ok(segment)
     }
 
-    /// The changes behind a revision up to which followers were told: from memory, or read once for all who stand there.
+    /// The changes behind a revision up to which watchers were told: from memory, or read once for all who stand there.
     async fn segment(&self, behind: Revision) -> Result<Arc<Segment>, WatchError> {
         let find = || {
             let dispatch = self.0.dispatch.lock();
@@ -353,7 +352,7 @@ impl Changes {
         Ok(segment)
     }
 
-    /// What there is for a follower in the next stretch behind a revision.
+    /// What there is for a watcher in the next stretch behind a revision.
     async fn find(&self, wanted: &WatchSpec, behind: Revision) -> Result<ChangeBatch, WatchError> {
         let segment = self.segment(behind).await?;
         let is_wanted = |change: &KeyChange| {
@@ -391,16 +390,16 @@ impl Watcher {
             return Err(WatchError::Compacted { oldest });
         }
         loop {
-            if self.given >= self.until {
+            if self.delivered >= self.until {
                 let first = self.mark.take().await;
                 // Nothing before it is for this one. What comes meanwhile sets the mark again.
-                self.given = self.given.max(Revision::new(first.get() - 1));
+                self.delivered = self.delivered.max(Revision::new(first.get() - 1));
                 self.until = self.changes.0.dispatch.lock().to;
                 continue;
             }
             let reading = self.reading.get_or_insert_with(|| {
-                let (changes, wanted, given) = (self.changes.clone(), self.wanted.clone(), self.given);
-                self.changes.0.tasks.spawn(async move { changes.find(&wanted, given).await })
+                let (changes, wanted, delivered) = (self.changes.clone(), self.wanted.clone(), self.delivered);
+                self.changes.0.tasks.spawn(async move { changes.find(&wanted, delivered).await })
             });
             let found = reading.await;
             self.reading = None;
@@ -408,41 +407,23 @@ impl Watcher {
             // Where what was there before is much, the rest comes next.
             let is_cut = found.positions.len() < found.all;
             let last = found.positions.last().map(|position| found.segment.changes[*position as usize].record.revision);
-            self.given = self.given.max(if is_cut { last.unwrap_or_default() } else { found.segment.to });
+            self.delivered = self.delivered.max(if is_cut { last.unwrap_or_default() } else { found.segment.to });
             if !found.positions.is_empty() {
                 return Ok(found);
             }
         }
     }
 
-    /// Up to which revision it was given all that there is for it.
-    pub fn given(&mut self) -> Revision {
-        if self.given >= self.until && self.compacted.is_none() {
+    /// The revision up to which all changes were delivered to this watcher.
+    pub fn delivered(&mut self) -> Revision {
+        if self.delivered >= self.until && self.compacted.is_none() {
             // In this order: whatever it was told of up to there has set the mark.
             let dispatch = self.changes.0.dispatch.lock().to;
             if !self.mark.is_set() {
-                self.given = self.given.max(dispatch);
+                self.delivered = self.delivered.max(dispatch);
             }
         }
-        self.given
-    }
-}
-
-impl Node {
-    /// Follows the changes of keys.
-    ///
-    /// # Errors
-    /// This node is not ready.
-    pub fn follow(&self, wanted: WatchSpec) -> Result<Watcher, ReadError> {
-        self.raft().map_err(ReadError::NotReady)?;
-        let changes = self.0.changes.get().ok_or_else(|| ReadError::NotReady("it is starting".into()))?;
-        Ok(changes.follow(wanted))
-    }
-
-    /// Why this node can't say any more what changes: it was removed.
-    #[must_use]
-    pub fn follows_no_more(&self) -> Option<String> {
-        self.raft().err()
+        self.delivered
     }
 }
 

@@ -78,13 +78,13 @@ impl Source {
     }
 }
 
-/// Takes all that there is for a follower.
-async fn take(follower: &mut Watcher, newest: Revision) -> Vec<Taken> {
+/// Takes all that there is for a watcher.
+async fn take(watcher: &mut Watcher, newest: Revision) -> Vec<Taken> {
     let mut taken = Vec::new();
-    while follower.given() < newest {
+    while watcher.delivered() < newest {
         tokio::select! {
             biased;
-            found = follower.next() => {
+            found = watcher.next() => {
                 let all = found.unwrap();
                 taken.extend(all.iter().map(|(change, previous)| (change.record.clone(), previous.cloned())));
             }
@@ -117,11 +117,11 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
             Step::Follow { selector, back, previous, deletes } => {
                 let behind = Revision::new(source.revision().get().saturating_sub(back));
                 let wanted = WatchSpec { selector, behind, previous, deletes };
-                watchers.push((changes.follow(wanted.clone()), wanted, Vec::new()));
+                watchers.push((changes.watch(wanted.clone()), wanted, Vec::new()));
             }
             Step::Take => {
-                for (follower, _, taken) in &mut watchers {
-                    taken.extend(take(follower, source.revision()).await);
+                for (watcher, _, taken) in &mut watchers {
+                    taken.extend(take(watcher, source.revision()).await);
                 }
             }
             Step::Leave(which) if !watchers.is_empty() => drop(watchers.swap_remove(which.index(watchers.len()))),
@@ -178,9 +178,9 @@ async fn who_comes_too_late_for_a_change_is_told_so() {
         let selector = Selector::Key(key(0));
         WatchSpec { selector, behind: Revision::new(behind), previous: true, deletes: None }
     };
-    let lost = changes.follow(wanted(1)).next().await.unwrap_err();
+    let lost = changes.watch(wanted(1)).next().await.unwrap_err();
     assert!(matches!(lost, WatchError::Compacted { oldest } if oldest == Revision::new(2)), "{lost}");
-    let mut rest = changes.follow(wanted(2));
+    let mut rest = changes.watch(wanted(2));
     let found = rest.next().await.unwrap();
     let [(only, Some(previous))] = found.iter().collect::<Vec<_>>()[..] else { panic!("{found:?}") };
     assert_eq!((only.record.revision.get(), previous.meta.mod_revision.get()), (3, 2));
@@ -212,12 +212,12 @@ async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
     source.write(vec![put(0, 1)]);
     source.write(vec![put(0, 2)]);
     let changes = source.changes();
-    let mut open = changes.follow(everything(0, false));
-    assert_eq!(changes.follow(everything(0, false)).next().await.unwrap().iter().count(), 2);
+    let mut open = changes.watch(everything(0, false));
+    assert_eq!(changes.watch(everything(0, false)).next().await.unwrap().iter().count(), 2);
     source.apply(Operation::Compact(Revision::new(2)));
-    let mut late = changes.follow(everything(0, false));
+    let mut late = changes.watch(everything(0, false));
     assert!(matches!(late.next().await, Err(WatchError::Compacted { oldest }) if oldest == Revision::new(2)));
-    assert_eq!(late.given(), Revision::ZERO);
+    assert_eq!(late.delivered(), Revision::ZERO);
     assert_eq!(open.next().await.unwrap().iter().count(), 2, "an open watch loses nothing that is still cached");
 }
 
@@ -226,7 +226,7 @@ async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_c
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
     let changes = source.changes();
-    let (mut slow, mut quick) = (changes.follow(everything(1, true)), changes.follow(everything(1, false)));
+    let (mut slow, mut quick) = (changes.watch(everything(1, true)), changes.watch(everything(1, false)));
     source.write(vec![put(0, 2), put(1, 1)]);
     source.write(vec![put(0, 3)]);
     let telling = tokio::spawn(changes.clone().notify());
@@ -241,8 +241,8 @@ async fn a_previous_value_that_is_compacted_is_marked_as_missing() {
     let mut source = Source::new();
     (1..=3).for_each(|bytes| source.write(vec![put(0, bytes)]));
     let changes = source.changes();
-    let mut replaying = changes.follow(everything(1, true));
-    changes.follow(everything(1, false)).next().await.unwrap();
+    let mut replaying = changes.watch(everything(1, true));
+    changes.watch(everything(1, false)).next().await.unwrap();
     source.apply(Operation::Compact(Revision::new(2)));
     assert_eq!(previous_lengths(&replaying.next().await.unwrap()), [(None, true), (Some(2), false)]);
 }
@@ -253,7 +253,7 @@ async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() 
     source.write(vec![put(0, 600), put(3, 600), put(6, 600)]);
     source.write(vec![put(0, 1), put(3, 1), put(6, 1), put(1, 1)]);
     source.write(vec![put(0, 1)]);
-    let found = source.changes().follow(everything(1, true)).next().await.unwrap();
+    let found = source.changes().watch(everything(1, true)).next().await.unwrap();
     let expected = [(Some(600), false), (Some(600), false), (None, true), (None, false), (Some(1), false)];
     assert_eq!(previous_lengths(&found), expected);
 }

@@ -8,12 +8,14 @@
 //! The level is never raised while a member does not support it or does not respond.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::probes::silence;
+use super::probes::Prober;
 use crate::clock::{self, Instant};
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::node::kv::read::barrier_error;
+use crate::node::kv::submit::Submitter;
 use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::request::WriteError;
 use crate::node::tasks::Tasks;
@@ -30,19 +32,19 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Before members that were silent are asked again.
 pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// How the format level stands.
+/// The format level of the cluster, and the members that block a raise.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Levels {
-    /// The one that the cluster is at.
+    /// The current level of the cluster.
     pub level: Level,
-    /// The newest that this node knows.
+    /// The newest level that this node supports.
     pub newest: Level,
-    /// Members that do not know it, or were not heard from lately, by name with the newest that they know.
+    /// The members that do not support `newest`, each with its newest level, or with `None` if it does not respond.
     pub held_back_by: Vec<(String, Option<Level>)>,
 }
 
 impl Levels {
-    /// Who holds the level back, for people; empty if nobody does.
+    /// One sentence for each member that blocks a raise.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
         let reason = |(name, knows): &(String, Option<Level>)| match knows {
@@ -53,48 +55,64 @@ impl Levels {
     }
 }
 
-impl Node {
-    /// How the format level stands, as far as this node has heard.
-    #[must_use]
-    pub fn levels(&self) -> Levels {
-        self.levels_up_to(Level::NEWEST)
+/// Reports and raises the format level of the cluster.
+pub(in crate::node) struct FormatLevel {
+    context: Arc<Context>,
+    prober: Arc<Prober>,
+    /// Whether this process took part in the bootstrap, and no member is known to lack the newest format level.
+    is_new: AtomicBool,
+}
+
+impl FormatLevel {
+    pub(in crate::node) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
+        // An identity without a log may have been left by an older version, so only a node without identity counts as new.
+        let is_new = AtomicBool::new(context.local.identity().is_none());
+        Self { context, prober, is_new }
     }
 
-    /// Refuses what takes a level that the cluster is not at, as far as this node has applied the log.
-    ///
-    /// # Errors
-    /// [`Rejection::LevelTooLow`], or this node is not ready.
-    pub fn has_level(&self, needed: Level) -> Result<(), WriteError> {
-        let level = self.raft().map_err(WriteError::NotReady)?.reader().applied().level;
+    /// Whether the format level may be raised at once, because the cluster was just bootstrapped.
+    pub(super) fn is_new_cluster(&self) -> bool {
+        self.is_new.load(Ordering::Relaxed)
+    }
+
+    /// From now on the format level is raised only on request, or after the usual waiting time.
+    pub(in crate::node) fn mark_established(&self) {
+        self.is_new.store(false, Ordering::Relaxed);
+    }
+
+    /// The current level, and the members that block a raise according to their latest probe replies.
+    pub(in crate::node) fn status(&self) -> Levels {
+        self.levels_by(Level::NEWEST, |id| self.prober.recent_reply(id).map(|reply| reply.level))
+    }
+
+    /// Fails unless this node has applied a raise to `needed` or higher.
+    pub(in crate::node) fn require(&self, needed: Level) -> Result<(), WriteError> {
+        let level = self.context.raft().map_err(WriteError::NotReady)?.reader().applied().level;
         if level < needed { Err(Rejection::LevelTooLow { level, needed }.into()) } else { Ok(()) }
     }
 
-    fn levels_up_to(&self, newest: Level) -> Levels {
-        let silence = silence(self.0.timers);
-        self.levels_by(newest, |id| self.0.cluster.probe_replies.lately(id, silence).map(|said| said.level))
-    }
-
     fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> Levels {
-        let Some(raft) = self.0.raft.get() else { return Levels { newest, ..Levels::default() } };
+        let Some(raft) = self.context.started() else { return Levels { newest, ..Levels::default() } };
         let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
         let known = others.map(|(id, member)| (member.name, known_by(id)));
-        let known = known.chain([(self.0.member.name.clone(), Some(Level::NEWEST))]);
+        let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
         let level = raft.reader().applied().level;
         let held_back_by = known.filter(|(_, knows)| level < newest && *knows < Some(newest)).collect();
         Levels { level, newest, held_back_by }
     }
 
-    /// Raises the format level, and returns where it is; it never falls. From then on no member can go back to a program that does
-    /// not know it.
-    ///
-    /// # Errors
-    /// As [`Self::write`]; [`WriteError::LevelHeldBack`] if a member does not know it, or does not answer.
-    pub async fn raise_level(&self, to: Level, deadline: Instant) -> Result<Level, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
+    /// Raises the level to `to` if all members support it, and returns the current level.
+    pub(in crate::node) async fn raise(
+        &self,
+        submitter: &Submitter,
+        to: Level,
+        deadline: Instant,
+    ) -> Result<Level, WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
         let levels = loop {
-            // Whoever has said so before may be down by now, and come back with an older program.
-            let told = self.ask_others(raft, deadline.min(clock::now() + self.0.timers.election_min)).await;
-            let known_by = |id: NodeId| told.get(&id).map(|said| said.level);
+            // Whoever has reply so before may be down by now, and come back with an older program.
+            let replies = self.prober.probe_all(raft, Some(deadline)).await;
+            let known_by = |id: NodeId| replies.get(&id).map(|reply| reply.level);
             let mut levels = self.levels_by(to, known_by);
             if levels.level < to && levels.held_back_by.is_empty() {
                 // A node that has just started, or is behind, does not know all members.
@@ -115,7 +133,7 @@ impl Node {
             self.note_older(&levels);
             return Err(WriteError::LevelHeldBack { newest: levels.newest, why: levels.reasons().join(", ") });
         }
-        self.command(Operation::Raise(to), deadline).await?;
+        submitter.command(Operation::Raise(to), deadline).await?;
         tracing::info!(level = to.get(), "the format level was raised");
         Ok(to)
     }
@@ -124,30 +142,35 @@ impl Node {
     fn note_older(&self, levels: &Levels) -> bool {
         let is_any_older = levels.held_back_by.iter().any(|(_, knows)| knows.is_some());
         if is_any_older {
-            self.0.cluster.mark_established();
+            self.mark_established();
         }
         is_any_older
     }
 
-    /// Raises the level once this node has seen for long enough that all know it, if it leads.
-    pub(super) async fn raise_in_time(&self, raft: &RaftNode, known_since: &mut Option<Instant>) {
+    /// On the leader, raises the level once all members have supported it for long enough.
+    pub(super) async fn raise_when_due(
+        &self,
+        submitter: &Submitter,
+        raft: &RaftNode,
+        supported_since: &mut Option<Instant>,
+    ) {
         // Before it has heard who the members are, nobody seems to hold the level back.
         if !raft.roster().members.contains_key(&raft.id()) {
             return;
         }
-        let levels = self.levels();
+        let levels = self.status();
         let Levels { level, newest, held_back_by } = &levels;
         let (level, newest) = (*level, *newest);
         if level >= newest || self.note_older(&levels) {
-            self.0.cluster.mark_established();
-            *known_since = None;
+            self.mark_established();
+            *supported_since = None;
             return;
         }
         // One that is silent for a while changes nothing, but all must be there when it counts.
         if held_back_by.is_empty()
-            && (known_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.0.cluster.is_new())
+            && (supported_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.is_new_cluster())
             && raft.leads()
-            && let Err(error) = self.raise_level(newest, clock::now() + TIMEOUT).await
+            && let Err(error) = self.raise(submitter, newest, clock::now() + TIMEOUT).await
         {
             tracing::debug!(%error, "the format level was not raised");
         }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::view;
 use crate::clock::{self, Instant};
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::raft::{Leader, LeaderTransferError, RaftNode, RaftStatus, Timers};
 use crate::transport::{CallError, Channel, Transport};
 use crate::types::{ClusterId, Member, NodeId, Term};
@@ -36,14 +36,14 @@ pub(in crate::node) const LAG_ENTRIES_MAX: u64 = 64;
 /// Pause before another look for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a node that passes an order on keeps of its caller's time for the way back, as a part of what is left ...
+/// What a node that passes a request on keeps of its caller's time for the way back, as a part of what is left ...
 const RETURN_PART: u32 = 8;
 
 /// ... and at most.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A caller that asks for longer is given this long.
-const ORDER_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The leadership is where it was wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,7 +129,7 @@ struct TransferRequest {
     timeout_ms: u64,
 }
 
-/// What it takes to move the leadership, on the node that leads. Cheap to clone.
+/// Carries out leadership transfers. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::node) struct Transfers {
     pub(in crate::node) cluster: ClusterId,
@@ -139,14 +139,14 @@ pub(in crate::node) struct Transfers {
 }
 
 impl Transfers {
-    /// Answers an order of another member; `None` for what is none to this one.
+    /// Answers a request of another member; `None` for what is none to this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let order: TransferRequest = decode(message)?;
-        if (order.cluster, order.to) != (self.cluster, self.raft.id()) {
+        let request: TransferRequest = decode(message)?;
+        if (request.cluster, request.to) != (self.cluster, self.raft.id()) {
             return None;
         }
-        let deadline = clock::now() + Duration::from_millis(order.timeout_ms).min(ORDER_TIMEOUT_MAX);
-        Some(encode(&self.as_leader(order.target, deadline).await))
+        let deadline = clock::now() + Duration::from_millis(request.timeout_ms).min(REQUEST_TIMEOUT_MAX);
+        Some(encode(&self.as_leader(request.target, deadline).await))
     }
 
     /// Moves the leadership away from this node, if it leads.
@@ -163,11 +163,11 @@ impl Transfers {
             return Err(TransferError::NoQuorum);
         }
         let name = member.name;
-        let Some(account) = view::ask(&*self.transport, self.cluster, self.timers, target, &member.peer_addr).await
+        let Some(report) = view::ask(&*self.transport, self.cluster, self.timers, target, &member.peer_addr).await
         else {
             return Err(TransferError::Unreachable { name });
         };
-        let lag = lag(&self.raft.status(), account.last_log_index.map_or(0, |index| index.get()));
+        let lag = lag(&self.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
         if lag > LAG_ENTRIES_MAX {
             return Err(TransferError::Behind { name, entries: lag });
         }
@@ -213,26 +213,29 @@ fn move_error(error: LeaderTransferError) -> TransferError {
     }
 }
 
-impl Node {
-    /// Moves the leadership to a voter and waits until it was elected, no longer than to `deadline`.
-    ///
-    /// # Errors
-    /// [`TransferError`]; only [`TransferError::Unknown`] leaves open who leads.
-    pub async fn transfer_leadership(
+impl Transfers {
+    /// Fails with the reason if this node can't serve requests.
+    pub(in crate::node) fn of(context: &Context) -> Result<Self, String> {
+        let raft = context.raft()?.clone();
+        let identity = context.local.identity().ok_or("it has no identity")?;
+        Ok(Self { cluster: identity.cluster, raft, transport: context.transport.clone(), timers: context.timers })
+    }
+
+    /// Transfers the leadership to a voter, from the leader or from a follower.
+    pub(in crate::node) async fn transfer(
         &self,
         target: NodeId,
         deadline: Instant,
     ) -> Result<TransferOutcome, TransferError> {
-        let transfers = self.transfers().map_err(TransferError::NotReady)?;
-        let silence = self.0.timers.leader_silence();
+        let silence = self.timers.leader_silence();
         loop {
-            let leader = match transfers.raft.leader() {
+            let leader = match self.raft.leader() {
                 Leader::Me => Leader::Me,
-                _ => transfers.raft.leader_heard(silence),
+                _ => self.raft.leader_heard(silence),
             };
             let result = match leader {
-                Leader::Me => transfers.as_leader(target, deadline).await,
-                Leader::Other(id, leader) => self.order(&transfers, id, &leader, target, deadline).await,
+                Leader::Me => self.as_leader(target, deadline).await,
+                Leader::Other(id, leader) => self.forward(id, &leader, target, deadline).await,
                 Leader::None => Err(TransferError::NotLeader),
             };
             match result {
@@ -246,10 +249,9 @@ impl Node {
         }
     }
 
-    /// Passes the order on to the leader.
-    async fn order(
+    /// Forwards the request to the leader.
+    async fn forward(
         &self,
-        transfers: &Transfers,
         leader: NodeId,
         member: &Member,
         target: NodeId,
@@ -258,9 +260,9 @@ impl Node {
         let left = deadline.saturating_duration_since(clock::now());
         let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
-        let order = TransferRequest { cluster: transfers.cluster, to: leader, target, timeout_ms };
+        let request = TransferRequest { cluster: self.cluster, to: leader, target, timeout_ms };
         // Not where votes travel: they may be asked for while this waits for its answer.
-        let call = transfers.transport.call(&member.peer_addr, Channel::Forward, encode(&order), deadline);
+        let call = self.transport.call(&member.peer_addr, Channel::Forward, encode(&request), deadline);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|| {
                 let why = format!("can't decode the response of {}; check that it runs the same version", member.name);
@@ -270,13 +272,6 @@ impl Node {
             // Nothing was sent.
             Err(CallError::Unreachable { .. } | CallError::TooLarge { .. }) => Err(TransferError::NotLeader),
         }
-    }
-
-    /// The desk for transfers, once Raft runs; otherwise why not.
-    pub(in crate::node) fn transfers(&self) -> Result<Transfers, String> {
-        let raft = self.raft()?.clone();
-        let identity = self.0.local.identity().ok_or("it has no identity")?;
-        Ok(Transfers { cluster: identity.cluster, raft, transport: self.0.transport.clone(), timers: self.0.timers })
     }
 }
 
@@ -299,7 +294,7 @@ mod tests {
 
     type Answer = Result<TransferOutcome, TransferError>;
 
-    fn order() -> TransferRequest {
+    fn request() -> TransferRequest {
         TransferRequest { cluster: ClusterId::new(7), to: NodeId::new(1), target: NodeId::new(2), timeout_ms: 300 }
     }
 
@@ -326,8 +321,8 @@ mod tests {
     fn the_bytes_of_format_one_stay_readable() {
         let answers = answers();
         let written = answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec()));
-        let stored = golden::check("transfer-messages-v1", written.chain([("order", encode(&order()).to_vec())]));
-        assert_eq!(decode::<TransferRequest>(&stored["order"]), Some(order()));
+        let stored = golden::check("transfer-messages-v1", written.chain([("request", encode(&request()).to_vec())]));
+        assert_eq!(decode::<TransferRequest>(&stored["request"]), Some(request()));
         for (name, answer) in answers {
             assert_eq!(decode::<Answer>(&stored[name]), Some(answer), "{name}");
         }

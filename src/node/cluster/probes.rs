@@ -1,9 +1,8 @@
 //! Periodic probes of the other members: round-trip time, clock, format level and disk pressure.
 //!
 //! In Raft only the leader calls all members. So every node sends each other member one small probe every [`INTERVAL`]
-//! on the heartbeat connection, and the transport records the round-trip time. The same loop measures local fsync
-//! latency and refreshes the data directory's reserves. It logs a warning if the Raft timers are too short; they can't
-//! be changed at run time.
+//! on the heartbeat connection, and the transport records the round-trip time. A warning is logged if the Raft timers
+//! are too short for it; they can't be changed at run time.
 //!
 //! ```text
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
@@ -14,16 +13,15 @@
 //! The first release echoes the zeros: its clock is unknown, and it supports only the first level.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::format_level;
 use crate::clock::{self, Instant};
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::raft::{ClockReading, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
@@ -44,9 +42,6 @@ const ECHO_BYTES_MAX: usize = 64;
 /// How often every member is asked. It also keeps the connections for heartbeats open that a read at a follower needs.
 pub(in crate::node) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// In a new cluster members are asked so many times in quick succession at first: they come one by one.
-const QUICK_LOOKS: u64 = 50;
-
 /// The weight of the newest time of a sync in the smoothed one, as a divisor. A look every two seconds that finds syncs
 /// forgets a slow start within half a minute.
 const SYNC_SMOOTHING: u32 = 4;
@@ -65,7 +60,7 @@ pub struct PeerLatency {
 
 /// How long the log's syncs take, of late.
 #[derive(Debug, Default)]
-pub(super) struct FsyncLatency(Mutex<FsyncTotals>);
+struct FsyncLatency(Mutex<FsyncTotals>);
 
 #[derive(Debug, Default)]
 struct FsyncTotals {
@@ -89,7 +84,7 @@ impl FsyncLatency {
         }
     }
 
-    pub(super) fn mean(&self) -> Option<Duration> {
+    fn mean(&self) -> Option<Duration> {
         self.0.lock().smoothed
     }
 }
@@ -120,7 +115,7 @@ impl ProbeReply {
 
 /// What other members have said last, and when.
 #[derive(Debug, Default)]
-pub(in crate::node) struct ProbeReplies(Mutex<BTreeMap<NodeId, (ProbeReply, Instant)>>);
+struct ProbeReplies(Mutex<BTreeMap<NodeId, (ProbeReply, Instant)>>);
 
 impl ProbeReplies {
     /// Takes note of what was said; forgets those that are no `others` any more.
@@ -130,14 +125,14 @@ impl ProbeReplies {
         told.extend(said.iter().map(|(id, said)| (*id, (*said, now))));
     }
 
-    /// What a member has said that was heard from lately.
-    pub(in crate::node) fn lately(&self, id: NodeId, silence: Duration) -> Option<ProbeReply> {
+    /// The reply of a member, unless it is older than `silence`.
+    fn recent(&self, id: NodeId, silence: Duration) -> Option<ProbeReply> {
         let (said, at) = *self.0.lock().get(&id)?;
         (at.elapsed() < silence).then_some(said)
     }
 
     /// Whether a disk was nearly full when its member was heard from last.
-    pub(in crate::node) fn is_any_short(&self) -> bool {
+    fn is_any_short(&self) -> bool {
         self.0.lock().values().any(|(said, _)| said.is_short)
     }
 }
@@ -157,46 +152,52 @@ pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, 
     Some(ProbeReply::read(&answer).level)
 }
 
-impl Node {
-    /// The other members and how far away they are.
-    #[must_use]
-    pub fn neighbours(&self) -> Vec<PeerLatency> {
-        let Some(raft) = self.0.raft.get() else { return Vec::new() };
-        let (transport, silence) = (&self.0.transport, silence(self.0.timers));
+/// Probes the other members, and keeps the measurements.
+pub(in crate::node) struct Prober {
+    context: Arc<Context>,
+    fsyncs: FsyncLatency,
+    replies: ProbeReplies,
+}
+
+impl Prober {
+    pub(in crate::node) fn new(context: Arc<Context>) -> Self {
+        Self { context, fsyncs: FsyncLatency::default(), replies: ProbeReplies::default() }
+    }
+
+    /// The round-trip time to each other member.
+    pub(in crate::node) fn peer_latencies(&self) -> Vec<PeerLatency> {
+        let Some(raft) = self.context.started() else { return Vec::new() };
+        let (transport, silence) = (&self.context.transport, silence(self.context.timers));
         let others = raft.status().members().into_iter().filter(|(id, ..)| *id != raft.id());
         let heard = |peer: &str| transport.last_ok(peer).is_some_and(|at| at.elapsed() < silence);
         let rtt = |peer: &str| transport.rtt(peer).filter(|_| heard(peer));
         others.map(|(id, member, _)| PeerLatency { id, rtt: rtt(&member.peer_addr) }).collect()
     }
 
-    /// How long one sync of the log takes on this node, of late; `None` before the first.
-    #[must_use]
-    pub fn sync_time(&self) -> Option<Duration> {
-        self.0.cluster.fsyncs.mean()
+    /// The smoothed latency of an fsync of the log; `None` before the first.
+    pub(in crate::node) fn fsync_latency(&self) -> Option<Duration> {
+        self.fsyncs.mean()
     }
 
-    /// Asks all others again and again, until the node stops.
-    pub(in crate::node) fn spawn_probes(&self, raft: &RaftNode, data_dir: PathBuf) {
-        let (node, raft) = (self.clone(), raft.clone());
-        self.0.tasks.spawn_until_stopped(async move { node.probe_repeatedly(&raft, data_dir).await });
+    /// The reply of a member that has responded recently.
+    pub(in crate::node) fn recent_reply(&self, id: NodeId) -> Option<ProbeReply> {
+        self.replies.recent(id, silence(self.context.timers))
     }
 
-    async fn probe_repeatedly(&self, raft: &RaftNode, data_dir: PathBuf) {
-        let (mut warned, mut known_since) = (false, None);
-        for look in 0_u64.. {
-            self.0.cluster.fsyncs.note(raft.syncs());
-            self.0.datadir.refresh(raft, &data_dir);
-            self.ask_others(raft, clock::now() + self.0.timers.election_min).await;
-            warned = self.warn(warned);
-            self.raise_in_time(raft, &mut known_since).await;
-            let is_begun = look >= QUICK_LOOKS || !self.0.cluster.is_new();
-            tokio::time::sleep(if is_begun { INTERVAL } else { format_level::RETRY_PAUSE }).await;
-        }
+    /// Whether any other member reported a nearly full disk in its last reply.
+    pub(in crate::node) fn is_any_disk_nearly_full(&self) -> bool {
+        self.replies.is_any_short()
     }
 
-    /// Asks all others once for the time, and returns what they have said by a deadline.
-    pub(super) async fn ask_others(&self, raft: &RaftNode, deadline: Instant) -> BTreeMap<NodeId, ProbeReply> {
-        let transport = &self.0.transport;
+    pub(super) fn measure_fsyncs(&self, raft: &RaftNode) {
+        self.fsyncs.note(raft.syncs());
+    }
+
+    /// Probes all other members once. Waits for one election timeout, or until `deadline` if that is earlier.
+    pub(super) async fn probe_all(&self, raft: &RaftNode, deadline: Option<Instant>) -> BTreeMap<NodeId, ProbeReply> {
+        let latest = clock::now() + self.context.timers.election_min;
+        let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+        let transport = &self.context.transport;
         let mut others = raft.roster().members;
         others.remove(&raft.id());
         let asked = others.iter().map(|(id, member)| async move {
@@ -213,19 +214,19 @@ impl Node {
         });
         raft.clocks().note(&others, readings);
         let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
-        self.0.cluster.probe_replies.note(&others, &said);
+        self.replies.note(&others, &said);
         said
     }
 
-    /// Says once that the timers are too short, or that they are not any more; returns whether they are.
-    fn warn(&self, warned: bool) -> bool {
-        let farthest = self.neighbours().into_iter().filter_map(|other| Some((other.rtt?, other.id))).max();
-        let allowed = self.0.timers.rtt_max();
+    /// Logs a warning if the Raft timers have become too short for the network. Returns whether they are too short.
+    pub(super) fn warn_of_short_timers(&self, warned: bool) -> bool {
+        let farthest = self.peer_latencies().into_iter().filter_map(|other| Some((other.rtt?, other.id))).max();
+        let allowed = self.context.timers.rtt_max();
         let Some((rtt, id)) = farthest else { return warned };
         // Once warned, only what is clearly below ends it: a time about the limit must not fill the log.
         let too_far = rtt > if warned { allowed / 2 } else { allowed };
         if too_far && !warned {
-            let (to, advised) = (self.member(id).name, humantime::format_duration(advised_rtt(rtt)));
+            let (to, advised) = (self.context.find_member(id).name, humantime::format_duration(advised_rtt(rtt)));
             tracing::warn!(
                 to,
                 ?rtt,
@@ -301,7 +302,7 @@ mod tests {
     async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
         let (told, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
         let said = |level, is_short| ProbeReply { wall: None, level, is_short };
-        let level = || told.lately(id, silence).map(|said| said.level);
+        let level = || told.recent(id, silence).map(|said| said.level);
         assert_eq!(level(), None);
         told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());
         assert_eq!((level(), told.is_any_short()), (Some(Level::COMPACTION), true));

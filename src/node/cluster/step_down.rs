@@ -4,7 +4,7 @@
 //! keeps serving peers until all reachable members know the new term, because a write forwarded to a stopped node has
 //! an unknown outcome.
 //!
-//! The transfer takes at most [`HAND_OVER_TIME_MIN`] or two maximum election timeouts, whichever is longer. The node
+//! The transfer takes at most [`TRANSFER_TIME_MIN`] or two maximum election timeouts, whichever is longer. The node
 //! stops even if it fails.
 
 use std::cmp::Reverse;
@@ -15,12 +15,11 @@ use futures::future::join_all;
 use super::leader_transfer::{LAG_ENTRIES_MAX, Transfers, lag, name_of};
 use super::view;
 use crate::clock::{self, Instant};
-use crate::node::Node;
 use crate::raft::{Leader, LeaderTransferError};
 use crate::types::{Member, NodeId, Term};
 
-/// How long a hand-over may take where elections are quicker than this.
-const HAND_OVER_TIME_MIN: Duration = Duration::from_secs(2);
+/// How long the transfer may take where elections are quicker than this.
+const TRANSFER_TIME_MIN: Duration = Duration::from_secs(2);
 
 /// Pause before the others are asked again whether they know of the election.
 const ASK_PAUSE: Duration = Duration::from_millis(20);
@@ -37,37 +36,33 @@ struct TransferTarget {
 
 /// The voter of the greatest priority, among equals the one that lacks least, then the one with the lowest id; `None` if all
 /// lack too much.
-fn choose(heirs: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
-    let able = heirs.into_iter().filter(|heir| heir.lag <= LAG_ENTRIES_MAX);
-    able.min_by_key(|heir| (Reverse(heir.priority), heir.lag, heir.id)).map(|heir| heir.id)
-}
-
-impl Node {
-    /// If this node leads others, gives the leadership to one of them and waits until they know. To be called before
-    /// [`Self::stop`], while clients and members are served.
-    pub async fn hand_over(&self) {
-        let Ok(transfers) = self.transfers() else { return };
-        if transfers.raft.leader() != Leader::Me {
-            return;
-        }
-        let deadline = clock::now() + (self.0.timers.election_max * 2).max(HAND_OVER_TIME_MIN);
-        // What is asked on the way has limits of its own, which a slow link may make longer than this.
-        let _ = tokio::time::timeout_at(deadline, transfers.hand_over(deadline)).await;
-    }
+fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
+    let able = targets.into_iter().filter(|target| target.lag <= LAG_ENTRIES_MAX);
+    able.min_by_key(|target| (Reverse(target.priority), target.lag, target.id)).map(|target| target.id)
 }
 
 impl Transfers {
-    async fn hand_over(&self, deadline: Instant) {
+    /// If this node is the leader, transfers the leadership to the best voter and waits until the members know.
+    pub(in crate::node) async fn step_down(&self) {
+        if self.raft.leader() != Leader::Me {
+            return;
+        }
+        let deadline = clock::now() + (self.timers.election_max * 2).max(TRANSFER_TIME_MIN);
+        // The calls have their own timeouts, which can be longer than this on a slow link.
+        let _ = tokio::time::timeout_at(deadline, self.transfer_to_best(deadline)).await;
+    }
+
+    async fn transfer_to_best(&self, deadline: Instant) {
         let me = self.raft.id();
         let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
         if !others.iter().any(|(.., voter)| *voter) {
             return;
         }
-        let Some(heir) = self.heir(&others).await else {
+        let Some(target) = self.choose_target(&others).await else {
             tracing::warn!("no other voter is reachable and caught up; stopping without a leadership transfer");
             return;
         };
-        match self.raft.transfer_leadership(heir, deadline).await {
+        match self.raft.transfer_leadership(target, deadline).await {
             Ok(leader) if leader != me => {
                 let (to, term) = (name_of(&self.raft.status(), leader), self.raft.term());
                 tracing::info!(to, term = term.get(), "leadership transferred");
@@ -86,17 +81,17 @@ impl Transfers {
     }
 
     /// The voter that is best to lead instead of this node; `None` if there is none that could.
-    pub(in crate::node) async fn heir_of_all(&self) -> Option<NodeId> {
+    pub(in crate::node) async fn best_target(&self) -> Option<NodeId> {
         let me = self.raft.id();
         let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
-        self.heir(&others).await
+        self.choose_target(&others).await
     }
 
     /// Asks the voters how far they are, and chooses.
-    async fn heir(&self, others: &[(NodeId, Member, bool)]) -> Option<NodeId> {
+    async fn choose_target(&self, others: &[(NodeId, Member, bool)]) -> Option<NodeId> {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
-            let account = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
-            let lag = lag(&self.raft.status(), account.last_log_index.map_or(0, |index| index.get()));
+            let report = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
+            let lag = lag(&self.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
             Some(TransferTarget { id: *id, priority: member.priority, lag })
         });
         choose(join_all(asked).await.into_iter().flatten())
@@ -106,7 +101,7 @@ impl Transfers {
     async fn await_others(&self, others: &[(NodeId, Member, bool)], term: Term) {
         let knows = others.iter().map(|(id, member, _)| async move {
             let ask = || view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr);
-            while ask().await.is_some_and(|account| account.term < term) {
+            while ask().await.is_some_and(|report| report.term < term) {
                 tokio::time::sleep(ASK_PAUSE).await;
             }
         });
@@ -126,17 +121,17 @@ mod tests {
     #[test]
     fn the_heir_is_the_one_that_is_preferred_and_then_the_one_that_lacks_least() {
         let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag };
-        let heir = |id, lag| preferred(id, lag, 0);
-        for (heirs, expected) in [
+        let target = |id, lag| preferred(id, lag, 0);
+        for (targets, expected) in [
             (vec![], None),
-            (vec![heir(2, 3), heir(3, 1)], Some(3)),
-            (vec![heir(3, 1), heir(2, 1)], Some(2)),
-            (vec![heir(2, LAG_ENTRIES_MAX), heir(3, LAG_ENTRIES_MAX + 1)], Some(2)),
-            (vec![heir(3, LAG_ENTRIES_MAX + 1)], None),
-            (vec![heir(2, 1), preferred(3, 9, 5)], Some(3)),
-            (vec![heir(2, 1), preferred(3, LAG_ENTRIES_MAX + 1, 5)], Some(2)),
+            (vec![target(2, 3), target(3, 1)], Some(3)),
+            (vec![target(3, 1), target(2, 1)], Some(2)),
+            (vec![target(2, LAG_ENTRIES_MAX), target(3, LAG_ENTRIES_MAX + 1)], Some(2)),
+            (vec![target(3, LAG_ENTRIES_MAX + 1)], None),
+            (vec![target(2, 1), preferred(3, 9, 5)], Some(3)),
+            (vec![target(2, 1), preferred(3, LAG_ENTRIES_MAX + 1, 5)], Some(2)),
         ] {
-            assert_eq!(choose(heirs.clone()), expected.map(NodeId::new), "{heirs:?}");
+            assert_eq!(choose(targets.clone()), expected.map(NodeId::new), "{targets:?}");
         }
     }
 }

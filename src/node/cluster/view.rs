@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, Instant};
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::node::status::{ClusterStatus, MemberStatus, Source};
 use crate::raft::{Leader, RaftNode, Roster, Timers};
 use crate::transport::{Channel, Transport};
@@ -74,9 +74,6 @@ pub(in crate::node) struct FollowerReport {
     rtt_us: Option<u64>,
 }
 
-/// The last view of the group, and when its round of questions began. The lock is held while members are asked.
-pub(super) type LastView = tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>;
-
 /// Answers the questions of other members.
 pub(in crate::node) struct ViewHandler {
     cluster: ClusterId,
@@ -99,12 +96,12 @@ impl ViewHandler {
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let asked: ViewRequest = decode(message)?;
         let meant = asked == ViewRequest { cluster: self.cluster, to: self.raft.id() };
-        meant.then(|| encode(&account(&self.raft, &*self.transport, self.silence)))
+        meant.then(|| encode(&local_report(&self.raft, &*self.transport, self.silence)))
     }
 }
 
 /// What this member knows.
-fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> MemberReport {
+fn local_report(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> MemberReport {
     let status = raft.status();
     let leads = raft.leads();
     let other = |(id, member, _): (NodeId, Member, bool)| {
@@ -130,15 +127,23 @@ fn account(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> Mem
     }
 }
 
-impl Node {
-    /// The group: as its leader sees it, or where no leader answers, as far as this node can tell.
-    ///
-    /// # Errors
-    /// Why this node is part of no group yet.
-    pub async fn cluster(&self) -> Result<ClusterStatus, String> {
-        let raft = self.raft()?;
+/// Collects the status of the cluster from all members.
+pub(in crate::node) struct ClusterView {
+    context: Arc<Context>,
+    /// The last result, and when its round of requests began. The lock is held during a round.
+    last: tokio::sync::Mutex<Option<(Instant, ClusterStatus)>>,
+}
+
+impl ClusterView {
+    pub(in crate::node) fn new(context: Arc<Context>) -> Self {
+        Self { context, last: tokio::sync::Mutex::default() }
+    }
+
+    /// The leader's view of the cluster, or this node's own if no leader responds.
+    pub(in crate::node) async fn status(&self) -> Result<ClusterStatus, String> {
+        let raft = self.context.raft()?;
         let asked_at = clock::now();
-        let mut last = self.0.cluster.last_view.lock().await;
+        let mut last = self.last.lock().await;
         // One that began earlier may have passed a member before the change that the caller has seen acknowledged.
         if let Some((_, view)) = last.as_ref().filter(|(began, _)| *began > asked_at) {
             return Ok(view.clone());
@@ -151,7 +156,7 @@ impl Node {
 
     /// One round of questions.
     async fn ask_members(&self, raft: &RaftNode) -> ClusterStatus {
-        let timers = self.0.timers;
+        let timers = self.context.timers;
         let silence = timers.leader_silence();
         // A change counts once most members have it, and this one may not be among them.
         if !matches!(raft.leader_heard(silence), Leader::None)
@@ -159,31 +164,32 @@ impl Node {
         {
             tracing::debug!(%error, "read barrier failed; reporting the locally known members");
         }
-        let mut accounts = BTreeMap::from([(raft.id(), account(raft, &*self.0.transport, silence))]);
+        let mut reports = BTreeMap::from([(raft.id(), local_report(raft, &*self.context.transport, silence))]);
         // Also by a leader: what program they run, they say themselves.
-        let cluster = self.0.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster);
+        let cluster = self.context.cluster_id();
         let others = members(&raft.roster()).into_iter().filter(|(id, ..)| *id != raft.id());
         let asked = others.map(|(id, member, _)| async move {
-            Some((id, ask(&*self.0.transport, cluster, timers, id, &member.peer_addr).await?))
+            Some((id, ask(&*self.context.transport, cluster, timers, id, &member.peer_addr).await?))
         });
-        accounts.extend(join_all(asked).await.into_iter().flatten());
-        self.view_of(&accounts, &raft.roster())
+        reports.extend(join_all(asked).await.into_iter().flatten());
+        self.view_of(&reports, &raft.roster())
     }
 
-    fn view_of(&self, accounts: &BTreeMap<NodeId, MemberReport>, roster: &Roster) -> ClusterStatus {
+    fn view_of(&self, reports: &BTreeMap<NodeId, MemberReport>, roster: &Roster) -> ClusterStatus {
         // One that claims to lead in an older term does not know yet of the next leader.
-        let term = accounts.values().map(|account| account.term).max().unwrap_or(Term::ZERO);
-        let leader = accounts.iter().find(|(_, account)| account.leads && account.term == term);
+        let term = reports.values().map(|report| report.term).max().unwrap_or(Term::ZERO);
+        let leader = reports.iter().find(|(_, report)| report.leads && report.term == term);
         // On a busy machine the barrier may fail, and the change that the leader knows of is not here yet.
-        let known = leader.and_then(|(_, account)| account.roster.as_ref()).map(|known| known.position);
-        let last = accounts.values().filter_map(|account| account.last_log_index).max();
+        let known = leader.and_then(|(_, report)| report.roster.as_ref()).map(|known| known.position);
+        let last = reports.values().filter_map(|report| report.last_log_index).max();
         let member = |(id, member, voter): &(NodeId, Member, bool)| {
-            let account = accounts.get(id);
+            let report = reports.get(id);
             let of_leader = leader.and_then(|(_, leader)| leader.others.iter().find(|other| other.id == *id));
-            let own_rtt = self.0.transport.rtt(&member.peer_addr).filter(|_| account.is_some() && leader.is_none());
+            let own_rtt =
+                self.context.transport.rtt(&member.peer_addr).filter(|_| report.is_some() && leader.is_none());
             let (reachable, matched) = match of_leader {
                 Some(other) => (other.reachable, other.matched),
-                None => (account.is_some(), account.and_then(|account| account.last_log_index)),
+                None => (report.is_some(), report.and_then(|report| report.last_log_index)),
             };
             let rtt_us = of_leader.and_then(|other| other.rtt_us).map(|us| us as f64);
             MemberStatus {
@@ -194,11 +200,11 @@ impl Node {
                 lag_entries: matched.zip(last).map(|(matched, last)| last.get().saturating_sub(matched.get())),
                 rtt_ms: rtt_us.or(own_rtt.map(|rtt| rtt.as_micros() as f64)).map(|us| us / 1e3),
                 member: member.clone(),
-                version: account.map(|account| account.version.clone()),
+                version: report.map(|report| report.version.clone()),
             }
         };
         ClusterStatus {
-            cluster_id: self.0.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster),
+            cluster_id: self.context.cluster_id(),
             term,
             leader: leader.map(|(id, _)| *id),
             source: if leader.is_some() && known <= roster.position { Source::Leader } else { Source::Local },
@@ -249,7 +255,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
 
-    fn account() -> MemberReport {
+    fn report() -> MemberReport {
         let other =
             FollowerReport { id: NodeId::new(2), reachable: true, matched: Some(LogIndex::new(7)), rtt_us: Some(800) };
         let position = LogPosition { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(5) };
@@ -265,7 +271,7 @@ mod tests {
 
     #[test]
     fn an_account_comes_back_and_foreign_bytes_are_none() {
-        assert_eq!(decode::<MemberReport>(&encode(&account())), Some(account()));
+        assert_eq!(decode::<MemberReport>(&encode(&report())), Some(report()));
         for foreign in [&b""[..], &[GROUP], &[GROUP, VERSION], &[GROUP, VERSION + 1, 0, 0], &[0xF0, VERSION, 7, 1]] {
             assert_eq!(decode::<ViewRequest>(foreign), None, "{foreign:?}");
         }
@@ -276,12 +282,12 @@ mod tests {
         let question = ViewRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
         assert_eq!(&encode(&question)[..], b"\xF1\x02\x07\x02");
         let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
-        assert_eq!(decode::<MemberReport>(old), Some(account()));
+        assert_eq!(decode::<MemberReport>(old), Some(report()));
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::test_support::fuzz::run([encode(&account())], |bytes| {
+        crate::test_support::fuzz::run([encode(&report())], |bytes| {
             decode::<MemberReport>(bytes).is_some() | decode::<ViewRequest>(bytes).is_some()
         });
     }

@@ -1,8 +1,4 @@
-//! Rejects writes that add data before too many members run out of disk space.
-//!
-//! A node exits if it can't write its log, and equally full members would exit together. So each member reports in its
-//! probe replies whether its disk is nearly full. Puts are rejected while no majority of the voters has free space.
-//! Deletes, reads and compaction continue.
+//! Measures whether the disk of this node is nearly full. `kv::space` then rejects writes that add data.
 //!
 //! One full disk stops only its own node while the others are up. A disk that another process fills between two probes
 //! is noticed too late.
@@ -12,11 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::host::{self, DiskSpace};
-use crate::node::Node;
-use crate::node::cluster::probes::silence;
-use crate::node::request::WriteError;
-use crate::raft::RaftNode;
-use crate::state::{Txn, TxnOp};
 
 /// With less than this a disk is nearly full, in bytes, and as a part of a small one, as a divisor: what comes in until all have heard
 /// of it, and what deletes and compaction write, must have room.
@@ -39,43 +30,6 @@ impl FreeSpace {
 
 fn is_nearly_full(DiskSpace { free, size }: DiskSpace) -> bool {
     free < RESERVE_BYTES.min(size / RESERVE_PART)
-}
-
-impl Node {
-    /// Refuses a transaction that may make the data grow, where too few have room for it.
-    pub(in crate::node) fn check_free_space(
-        &self,
-        raft: &RaftNode,
-        txn: &Txn,
-        is_named: bool,
-    ) -> Result<(), WriteError> {
-        let own = self.0.datadir.free_space().is_short();
-        // Mostly there is room everywhere, and nothing more to look at.
-        if !own && !self.0.cluster.probe_replies().is_any_short() {
-            return Ok(());
-        }
-        let (roster, silence) = (raft.roster(), silence(self.0.timers));
-        // Who is away can't stand in for one that ends.
-        let is_short = |id| {
-            if id == raft.id() {
-                own
-            } else {
-                self.0.cluster.probe_replies().lately(id, silence).is_none_or(|said| said.is_short)
-            }
-        };
-        let short: Vec<_> = roster.voters.iter().copied().filter(|id| is_short(*id)).collect();
-        // The answer to one that has a name is kept, and a delete has a short one.
-        let answers_much = |op: &TxnOp| matches!(op, TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Take { .. });
-        let grows = is_named && txn.has(&answers_much)
-            || txn.has(&|op| {
-                matches!(op, TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. })
-            });
-        if !grows || (roster.voters.len() - short.len()) * 2 > roster.voters.len() {
-            return Ok(());
-        }
-        let names = short.iter().filter_map(|id| roster.members.get(id)).map(|member| member.name.clone());
-        Err(WriteError::NoRoom { members: names.collect::<Vec<_>>().join(", ") })
-    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //! compaction, so the node that receives the request notifies the members that it can reach.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,18 +15,20 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use super::read::barrier_error;
+use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::Node;
+use crate::node::cluster::format_level::FormatLevel;
+use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
 use crate::state::{Applied, Level, Mirror, Operation, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
-/// The first byte of the news that history was given up on command. Format (1), cluster (8) and revision (8) follow, little-endian.
+/// The first byte of the notice of a requested compaction. Format (1), cluster (8) and revision (8) follow, little-endian.
 pub(in crate::node) const COMPACTED: u8 = 0xF6;
 
-/// The format of that news.
+/// The format of that notice.
 const VERSION: u8 = 1;
 
 /// Listings in pages, whose cursors any node may get, are done after so long.
@@ -40,19 +43,19 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// With [`History::Share`] history may take this part of the disk, as a divisor.
 const DISK_PART: u64 = 10;
 
-/// Which older versions are kept.
+/// How much history automatic compaction keeps (`--history`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum History {
-    /// As many bytes of changes as a tenth of the disk holds. What was written before format level 2 counts for none.
+    /// Changes up to a tenth of the size of the disk. Changes written before format level 2 count as zero bytes.
     #[default]
     Share,
-    /// All.
+    /// All history: there is no automatic compaction.
     All,
-    /// Those that were current within this time.
+    /// The versions that were current within this time.
     Age(Duration),
-    /// So many revisions.
+    /// This many revisions.
     Revisions(u64),
-    /// So many bytes of changes.
+    /// This many bytes of changes.
     Bytes(u64),
 }
 
@@ -95,63 +98,77 @@ impl History {
     }
 }
 
-/// The revision below which history was given up on command, as far as this process has heard.
+/// The revision of the latest requested compaction that this process has heard of.
 #[derive(Default)]
 pub(in crate::node) struct ManualCompaction(AtomicU64);
 
 impl ManualCompaction {
-    fn news(cluster: ClusterId, revision: u64) -> Bytes {
+    fn notice(cluster: ClusterId, revision: u64) -> Bytes {
         [&[COMPACTED, VERSION][..], &cluster.get().to_le_bytes(), &revision.to_le_bytes()].concat().into()
     }
 
-    /// Takes note of news, and sends it back; `None` for what is none to this cluster.
-    pub(in crate::node) fn hear(&self, cluster: ClusterId, news: Bytes) -> Option<Bytes> {
-        let revision = u64::from_le_bytes(*news.last_chunk::<8>()?);
-        if news != Self::news(cluster, revision) {
+    /// Records a notice from another member and echoes it. Returns `None` if it is malformed or for another cluster.
+    pub(in crate::node) fn handle(&self, cluster: ClusterId, notice: Bytes) -> Option<Bytes> {
+        let revision = u64::from_le_bytes(*notice.last_chunk::<8>()?);
+        if notice != Self::notice(cluster, revision) {
             return None;
         }
         self.0.fetch_max(revision, Ordering::Relaxed);
-        Some(news)
+        Some(notice)
     }
 }
 
-impl Node {
-    /// Whether a view at this revision may be held on to, which keeps room from coming back.
-    ///
-    /// # Errors
-    /// [`ReadError::Compacted`] once it was given up on command.
-    pub fn may_hold(&self, requested: Revision) -> Result<(), ReadError> {
-        let oldest = self.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
-        let commanded = Revision::new(self.0.peer_router.commanded.0.load(Ordering::Relaxed));
-        if requested < oldest.min(commanded) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
+/// Compacts the history, on request and automatically.
+pub(in crate::node) struct Compactor {
+    context: Arc<Context>,
+    level: Arc<FormatLevel>,
+    manual: Arc<ManualCompaction>,
+}
+
+impl Compactor {
+    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>, manual: Arc<ManualCompaction>) -> Self {
+        Self { context, level, manual }
     }
 
-    /// Gives up history below a revision, and ends the listings that are streamed of it; returns where it begins then. Raises the
-    /// format level where that takes it.
-    ///
-    /// # Errors
-    /// As [`Self::write`], and as [`Self::raise_level`].
-    pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
-        let oldest = self.propose_compaction(revision, deadline).await?;
-        self.0.peer_router.commanded.0.fetch_max(revision.get(), Ordering::Relaxed);
-        // Below this level a member may not know such news.
-        if self.has_level(Level::COMPACTION).is_ok()
-            && let (Some(raft), Some(identity)) = (self.0.raft.get(), self.0.local.identity())
+    /// Fails once a requested compaction has passed the revision of a pinned view.
+    pub(in crate::node) fn check_pinned(&self, requested: Revision) -> Result<(), ReadError> {
+        let oldest = self.context.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
+        let manual = Revision::new(self.manual.0.load(Ordering::Relaxed));
+        if requested < oldest.min(manual) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
+    }
+
+    /// Compacts the history below a revision, notifies the other members, and returns the oldest revision.
+    pub(in crate::node) async fn compact(
+        &self,
+        submitter: &Submitter,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<Revision, WriteError> {
+        let oldest = self.propose(submitter, revision, deadline).await?;
+        self.manual.0.fetch_max(revision.get(), Ordering::Relaxed);
+        // Below this level a member may not understand the notice.
+        if self.level.require(Level::COMPACTION).is_ok()
+            && let (Some(raft), Some(identity)) = (self.context.started(), self.context.local.identity())
         {
-            let news = ManualCompaction::news(identity.cluster, revision.get());
-            let deadline = deadline.min(clock::now() + self.0.timers.election_min);
+            let notice = ManualCompaction::notice(identity.cluster, revision.get());
+            let deadline = deadline.min(clock::now() + self.context.timers.election_min);
             let mut others = raft.roster().members;
             others.remove(&raft.id());
-            let told = others
-                .values()
-                .map(|member| self.0.transport.call(&member.peer_addr, Channel::Control, news.clone(), deadline));
-            join_all(told).await;
+            let calls = others.values().map(|member| {
+                self.context.transport.call(&member.peer_addr, Channel::Control, notice.clone(), deadline)
+            });
+            join_all(calls).await;
         }
         Ok(oldest)
     }
 
-    async fn propose_compaction(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
+    async fn propose(
+        &self,
+        submitter: &Submitter,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<Revision, WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
         let applied = raft.reader().applied();
         if revision <= applied.compacted {
             return Ok(applied.compacted);
@@ -163,19 +180,24 @@ impl Node {
             if revision > newest {
                 return Err(Rejection::NotWritten { requested: revision, newest }.into());
             }
-            self.raise_level(Level::COMPACTION, deadline).await?;
+            self.level.raise(submitter, Level::COMPACTION, deadline).await?;
         }
-        self.command(Operation::Compact(revision), deadline).await?;
+        submitter.command(Operation::Compact(revision), deadline).await?;
         // It may have begun later already. Without an answer to this it is no earlier than was asked for.
         let _ = raft.read_barrier(deadline).await;
         Ok(raft.reader().applied().compacted.max(revision))
     }
 
-    /// Gives up what is older again and again, while this node leads, until it stops. To be called once, behind [`Self::start`];
-    /// without it all is kept.
-    pub fn keep_history(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
-        let Some(raft) = self.0.raft.get().cloned() else { return };
-        let node = self.clone();
+    /// Spawns the task that compacts the history while this node is the leader.
+    pub(in crate::node) fn spawn_auto_compaction(
+        self: &Arc<Self>,
+        submitter: Submitter,
+        history: History,
+        held: MirrorRetention,
+        data_dir: PathBuf,
+    ) {
+        let Some(raft) = self.context.started().cloned() else { return };
+        let compactor = Arc::clone(self);
         let work = async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
@@ -187,13 +209,13 @@ impl Node {
                 let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
                 let facts = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
                 let Some(revision) = history.begins(&facts, held) else { continue };
-                match node.propose_compaction(revision, clock::now() + TIMEOUT).await {
+                match compactor.propose(&submitter, revision, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history compacted"),
                     Err(error) => tracing::debug!(%error, "automatic compaction failed"),
                 }
             }
         };
-        self.0.tasks.spawn_until_stopped(work);
+        self.context.tasks.spawn_until_stopped(work);
     }
 }
 

@@ -22,14 +22,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::read::barrier_error;
+use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::Node;
 use crate::node::request::WriteError;
+use crate::node::tasks::Tasks;
 use crate::raft::{Leader, RaftNode};
 use crate::state::{Lease, Level, Operation, Rejection};
 use crate::storage;
-use crate::transport::{CallError, Channel};
+use crate::transport::{CallError, Channel, Transport};
 use crate::types::{ClusterId, LeaseId, NodeId, Term, Turn};
 
 /// The first byte of these messages.
@@ -38,17 +39,17 @@ pub(in crate::node) const LEASE: u8 = 0xF5;
 /// The newest format of these messages.
 const VERSION: u8 = 1;
 
-/// The most leases that one command ends.
-const ENDED_AT_ONCE: usize = 256;
+/// The most leases that one command revokes.
+const EXPIRED_AT_ONCE: usize = 256;
 
 /// How long a command that ends leases may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest time without a look at the leases.
-const NAP: Duration = Duration::from_millis(500);
+/// The longest time between two checks for expired leases.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Looks that are further apart mean that the node stood still, or was busy with something else.
-const APART_MAX: Duration = Duration::from_secs(1);
+/// A longer gap between two checks means that the node was paused or busy.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Pause before another look for who counts, and before leases whose end failed are ended again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -59,12 +60,12 @@ const PAGE: usize = 10_000;
 /// A caller that asks for longer is given this long.
 const QUESTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// How a lease stands.
+/// The TTL of a lease, and the time until it expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTime {
-    /// How long it lasts unless it is kept alive.
+    /// The granted TTL.
     pub ttl: Duration,
-    /// How much of that is left.
+    /// The remaining time.
     pub left: Duration,
 }
 
@@ -94,7 +95,7 @@ struct LeaseTimer {
     ttl: Duration,
     ends: Instant,
     /// Its end is proposed.
-    is_ending: bool,
+    is_expiring: bool,
 }
 
 /// Leases that have run out, and when that was found.
@@ -148,7 +149,7 @@ impl LeaseTable {
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
         self.forget(id);
         let ttl = Duration::from_millis(lease.ttl_ms);
-        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, is_ending: false });
+        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, is_expiring: false });
         self.due.insert((now + ttl, id));
     }
 
@@ -160,7 +161,7 @@ impl LeaseTable {
 
     /// How a lease stands that was asked about at a time, and is kept alive from there on if it is to be.
     fn ask(&mut self, id: LeaseId, keep: bool, asked: Instant) -> Option<LeaseTime> {
-        let running = self.running.get_mut(&id).filter(|running| !running.is_ending && !running.ttl.is_zero())?;
+        let running = self.running.get_mut(&id).filter(|running| !running.is_expiring && !running.ttl.is_zero())?;
         if keep && asked + running.ttl > running.ends {
             self.due.remove(&(running.ends, id));
             running.ends = asked + running.ttl;
@@ -172,12 +173,12 @@ impl LeaseTable {
     /// Leases that have run out. From here on they can't be kept alive any more.
     fn take_due(&mut self, now: Instant) -> Vec<LeaseId> {
         let mut ended = Vec::new();
-        while ended.len() < ENDED_AT_ONCE
+        while ended.len() < EXPIRED_AT_ONCE
             && let Some((_, id)) = self.due.first().copied().filter(|(ends, _)| *ends <= now)
         {
             self.due.pop_first();
             if let Some(running) = self.running.get_mut(&id) {
-                running.is_ending = true;
+                running.is_expiring = true;
                 ended.push(id);
             }
         }
@@ -185,8 +186,8 @@ impl LeaseTable {
     }
 
     /// The end of a lease did not come about, or not all of it.
-    fn end_again(&mut self, id: LeaseId, at: Instant) {
-        if let Some(running) = self.running.get_mut(&id).filter(|running| running.is_ending) {
+    fn retry_expiry(&mut self, id: LeaseId, at: Instant) {
+        if let Some(running) = self.running.get_mut(&id).filter(|running| running.is_expiring) {
             running.ends = at;
             self.due.insert((at, id));
         }
@@ -202,18 +203,19 @@ impl LeaseTable {
     }
 }
 
-/// How the leases stand, if this node leads. Cheap to clone.
+/// Runs the lease timers on the leader, and forwards keep-alives from a follower. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::node) struct LeaseManager {
     cluster: ClusterId,
     raft: RaftNode,
+    transport: Arc<dyn Transport>,
     table: Arc<Mutex<LeaseTable>>,
     reducing_backlog: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LeaseManager {
-    pub(super) fn new(cluster: ClusterId, raft: RaftNode) -> Self {
-        Self { cluster, raft, table: Arc::default(), reducing_backlog: Arc::default() }
+    pub(in crate::node) fn new(cluster: ClusterId, raft: RaftNode, transport: Arc<dyn Transport>) -> Self {
+        Self { cluster, raft, transport, table: Arc::default(), reducing_backlog: Arc::default() }
     }
 
     /// Answers another member; `None` for what is no question to this one.
@@ -256,8 +258,8 @@ impl LeaseManager {
         }
     }
 
-    /// Looks at the leases: begins to count them if this node has come to lead, and finds those that have run out.
-    async fn look(&self, looked: &mut Instant) -> Result<Option<ExpiredLeases>, String> {
+    /// Starts the timers if this node has become the leader, and returns the leases that have expired.
+    async fn find_expired(&self, looked: &mut Instant) -> Result<Option<ExpiredLeases>, String> {
         let (raft, term) = (&self.raft, self.raft.term());
         if !raft.leads() || raft.reader().applied().level < Level::LEASES {
             // A leader that gets its quorum back goes on with what it has: an end that it has proposed may still come about.
@@ -296,7 +298,7 @@ impl LeaseManager {
         }
         let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));
-        if apart > APART_MAX {
+        if apart > PAUSE_MIN {
             // Those who kept them alive meanwhile may not have been heard.
             table.delay(apart);
         }
@@ -309,28 +311,15 @@ impl LeaseManager {
     fn next(&self) -> Option<Instant> {
         self.raft.leads().then(|| self.table.lock().due.first().map(|(ends, _)| *ends)).flatten()
     }
-}
 
-impl Node {
-    /// Keeps a lease alive: from now on it has all of its time again.
-    ///
-    /// # Errors
-    /// As [`Self::write`]; [`Rejection::NoSuchLease`] if it has ended.
-    pub async fn keep_lease(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
-        self.ask_leader(lease, true, deadline).await
-    }
-
-    /// How much time a lease has left.
-    ///
-    /// # Errors
-    /// As [`Self::keep_lease`].
-    pub async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
-        self.ask_leader(lease, false, deadline).await
-    }
-
-    async fn ask_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> Result<LeaseTime, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
-        let manager = self.0.kv.leases.get().ok_or_else(|| WriteError::NotReady("it is starting".into()))?;
+    /// Asks the leader for the remaining time of a lease. With `keep`, the leader first restarts its TTL.
+    pub(in crate::node) async fn ask_leader(
+        &self,
+        lease: LeaseId,
+        keep: bool,
+        deadline: Instant,
+    ) -> Result<LeaseTime, WriteError> {
+        let raft = &self.raft;
         if raft.reader().applied().level < Level::LEASES {
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             if raft.reader().applied().level < Level::LEASES {
@@ -339,12 +328,12 @@ impl Node {
         }
         loop {
             let answer = match raft.leader() {
-                Leader::Me => manager.as_leader(lease, keep, deadline).await,
+                Leader::Me => self.as_leader(lease, keep, deadline).await,
                 Leader::Other(to, leader) => {
                     let left = deadline.saturating_duration_since(clock::now());
                     let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                    let question = encode(&LeaseRequest { cluster: manager.cluster, to, lease, keep, timeout_ms });
-                    match self.0.transport.call(&leader.peer_addr, Channel::Forward, question, deadline).await {
+                    let question = encode(&LeaseRequest { cluster: self.cluster, to, lease, keep, timeout_ms });
+                    match self.transport.call(&leader.peer_addr, Channel::Forward, question, deadline).await {
                         Ok(answer) => decode(&answer).unwrap_or(LeaseResponse::NotLeader),
                         Err(
                             CallError::NoAnswer { .. } | CallError::Unreachable { .. } | CallError::TooLarge { .. },
@@ -365,17 +354,17 @@ impl Node {
         }
     }
 
-    /// Ends the leases that have run out, again and again, while this node leads, until it stops.
-    pub(super) fn end_leases(&self, manager: &LeaseManager) {
-        let (node, manager) = (self.clone(), manager.clone());
+    /// Spawns the task that revokes expired leases while this node is the leader.
+    pub(in crate::node) fn spawn_expiry(&self, tasks: &Tasks, submitter: Submitter) {
+        let manager = self.clone();
         let work = async move {
             let (mut turns, mut looked) = (manager.raft.turns(), clock::now());
             loop {
                 turns.borrow_and_update();
-                let next = match manager.look(&mut looked).await {
+                let next = match manager.find_expired(&mut looked).await {
                     Ok(None) => manager.next(),
                     Ok(Some(ended)) => {
-                        node.end_now(&manager, ended).await;
+                        manager.revoke_expired(&submitter, ended).await;
                         continue;
                     }
                     Err(error) => {
@@ -383,30 +372,30 @@ impl Node {
                         None
                     }
                 };
-                let latest = clock::now() + NAP;
+                let latest = clock::now() + CHECK_INTERVAL_MAX;
                 let wake = next.map_or(latest, |next| next.min(latest));
                 if let Ok(Err(_)) = tokio::time::timeout_at(wake, turns.changed()).await {
                     return;
                 }
             }
         };
-        self.0.tasks.spawn_until_stopped(work);
+        tasks.spawn_until_stopped(work);
     }
 
-    async fn end_now(&self, manager: &LeaseManager, ExpiredLeases { leases, term, turn }: ExpiredLeases) {
+    async fn revoke_expired(&self, submitter: &Submitter, ExpiredLeases { leases, term, turn }: ExpiredLeases) {
         let order = Operation::Expire { leases: leases.clone(), term, turn };
-        let ended = self.command(order, clock::now() + TIMEOUT).await;
+        let ended = submitter.command(order, clock::now() + TIMEOUT).await;
         if let Err(error) = &ended {
             tracing::debug!(%error, "can't revoke expired leases; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         // Those that had too many keys for one command are there still, and so are those that were renewed just before.
-        let view = manager.raft.reader().view();
-        let mut table = manager.table.lock();
+        let view = self.raft.reader().view();
+        let mut table = self.table.lock();
         for lease in leases {
             match view.lease(lease) {
                 Ok(None) => table.forget(lease),
-                Ok(Some(_)) | Err(_) => table.end_again(lease, clock::now()),
+                Ok(Some(_)) | Err(_) => table.retry_expiry(lease, clock::now()),
             }
         }
     }
@@ -449,10 +438,10 @@ mod tests {
         assert_eq!(table.take_due(start + 18 * SECOND), []);
         assert_eq!(table.take_due(start + 19 * SECOND), [id(1)]);
         assert_eq!(table.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
-        table.end_again(id(1), start + 20 * SECOND);
+        table.retry_expiry(id(1), start + 20 * SECOND);
         assert_eq!(table.take_due(start + 20 * SECOND), [id(1), id(2)]);
         table.forget(id(1));
-        table.end_again(id(1), start);
+        table.retry_expiry(id(1), start);
         assert_eq!(table.take_due(start + 99 * SECOND), []);
     }
 
@@ -462,7 +451,7 @@ mod tests {
         table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
         assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
         table.set(id(1), &lease(10), start + 10 * SECOND);
-        table.end_again(id(1), start + 11 * SECOND);
+        table.retry_expiry(id(1), start + 11 * SECOND);
         assert_eq!(table.take_due(start + 19 * SECOND), []);
         assert_eq!(table.take_due(start + 20 * SECOND), [id(1)]);
     }

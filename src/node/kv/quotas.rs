@@ -14,15 +14,18 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
+use tokio::sync::Mutex;
 
-use super::read::barrier_error;
+use super::read::{barrier_error, read};
+use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::alarms::{Cause, Causes};
+use crate::node::cluster::format_level::FormatLevel;
+use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
-use crate::node::{Inner, Node};
 use crate::raft::RaftNode;
-use crate::state::{Level as Format, Operation, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
+use crate::state::{Level, Operation, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
 use crate::types::{KeyRange, Revision};
 
 /// How long the sum may take to be committed.
@@ -31,22 +34,22 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Before it is looked again whether this node has come to lead while there is something to count, or could not count it.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// An alarm that stands while so much of a quota is used.
-struct Level {
+/// An alarm that is active while at least this share of a quota is used.
+struct Threshold {
     percent: u64,
     name: &'static str,
     action: &'static str,
 }
 
 /// The worst first.
-const LEVELS: [Level; 2] = [
-    Level {
+const THRESHOLDS: [Threshold; 2] = [
+    Threshold {
         percent: 99,
         name: "quota_full",
         action: "delete keys under the prefix, or raise the limit with 'quorate quota set'; until then, writes that \
          exceed it are rejected with 507",
     },
-    Level {
+    Threshold {
         percent: NEARLY_FULL_PERCENT,
         name: "quota_nearly_full",
         action: "find out what is growing under the prefix; delete keys, or raise the limit with 'quorate quota set'",
@@ -59,42 +62,46 @@ const NEARLY_FULL_PERCENT: u64 = 80;
 /// A level that stands ends only so many per cent below where it began, so that one that goes up and down raises one alarm.
 const SLACK_PERCENT: u64 = 2;
 
-impl Node {
-    /// The quotas as far as this node has applied the log.
-    #[must_use]
-    pub fn quotas_here(&self) -> Quotas {
-        self.0.raft.get().map(|raft| raft.reader().applied().quotas.clone()).unwrap_or_default()
+/// Sets and removes quotas, and counts the data that existed before them.
+pub(in crate::node) struct QuotaManager {
+    context: Arc<Context>,
+    level: Arc<FormatLevel>,
+    /// Held while the bytes under a prefix are counted.
+    counting: Mutex<()>,
+}
+
+impl QuotaManager {
+    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
+        Self { context, level, counting: Mutex::default() }
     }
 
-    /// Those that are nearly full.
-    pub(in crate::node) fn filling_quotas(&self) -> Vec<Quota> {
-        self.quotas_here().iter().filter(|quota| quota.percent() >= NEARLY_FULL_PERCENT).collect()
+    /// The quotas in the state that this node has applied.
+    pub(in crate::node) fn local(&self) -> Quotas {
+        self.context.started().map(|raft| raft.reader().applied().quotas.clone()).unwrap_or_default()
     }
 
-    /// The quotas behind everything that was acknowledged.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
-    pub async fn quotas(&self, deadline: Instant) -> Result<Quotas, ReadError> {
-        self.raft().map_err(ReadError::NotReady)?.read_barrier(deadline).await.map_err(barrier_error)?;
-        Ok(self.quotas_here())
+    /// The quotas that are nearly full.
+    pub(in crate::node) fn nearly_full(&self) -> Vec<Quota> {
+        self.local().iter().filter(|quota| quota.percent() >= NEARLY_FULL_PERCENT).collect()
     }
 
-    /// Declares a quota, or changes what it allows; raises the format level where that takes it. Returns how it stands, once it is
-    /// counted or at the deadline.
-    ///
-    /// # Errors
-    /// As [`Self::write`], and as [`Self::raise_level`]. Unless it is forced it is refused if more is stored than it allows: after
-    /// the deadline without an answer, but for a line in the log of the leader.
-    pub async fn set_quota(
+    /// A linearizable read of the quotas.
+    pub(in crate::node) async fn list(&self, deadline: Instant) -> Result<Quotas, ReadError> {
+        self.context.raft().map_err(ReadError::NotReady)?.read_barrier(deadline).await.map_err(barrier_error)?;
+        Ok(self.local())
+    }
+
+    /// Creates or changes a quota. Returns it once the existing data is counted, or at the deadline.
+    pub(in crate::node) async fn set(
         &self,
+        submitter: &Submitter,
         prefix: Bytes,
         limit_bytes: u64,
         force: bool,
         deadline: Instant,
     ) -> Result<Quota, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
-        if raft.reader().applied().level < Format::QUOTAS {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        if raft.reader().applied().level < Level::QUOTAS {
             // Refused before anything is changed: nothing takes a level back.
             if !force {
                 let used_bytes = self.stored_bytes(prefix.clone(), deadline).await.map_err(WriteError::before)?;
@@ -102,18 +109,18 @@ impl Node {
                     return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes }.into());
                 }
             }
-            self.raise_level(Format::QUOTAS, deadline).await?;
+            self.level.raise(submitter, Level::QUOTAS, deadline).await?;
         }
         let mut declared = raft.quotas();
         let change = QuotaChange::Set { prefix: prefix.clone(), limit_bytes, force };
-        self.command(Operation::Quota(change), deadline).await?;
+        submitter.command(Operation::Quota(change), deadline).await?;
         let uncounted = Quota { prefix: prefix.clone(), limit_bytes, used_bytes: None };
         if raft.read_barrier(deadline).await.is_err() {
             return Ok(uncounted);
         }
         loop {
             declared.borrow_and_update();
-            match self.quotas_here().get(&prefix) {
+            match self.local().get(&prefix) {
                 Some(quota) if quota.used_bytes.is_some() => return Ok(quota),
                 Some(_) => {}
                 None => return Err(self.why_gone(prefix, limit_bytes, deadline).await.into()),
@@ -124,7 +131,7 @@ impl Node {
         }
     }
 
-    /// Why a quota does not stand that was declared just now: more is stored than it allows, or somebody has removed it.
+    /// Why a quota that was just set no longer exists: the data exceeds it, or it was removed.
     async fn why_gone(&self, prefix: Bytes, limit_bytes: u64, deadline: Instant) -> Rejection {
         match self.stored_bytes(prefix.clone(), deadline).await {
             Ok(used_bytes) if used_bytes > limit_bytes => Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes },
@@ -132,38 +139,37 @@ impl Node {
         }
     }
 
-    /// Forgets a quota; returns how it stood.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn remove_quota(&self, prefix: Bytes, deadline: Instant) -> Result<Quota, WriteError> {
-        let quotas = self.quotas(deadline).await.map_err(WriteError::before)?;
+    /// Removes a quota, and returns its last status.
+    pub(in crate::node) async fn remove(
+        &self,
+        submitter: &Submitter,
+        prefix: Bytes,
+        deadline: Instant,
+    ) -> Result<Quota, WriteError> {
+        let quotas = self.list(deadline).await.map_err(WriteError::before)?;
         let quota = quotas.get(&prefix).ok_or_else(|| Rejection::NoSuchQuota { prefix: prefix.clone() })?;
-        self.command(Operation::Quota(QuotaChange::Remove { prefix }), deadline).await?;
+        submitter.command(Operation::Quota(QuotaChange::Remove { prefix }), deadline).await?;
         Ok(quota)
     }
 
-    /// How many bytes the keys and values take that begin with a prefix, counted now: about a second a million keys.
-    ///
-    /// # Errors
-    /// As [`Self::read`]; it is not ready where the deadline comes first.
-    pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
+    /// Counts the bytes of the keys and values under a prefix.
+    pub(in crate::node) async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
         let late = || {
             let why = "the stored bytes could not be counted within the deadline; allow more time with quorate-timeout";
             ReadError::NotReady(why.into())
         };
         // One at a time: it keeps a disk busy.
-        let _turn = tokio::time::timeout_at(deadline, self.0.kv.counting.lock()).await.map_err(|_| late())?;
+        let _turn = tokio::time::timeout_at(deadline, self.counting.lock()).await.map_err(|_| late())?;
         let (consistency, min_revision, at_revision) = (Consistency::Linearizable, None, None);
         let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
-        let view = self.read(options).await?.view;
-        let stopping = self.0.tasks.stopping().clone();
+        let view = read(&self.context, options).await?.view;
+        let stopping = self.context.tasks.stopping().clone();
         count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
     }
 
-    /// Counts what was there before a quota, again and again, while this node leads, until it stops.
-    pub(super) fn count_quotas(&self, raft: &RaftNode) {
-        let (node, raft) = (self.clone(), raft.clone());
+    /// Spawns the task that counts the existing data of new quotas while this node is the leader.
+    pub(in crate::node) fn spawn_counting(self: &Arc<Self>, submitter: Submitter, raft: &RaftNode) {
+        let (manager, raft) = (Arc::clone(self), raft.clone());
         let work = async move {
             let mut declared = raft.quotas();
             loop {
@@ -173,7 +179,7 @@ impl Node {
                     if !raft.leads() {
                         break;
                     }
-                    if let Err(error) = node.count_quota(&raft, prefix.clone(), *since).await {
+                    if let Err(error) = manager.count_quota(&submitter, &raft, prefix.clone(), *since).await {
                         tracing::warn!(quota = label(prefix), %error, "can't activate a new quota");
                     }
                 }
@@ -184,13 +190,19 @@ impl Node {
                 }
             }
         };
-        self.0.tasks.spawn_until_stopped(work);
+        self.context.tasks.spawn_until_stopped(work);
     }
 
-    async fn count_quota(&self, raft: &RaftNode, prefix: Bytes, since: Revision) -> Result<(), WriteError> {
+    async fn count_quota(
+        &self,
+        submitter: &Submitter,
+        raft: &RaftNode,
+        prefix: Bytes,
+        since: Revision,
+    ) -> Result<(), WriteError> {
         let bytes = match raft.reader().view_at(since) {
             Ok(view) => {
-                let (raft, stopping) = (raft.clone(), self.0.tasks.stopping().clone());
+                let (raft, stopping) = (raft.clone(), self.context.tasks.stopping().clone());
                 let counted = count(view, prefix.clone(), move || !raft.leads() || stopping.is_cancelled()).await;
                 let Some(bytes) = counted.map_err(WriteError::before)? else { return Ok(()) };
                 Some(bytes)
@@ -199,7 +211,7 @@ impl Node {
             Err(ViewError::Future { .. }) => return Ok(()),
         };
         let change = QuotaChange::Count { prefix, since, bytes };
-        self.command(Operation::Quota(change), clock::now() + TIMEOUT).await
+        submitter.command(Operation::Quota(change), clock::now() + TIMEOUT).await
     }
 }
 
@@ -216,7 +228,7 @@ async fn count(
 /// Quotas that fill up, as the leader tells.
 #[derive(Debug, Default)]
 pub(in crate::node) struct QuotaAlarms {
-    /// Which of [`LEVELS`] stands.
+    /// Which of [`THRESHOLDS`] stands.
     levels: BTreeMap<Bytes, usize>,
 }
 
@@ -231,14 +243,14 @@ impl QuotaAlarms {
         for quota in quotas.iter() {
             let is_above = |at: &usize| {
                 let slack = if before.get(&quota.prefix).is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
-                quota.percent() + slack >= LEVELS[*at].percent
+                quota.percent() + slack >= THRESHOLDS[*at].percent
             };
-            let Some(at) = (0..LEVELS.len()).find(is_above) else { continue };
+            let Some(at) = (0..THRESHOLDS.len()).find(is_above) else { continue };
             let Quota { prefix, limit_bytes, used_bytes } = quota;
             let shown = |bytes| bytesize::ByteSize(bytes).display().iec().to_string();
             let (used, limit) = (shown(used_bytes.unwrap_or_default()), shown(limit_bytes));
             let detail = format!("{used} of the quota of {limit} are used");
-            let Level { name, action, .. } = LEVELS[at];
+            let Threshold { name, action, .. } = THRESHOLDS[at];
             found.push((label(&prefix), Cause { name, since: None, detail, action }));
             self.levels.insert(prefix, at);
         }
@@ -251,15 +263,15 @@ fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
 }
 
-/// Tells how quotas stand, at each scrape, as long as the node is there.
-pub(in crate::node) struct QuotaCollector(Weak<Inner>);
+/// Exports the limit and usage of each quota.
+pub(in crate::node) struct QuotaCollector(Weak<QuotaManager>);
 
-/// What a metric tells of a quota.
-type Figure = fn(&Quota) -> Option<u64>;
+/// Extracts the value of one metric from a quota.
+type MetricValue = fn(&Quota) -> Option<u64>;
 
 impl QuotaCollector {
-    pub(in crate::node) fn new(node: &Node) -> Self {
-        Self(Arc::downgrade(&node.0))
+    pub(in crate::node) fn new(manager: &Arc<QuotaManager>) -> Self {
+        Self(Arc::downgrade(manager))
     }
 }
 
@@ -271,9 +283,9 @@ impl fmt::Debug for QuotaCollector {
 
 impl Collector for QuotaCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(node) = self.0.upgrade() else { return Ok(()) };
-        let quotas = Node::from_inner(node).quotas_here();
-        let figures: [(_, _, Figure); 2] = [
+        let Some(manager) = self.0.upgrade() else { return Ok(()) };
+        let quotas = manager.local();
+        let figures: [(_, _, MetricValue); 2] = [
             ("quota_limit", "Limit of a quota", |quota| Some(quota.limit_bytes)),
             ("quota_used", "Size of the keys and values that count against a quota", |quota| quota.used_bytes),
         ];
@@ -310,7 +322,7 @@ mod tests {
             machine.applied().quotas.clone()
         };
         let prefix = Bytes::from("k");
-        apply(Operation::Raise(Format::QUOTAS));
+        apply(Operation::Raise(Level::QUOTAS));
         let uncounted =
             apply(Operation::Quota(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 100, force: false }));
         let mut filling = QuotaAlarms::default();

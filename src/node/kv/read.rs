@@ -6,41 +6,36 @@
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, ReadView};
 use crate::raft::{AppliedTo, BarrierError, RaftNode};
 use crate::state::ViewError;
 use crate::types::Revision;
 
-impl Node {
-    /// A view to read from that is as fresh as asked.
-    ///
-    /// # Errors
-    /// [`ReadError`].
-    pub async fn read(&self, options: ReadOptions) -> Result<ReadView, ReadError> {
-        let raft = self.raft().map_err(ReadError::NotReady)?;
-        // First: a bound that was proven before a wait says nothing about the data behind it.
-        if let Some(revision) = options.min_revision {
-            wait_for_revision(raft, revision, options.deadline).await?;
-        }
-        let staleness = match options.consistency {
-            Consistency::Linearizable => {
-                raft.read_barrier(options.deadline).await.map_err(barrier_error)?;
-                Some(Duration::ZERO)
-            }
-            Consistency::Stale => raft.staleness(),
-            Consistency::Bounded { max_staleness } => bounded(raft, max_staleness, &options).await?,
-        };
-        let reader = raft.reader();
-        let view = match options.at_revision {
-            None => reader.view(),
-            Some(revision) => reader.view_at(revision).map_err(|error| match error {
-                ViewError::Compacted { requested, oldest } => ReadError::Compacted { requested, oldest },
-                ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest },
-            })?,
-        };
-        Ok(ReadView { view, staleness })
+/// Returns a view of the state that is as fresh as requested.
+pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Result<ReadView, ReadError> {
+    let raft = context.raft().map_err(ReadError::NotReady)?;
+    // First: a bound that was proven before a wait says nothing about the data behind it.
+    if let Some(revision) = options.min_revision {
+        wait_for_revision(raft, revision, options.deadline).await?;
     }
+    let staleness = match options.consistency {
+        Consistency::Linearizable => {
+            raft.read_barrier(options.deadline).await.map_err(barrier_error)?;
+            Some(Duration::ZERO)
+        }
+        Consistency::Stale => raft.staleness(),
+        Consistency::Bounded { max_staleness } => bounded(raft, max_staleness, &options).await?,
+    };
+    let reader = raft.reader();
+    let view = match options.at_revision {
+        None => reader.view(),
+        Some(revision) => reader.view_at(revision).map_err(|error| match error {
+            ViewError::Compacted { requested, oldest } => ReadError::Compacted { requested, oldest },
+            ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest },
+        })?,
+    };
+    Ok(ReadView { view, staleness })
 }
 
 /// Serves what is proven to be fresh enough; otherwise asks the leader, which is as good as a linearizable read.

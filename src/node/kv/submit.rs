@@ -5,22 +5,56 @@
 //! A revocation that commits between those checks and the command then does not stop the command.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
 
 use super::read::barrier_error;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
-use crate::raft::RaftNode;
+use crate::raft::{ProposeError, RaftNode};
 use crate::state::{
-    Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, StateView,
+    Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, ResponseUsage, StateView,
 };
 use crate::storage;
+use crate::types::WallTime;
 
-impl Node {
+/// How long a client should wait after a write was rejected because of overload.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Proposes commands on behalf of one caller, or of the node itself. Cheap to clone.
+#[derive(Clone)]
+pub(in crate::node) struct Submitter {
+    context: Arc<Context>,
+    /// Each user's stored responses, counted here while the format level has no shares.
+    response_usage: Arc<Mutex<ResponseUsage>>,
+    /// The caller that admin commands carry; `None` for the node's own commands.
+    principal: Option<Arc<Principal>>,
+}
+
+impl Submitter {
+    /// A submitter for the node's own commands.
+    pub(in crate::node) fn new(context: Arc<Context>) -> Self {
+        Self { context, response_usage: Arc::default(), principal: None }
+    }
+
+    /// A submitter whose admin commands are authorized as those of `principal`.
+    pub(in crate::node) fn on_behalf_of(&self, principal: Principal) -> Self {
+        Self { principal: Some(Arc::new(principal)), ..self.clone() }
+    }
+
+    /// Proposes an admin command, and returns once it is committed.
+    pub(in crate::node) async fn command(&self, operation: Operation, deadline: Instant) -> Result<(), WriteError> {
+        let principal = self.principal.as_deref().cloned().unwrap_or(Principal::System);
+        let command = Command { proposed_at: WallTime::ZERO, principal, request: None, operation };
+        self.submit(command, deadline).await.map(drop)
+    }
+
     /// Authorizes and proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
-    pub(in crate::node) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
+    pub(super) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
         command.principal = command.principal.for_level(Level::CHECKED_APPLY);
         if needs_check_before_proposing(&raft.reader().applied(), &command) {
             return Box::pin(self.check_and_propose(raft, command, deadline)).await;
@@ -66,6 +100,19 @@ impl Node {
         }
     }
 
+    /// Proposes a command without any check.
+    async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        let outcome = raft.propose(command, deadline).await.map_err(|error| match error {
+            ProposeError::NoLeader | ProposeError::NotLeader(_) => WriteError::NoLeader,
+            ProposeError::NoQuorum => WriteError::NoQuorum,
+            ProposeError::Overloaded => WriteError::Overloaded { retry_after: RETRY_AFTER },
+            ProposeError::Stopping => WriteError::NotReady("it is stopping".into()),
+            ProposeError::Unknown(reason) => WriteError::OutcomeUnknown(reason),
+        })?;
+        Ok(outcome?)
+    }
+
     /// Rejects a request with a new idempotency key if the user has used up their share of the stored responses.
     async fn check_response_share(
         &self,
@@ -78,7 +125,7 @@ impl Node {
             return Ok(());
         }
         let check = async {
-            let mut usage = Arc::clone(&self.0.kv.response_usage).lock_owned().await;
+            let mut usage = Arc::clone(&self.response_usage).lock_owned().await;
             // Taken under the lock, so that the count never sees an older view after a newer one.
             let (view, user, now) = (raft.reader().view(), user.to_owned(), clock::wall());
             host::blocking(move || usage.check(&view, &user, now)).await

@@ -18,8 +18,8 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 
+use super::identity::Startup;
 use super::start::{NodeConfig, Origin, StartError};
-use crate::node::Node;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine};
@@ -28,18 +28,16 @@ use crate::types::ClusterId;
 
 /// How long the group is asked. The others may be starting as well, or electing; whoever starts this node again after it has
 /// ended has it ask on.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// So many folders with damaged data, without the node having stood in its group since: this disk damages what it is given.
 const FOLDERS_MAX: usize = 3;
 
-impl Node {
-    /// Has the group give this node a new identity in the place of what it `lost`.
-    ///
-    /// # Errors
-    /// What was lost, and why the group did not take it in anew if it was asked.
-    pub(super) async fn rejoin(&self, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
-        let (returning, cluster) = way_back(config, self.0.local.identity().as_ref(), lost.cluster());
+impl Startup<'_> {
+    /// Asks the cluster for a new identity after the local data was `lost`.
+    pub(super) async fn rejoin(&self, lost: StartError) -> Result<(), StartError> {
+        let config = self.config;
+        let (returning, cluster) = rejoin_request(config, self.context.local.identity().as_ref(), lost.cluster());
         if !config.rejoins {
             return Err(StartError::stays_out(lost));
         }
@@ -65,26 +63,26 @@ impl Node {
         // An empty directory does not tell whether it ever was a member: the cluster may be one that was made of a backup.
         let ways = if lost.cluster().is_some() {
             tracing::warn!(why = %lost, "the data directory is empty; asking to join the cluster");
-            ways(config, returning)
+            with_fallback(config, returning)
         } else {
             tracing::error!(why = %lost, "local data is corrupt or missing; rejoining the cluster with a new member id");
             vec![returning]
         };
-        self.0.local.give_up(cluster);
-        match membership::join(&self.0.local, &self.0.transport, &ways, Some(PATIENCE)).await {
+        self.context.local.give_up(cluster);
+        match membership::join(&self.context.local, &self.context.transport, &ways, Some(REJOIN_TIMEOUT)).await {
             Ok(()) => {
-                cleanup::remove_quarantined_state(&self.0.tasks, &config.data_dir);
+                cleanup::remove_quarantined_state(&self.context.tasks, &config.data_dir);
                 Ok(())
             }
             Err(error) => refused(lost, error.to_string()),
         }
     }
+}
 
-    /// What a node with an id asks with that is not known to be a member, one after the other. It may be one, and then stays what it
-    /// is; the flags of its first day count only where it never was.
-    pub(in crate::node) fn joining(&self, config: &NodeConfig, identity: &Identity) -> Vec<Join> {
-        ways(config, way_back(config, Some(identity), None).0)
-    }
+/// The join requests, in order, of a node that has an id but is not known to be a member. If it is one, it keeps its role.
+/// Its flags count only if it never was.
+pub(super) fn join_requests(config: &NodeConfig, identity: &Identity) -> Vec<Join> {
+    with_fallback(config, rejoin_request(config, Some(identity), None).0)
 }
 
 /// Counts, at each scrape, the folders with damaged data that wait for somebody to look at them.
@@ -101,7 +99,7 @@ impl Collector for QuarantineCollector {
 }
 
 /// What a node asks with that may have been a member: to be what it was, and then to join as its flags say.
-fn ways(config: &NodeConfig, returning: Join) -> Vec<Join> {
+fn with_fallback(config: &NodeConfig, returning: Join) -> Vec<Join> {
     let given = match &config.origin {
         Origin::Directory => None,
         Origin::FirstMembers(_) => Some(Join { replaces: None, ..returning.clone() }),
@@ -112,7 +110,11 @@ fn ways(config: &NodeConfig, returning: Join) -> Vec<Join> {
 
 /// Whom a node without its data asks, and the cluster it was in where that is known. What the directory tells of the others is
 /// newer than what the node was started with.
-fn way_back(config: &NodeConfig, identity: Option<&Identity>, told: Option<ClusterId>) -> (Join, Option<ClusterId>) {
+fn rejoin_request(
+    config: &NodeConfig,
+    identity: Option<&Identity>,
+    told: Option<ClusterId>,
+) -> (Join, Option<ClusterId>) {
     let cluster = identity.map(|identity| identity.cluster).or(told);
     let noted = LastMembers::read(&config.data_dir).filter(|noted| cluster.is_none_or(|mine| mine == noted.cluster));
     let cluster = cluster.or(noted.as_ref().map(|noted| noted.cluster));

@@ -1,67 +1,69 @@
 //! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background tasks.
 //!
-//! Nothing is served before the node has an identity. The existence of the log is recorded before the log can hold a
-//! vote, so a lost log is detected. A node with corrupt or missing data rejoins as a new member if the cluster has a
-//! quorum without it (`rejoin`), and otherwise does not start.
+//! Nothing is served before the node has an identity (`identity`). A node with corrupt or missing data rejoins as a new
+//! member if the cluster has a quorum without it (`rejoin`), and otherwise does not start.
 //!
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::bootstrap::{self, BootstrapError, FirstMembers, Formed, LocalIdentity};
+use super::bootstrap::{BootstrapError, FirstMembers, LocalIdentity};
+use super::identity::Startup;
 use super::rejoin::QuarantineCollector;
-use crate::host;
+use crate::node::Node;
+use crate::node::alarms::AlarmChecks;
 use crate::node::archiving::{ArchiveConfig, Archiving};
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
+use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine, swap};
-use crate::node::membership::{self, Join, MemberPolicy};
-use crate::node::{Node, kv};
-use crate::raft::{LogStore, OpenError, RaftConfig, RaftIdentity, RaftNode};
+use crate::node::kv::leases::LeaseManager;
+use crate::node::kv::quotas::QuotaCollector;
+use crate::node::membership::{Join, MemberPolicy, Membership};
+use crate::node::mirrors::{self, MirrorCollector};
+use crate::raft::{OpenError, RaftConfig, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
-use crate::types::{ClusterId, Member, NodeId};
+use crate::types::{ClusterId, Member};
 
-/// What a node is started with.
+/// The configuration of a node.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Its directory.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Its name and addresses, as others see them.
+    /// The name and the advertised addresses.
     pub member: Member,
-    /// Where its identity comes from, if its directory has none yet.
+    /// How the node gets its identity if the data directory has none.
     pub origin: Origin,
-    /// Whether it asks to be taken in anew where its data is damaged or gone.
+    /// Whether the node rejoins as a new member if its data is corrupt or missing.
     pub rejoins: bool,
-    /// What it does about the members when it leads.
+    /// The automatic membership changes that the node makes as the leader.
     pub policy: MemberPolicy,
-    /// Consensus and state.
+    /// The settings of Raft, the log and the state store.
     pub raft: RaftConfig,
-    /// Off-site copies.
+    /// The settings of off-site backups.
     pub archive: ArchiveConfig,
 }
 
-/// Where the identity of a node comes from.
+/// How a node gets its identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
-    /// From its directory; a node without one can't start.
+    /// From the data directory only. A node without one can't start.
     Directory,
-    /// From the cluster that these first members form, this one among them.
+    /// By bootstrapping a cluster of these initial members, which include this node.
     FirstMembers(FirstMembers),
-    /// From the cluster that it joins.
+    /// By joining an existing cluster.
     Join(Join),
 }
 
 impl Origin {
-    fn first_members(&self) -> Option<&FirstMembers> {
+    pub(super) fn first_members(&self) -> Option<&FirstMembers> {
         if let Self::FirstMembers(first) = self { Some(first) } else { None }
     }
 }
@@ -85,21 +87,21 @@ pub enum StartError {
     /// The directory can't be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// There is nothing to start from.
+    /// The directory has no identity, and the configuration gives no way to get one.
     #[error("{0} has no identity; give --initial-cluster to bootstrap a cluster, or --join to join one")]
     NoIdentity(PathBuf),
-    /// The cluster can't be formed.
+    /// The cluster can't be bootstrapped.
     #[error(transparent)]
     Forming(#[from] BootstrapError),
     /// Consensus can't start.
     #[error(transparent)]
     Raft(#[from] OpenError),
-    /// What was there is damaged or gone, and the group did not take this node in anew.
+    /// The local data is corrupt or missing, and the node could not rejoin.
     #[error("{lost}; {why}")]
     NotTakenAnew {
-        /// What was found.
+        /// What is wrong with the data.
         lost: Box<StartError>,
-        /// Why the group did not.
+        /// Why the node could not rejoin.
         why: String,
     },
 }
@@ -130,8 +132,7 @@ impl StartError {
 }
 
 impl Node {
-    /// Opens the directory and settles what can be settled without others. The node answers from now on, mostly with "not
-    /// ready"; [`Node::start`] brings it up.
+    /// Opens the data directory. The node responds from now on, mostly with "not ready", until [`Node::start`] returns.
     ///
     /// # Errors
     /// [`StartError::Directory`] or [`StartError::NoIdentity`].
@@ -159,210 +160,134 @@ impl Node {
         Ok(Self::assemble(config, transport, local, lost))
     }
 
-    /// Forms the cluster if that was not done yet (waiting for the other first members as long as it takes), then starts
-    /// Raft.
+    /// Bootstraps or joins the cluster if necessary, then starts Raft and the background tasks.
+    ///
+    /// A bootstrap waits without a time limit for the other initial members.
     ///
     /// # Errors
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
-        cleanup::remove_quarantined_state(&self.0.tasks, &config.data_dir);
-        let first = self.settle_identity(config).await?;
-        let (identity, raft) = match self.open_raft(config, metrics).await {
+        let context = &*self.0.context;
+        let startup = Startup { context, config };
+        cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
+        let first = startup.obtain_identity(self.0.datadir.take_open_error()).await?;
+        let (identity, raft) = match startup.open_raft(metrics).await {
             Err(StartError::Raft(error)) if error.is_loss() => {
-                self.rejoin(config, error.into()).await?;
-                self.open_raft(config, metrics).await?
+                startup.rejoin(error.into()).await?;
+                startup.open_raft(metrics).await?
             }
             opened => opened?,
         };
-        // Known from here on, so that stopping ends it however far the start comes. Set once: a node is started once.
-        let raft = self.0.raft.get_or_init(|| raft);
+        // Set before anything can fail, so that stopping the node stops Raft.
+        let raft = context.set_raft(raft);
         let initialized = raft.is_initialized().await?;
-        // One that did not form the group may have an id, and even a log, and be no member: the leader that gave it the id
-        // may have failed before anybody else knew.
+        // A node that joined may have an id, and even a log, without being a member: the leader that assigned the id
+        // may have failed before the change was replicated.
         let came_later = identity.id.get() > FIRST_IDS;
         let is_member = raft.committed_roster().members.contains_key(&identity.id);
-        let belongs = if came_later { is_member || self.0.local.was_member() } else { initialized };
-        self.0.local.set_initialized(belongs);
-        let transport = self.0.transport.clone();
-        let silence = config.raft.timers.leader_silence();
-        let group = ViewHandler::new(identity.cluster, raft.clone(), transport.clone(), silence);
-        let transfers = Transfers {
-            cluster: identity.cluster,
-            raft: raft.clone(),
-            transport: transport.clone(),
-            timers: config.raft.timers,
-        };
-        let membership = self.0.membership.open(transfers);
-        let archiving = self.0.archiving.get_or_init(|| self.archiving_of(config, &identity, raft, metrics));
-        let leases = self.0.kv.open_leases(identity.cluster, raft);
-        self.0.peer_router.open(raft.handler(), group, membership.clone(), archiving.clone(), leases.clone());
+        let belongs = if came_later { is_member || context.local.was_member() } else { initialized };
+        context.local.set_initialized(belongs);
+        let running = self.open_parts(config, &identity, raft, metrics);
         if came_later || initialized {
-            self.0.cluster.mark_established();
+            self.0.level.mark_established();
         }
         if came_later && !is_member {
-            self.go_on_joining(config, &identity, raft);
+            startup.continue_joining(&identity, raft);
         } else if !came_later && !initialized {
-            self.initialize(&transport, &config.origin, first, &identity, raft).await?;
+            startup.initialize(first, &identity, raft).await?;
         }
         if config.origin == Origin::Directory && !belongs && !came_later {
             tracing::warn!(
                 "this node has an identity but no log entry yet; if no cluster adds it, start it with --join"
             );
         }
-        let tasks = &self.0.tasks;
-        cleanup::prune_quarantine(tasks, &config.data_dir, raft);
-        metrics.register(|registry| {
-            registry.register_collector(Box::new(QuarantineCollector(config.data_dir.clone())));
-        });
-        self.0.membership.spawn_tasks(tasks, &config.policy, &self.0.local);
-        format_level::spawn_level_marker(tasks, raft, self.0.local.clone());
-        self.keep_auth_current(raft);
-        kv::spawn_tasks(self, raft, leases);
-        self.0.changes.get_or_init(|| Changes::start(tasks, raft));
-        self.spawn_probes(raft, config.data_dir.clone());
-        self.watch_alarms(raft, &config.data_dir, metrics);
-        let audit = self.0.audit.get().cloned();
-        archiving.spawn((&identity.name, audit), &config.data_dir.join("verify"), tasks.tracker(), tasks.stopping());
+        self.spawn_tasks(config, &identity, raft, &running, metrics);
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
     }
 
-    /// Sees to an identity: the one in the directory, or a new one from the first members or from the group. Returns the first
-    /// members if this node is to write the first membership.
-    async fn settle_identity(&self, config: &NodeConfig) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
-        let lost = self.0.datadir.take_open_error();
-        if let Some(lost) = lost {
-            return self.rejoin(config, lost.into()).await.map(|()| None);
-        }
-        if self.0.local.identity().is_some() {
-            return Ok(None);
-        }
-        match &config.origin {
-            // Nothing is left but what it knew of the others.
-            Origin::Directory => {
-                let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
-                let wiped = BootstrapError::Wiped { name: config.member.name.clone(), cluster };
-                self.rejoin(config, wiped.into()).await.map(|()| None)
-            }
-            Origin::FirstMembers(members) => match self.form(&self.0.transport, members).await {
-                Ok(formed) => Ok(formed.members),
-                Err(StartError::Forming(wiped @ BootstrapError::Wiped { .. })) => {
-                    self.rejoin(config, wiped.into()).await.map(|()| None)
-                }
-                Err(error) => Err(error),
-            },
-            Origin::Join(join) => {
-                tracing::info!(addresses = join.addresses.join(","), "asking to join the cluster");
-                membership::join(&self.0.local, &self.0.transport, std::slice::from_ref(join), None).await?;
-                Ok(None)
-            }
-        }
-    }
-
-    async fn open_raft(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(Identity, RaftNode), StartError> {
-        let identity = self.settle_log(config).await?;
-        let raft_identity = RaftIdentity {
-            cluster: identity.cluster,
-            me: identity.id,
-            zone: config.member.zone.clone(),
-            transport: self.0.transport.clone(),
-        };
-        let raft = RaftNode::open(&config.raft, raft_identity, metrics, self.0.fatal.clone()).await?;
-        Ok((identity, raft))
-    }
-
-    fn archiving_of(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode, metrics: &Metrics) -> Archiving {
-        let (raft, transport, timers) = (raft.clone(), self.0.transport.clone(), config.raft.timers);
-        let board = self.0.alarms.clone();
-        Archiving::new(&config.archive, identity.cluster, raft, transport, timers, board, metrics)
-    }
-
-    /// Creates the log and then records that there is one, in this order: a crash in between must not look like a loss.
-    /// Recording syncs the node's directory, and with it the log's entry there.
-    async fn settle_log(&self, config: &NodeConfig) -> Result<Identity, StartError> {
-        let no_identity = || StartError::NoIdentity(config.data_dir.clone());
-        if !self.0.local.identity().ok_or_else(no_identity)?.has_log {
-            let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
-            let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
-            creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
-        }
-        self.0.local.mark_log()?.ok_or_else(no_identity)
-    }
-
-    async fn form(&self, transport: &Arc<dyn Transport>, first: &FirstMembers) -> Result<Formed, StartError> {
-        let formed = bootstrap::form(&self.0.local, transport, first).await?;
-        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
-        Ok(formed)
-    }
-
-    /// Asks on until its own log says that it is a member: the order that gave it an identity may not have come to its end, or it
-    /// may have been removed before it had caught up, which nobody sends it.
-    fn go_on_joining(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode) {
-        let (local, transport, raft) = (self.0.local.clone(), self.0.transport.clone(), raft.clone());
-        let (removal, stopping, joins) =
-            (self.0.membership.removal().clone(), self.0.tasks.stopping().clone(), self.joining(config, identity));
-        self.0.tasks.spawn(async move {
-            let is_member = || raft.committed_roster().members.contains_key(&raft.id());
-            let asking = async {
-                while !is_member() && removal.get().is_none() {
-                    // One that a leader has called a member only asks whether it still is.
-                    let was_member = local.was_member();
-                    let ways = if was_member { &joins[..joins.len().min(1)] } else { &joins };
-                    let refused = match ways {
-                        [] => None,
-                        ways => membership::join(&local, &transport, ways, None).await.err(),
-                    };
-                    if let Some(error) = refused.filter(|_| !is_member()) {
-                        tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
-                        if was_member {
-                            let _ = removal.set(error.to_string());
-                        }
-                    }
-                    tokio::time::sleep(JOIN_PAUSE).await;
-                }
-                local.set_initialized(true);
-            };
-            stopping.run_until_cancelled(asking).await;
-        });
-    }
-
-    /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.
-    async fn initialize(
+    /// Creates the parts that need Raft, and enables their peer RPCs.
+    fn open_parts(
         &self,
-        transport: &Arc<dyn Transport>,
-        origin: &Origin,
-        known: Option<BTreeMap<NodeId, Member>>,
+        config: &NodeConfig,
         identity: &Identity,
         raft: &RaftNode,
-    ) -> Result<(), StartError> {
-        let first_members = origin.first_members().filter(|first| first.keys().next() == Some(&identity.name));
-        if let Some(first_members) = first_members {
-            let members = match known {
-                Some(members) => Some(members),
-                None => self.form(transport, first_members).await?.members,
-            };
-            raft.initialize(members.unwrap_or_default()).await?;
-            self.0.local.set_initialized(true);
-            return Ok(());
-        }
-        let (local, raft) = (self.0.local.clone(), raft.clone());
-        // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
-        self.0.tasks.spawn(async move {
-            raft.wait_initialized().await;
-            local.set_initialized(true);
+        metrics: &Metrics,
+    ) -> RunningParts<'_> {
+        let parts = &*self.0;
+        let (cluster, timers, transport) = (identity.cluster, config.raft.timers, &parts.context.transport);
+        let view = ViewHandler::new(cluster, raft.clone(), transport.clone(), timers.leader_silence());
+        let transfers = Transfers { cluster, raft: raft.clone(), transport: transport.clone(), timers };
+        let membership = parts.membership.get_or_init(|| Membership::new(transfers, parts.context.unreached.clone()));
+        let archiving = parts.archiving.get_or_init(|| {
+            let board = parts.alarms.clone();
+            Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
         });
-        Ok(())
+        let leases = parts.leases.get_or_init(|| LeaseManager::new(cluster, raft.clone(), transport.clone()));
+        parts.peer_router.open(raft.handler(), view, membership.clone(), archiving.clone(), leases.clone());
+        RunningParts { membership, archiving, leases }
+    }
+
+    /// Spawns the background tasks of all parts, and registers their metrics.
+    fn spawn_tasks(
+        &self,
+        config: &NodeConfig,
+        identity: &Identity,
+        raft: &RaftNode,
+        running: &RunningParts<'_>,
+        metrics: &Metrics,
+    ) {
+        let (parts, submitter, data_dir) = (&*self.0, &self.1, &config.data_dir);
+        let (context, tasks) = (&parts.context, &parts.context.tasks);
+        cleanup::prune_quarantine(tasks, data_dir, raft);
+        metrics.register(|registry| registry.register_collector(Box::new(QuarantineCollector(data_dir.clone()))));
+        running.membership.spawn_tasks(context, &config.policy);
+        format_level::spawn_level_marker(tasks, raft, context.local.clone());
+        parts.auth.spawn_refresh(raft);
+        parts.quotas.spawn_counting(submitter.clone(), raft);
+        running.leases.spawn_expiry(tasks, submitter.clone());
+        parts.changes.get_or_init(|| Changes::start(tasks, raft));
+        let monitor = Monitor {
+            raft: raft.clone(),
+            prober: parts.prober.clone(),
+            level: parts.level.clone(),
+            submitter: submitter.clone(),
+            datadir: parts.datadir.clone(),
+            path: data_dir.clone(),
+        };
+        tasks.spawn_until_stopped(monitor.run());
+        let (audit, node) = (parts.audit.get().cloned(), self.clone());
+        let checks = AlarmChecks {
+            context: context.clone(),
+            raft: raft.clone(),
+            prober: parts.prober.clone(),
+            auth: parts.auth.clone(),
+            audit: audit.clone(),
+            syncs: Box::new(move || mirrors::causes(&node)),
+        };
+        checks.spawn(parts.alarms.clone(), data_dir, metrics);
+        metrics.register(|registry| {
+            registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
+            registry.register_collector(Box::new(MirrorCollector::new(self)));
+        });
+        running.archiving.spawn((&identity.name, audit), &data_dir.join("verify"), tasks.tracker(), tasks.stopping());
     }
 }
 
-/// Pause before a node with an identity asks again to be taken in.
-const JOIN_PAUSE: Duration = Duration::from_secs(5);
+/// The parts that exist once Raft runs.
+struct RunningParts<'a> {
+    membership: &'a Membership,
+    archiving: &'a Archiving,
+    leases: &'a LeaseManager,
+}
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::transport::memory::Network;
-    use crate::types::ClusterId;
+    use crate::types::NodeId;
 
     #[tokio::test]
     async fn a_crash_right_behind_the_record_of_the_log_is_not_taken_for_its_loss() {
@@ -380,8 +305,8 @@ mod tests {
         let transport = || Arc::new(Network::new().endpoint("n1"));
         let node = Node::open(&config, transport()).unwrap();
         let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
-        node.0.local.adopt(identity).unwrap();
-        assert!(node.settle_log(&config).await.unwrap().has_log);
+        node.0.context.local.adopt(identity).unwrap();
+        assert!(Startup { context: &node.0.context, config: &config }.create_log().await.unwrap().has_log);
         // The crash.
         drop(node);
         assert!(Node::open(&config, transport()).is_ok());

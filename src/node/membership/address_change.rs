@@ -17,7 +17,7 @@ use super::joining::{ORDER_TIMEOUT, order_through};
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
 use crate::clock;
 use crate::host;
-use crate::node::Node;
+use crate::node::context::Context;
 use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
 use crate::node::lifecycle::start::NodeConfig;
@@ -34,20 +34,16 @@ const QUIET_ATTEMPTS: u32 = 4;
 /// How long one look for readiness may take.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Node {
-    /// Has the group know where this node is. To be called once, behind [`Node::start`]; what takes time goes on until the node
-    /// stops.
-    pub fn make_known(&self, config: &NodeConfig, here: AdvertisedLocation) {
-        let Some(membership) = self.0.membership.get().cloned() else { return };
-        let (local, others) = (self.0.local.clone(), config.addresses_of_others());
-        let (looking, addresses) = (membership.clone(), others.clone());
-        self.0.tasks.spawn_until_stopped(async move { membership.make_known(&local, here, &addresses).await });
-        self.0.tasks.spawn_until_stopped(async move { looking.look_for_others(&others).await });
-    }
-}
-
 impl Membership {
-    async fn make_known(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
+    /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved.
+    pub(in crate::node) fn advertise(&self, context: &Context, config: &NodeConfig, here: AdvertisedLocation) {
+        let (local, others) = (context.local.clone(), config.addresses_of_others());
+        let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
+        context.tasks.spawn_until_stopped(async move { membership.publish_location(&local, here, &addresses).await });
+        context.tasks.spawn_until_stopped(async move { looking.look_for_others(&others).await });
+    }
+
+    async fn publish_location(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
         let last = AdvertisedLocation::read(local.directory().path());
         // Without a memory nobody can tell which is newer: these settings, or what the group has.
         let news = last.as_ref().map(|last| here.news_since(last)).unwrap_or_default();
@@ -62,7 +58,7 @@ impl Membership {
                 tracing::warn!(%error, "can't save the advertised addresses of this node");
             }
         }
-        self.tell_difference(local.member(), &here).await;
+        self.log_difference(local.member(), &here).await;
     }
 
     /// Orders the change until it is made.
@@ -134,7 +130,7 @@ impl Membership {
     }
 
     /// Tells the operator what the group has otherwise than this node was started with.
-    async fn tell_difference(&self, started: &Member, here: &AdvertisedLocation) {
+    async fn log_difference(&self, started: &Member, here: &AdvertisedLocation) {
         // Its own log may be of an earlier time.
         while self.raft().read_barrier(clock::now() + LOOK_TIMEOUT).await.is_err() {
             tokio::time::sleep(PAUSE_MIN).await;

@@ -15,7 +15,6 @@
 mod adding;
 mod address_change;
 mod joining;
-mod local;
 mod own_entry;
 mod plan;
 mod reconciler;
@@ -32,12 +31,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
 pub(super) use self::joining::join;
-pub(super) use self::local::LocalMembership;
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
 use self::plan::{Plan, Refusal};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
-use super::Node;
 use super::cluster::leader_transfer::Transfers;
+use super::context::{Context, Unreached};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
@@ -52,14 +50,14 @@ const VERSION: u8 = 1;
 /// Pause before another look for a leader, or for what was wished for.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a node that passes an order on keeps of its caller's time for the way back, as a part of what is left ...
+/// What a node that passes a request on keeps of its caller's time for the way back, as a part of what is left ...
 const RETURN_PART: u32 = 8;
 
 /// ... and at most.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A caller that asks for longer is given this long.
-const ORDER_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// How a change is to be made.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,14 +151,14 @@ impl From<ChangeError> for MemberError {
 struct ChangeRequest {
     /// `None` from a node that belongs to no cluster yet.
     cluster: Option<ClusterId>,
-    /// Set where another member passes the order on: then it goes no further.
+    /// Set where another member passes the request on: then it goes no further.
     to: Option<NodeId>,
     change: Change,
     options: ChangeOptions,
     timeout_ms: u64,
 }
 
-/// What it takes to change the members. Cheap to clone.
+/// Carries out membership changes. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Membership {
     pub(super) transfers: Transfers,
@@ -168,13 +166,21 @@ pub(super) struct Membership {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The last term in which this node led, and since when that was known.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
-    /// Why no leader reaches this node, if there is one.
-    pub(super) unreached: Arc<parking_lot::Mutex<Option<String>>>,
+    unreached: Unreached,
 }
 
 impl Membership {
-    fn new(transfers: Transfers) -> Self {
-        Self { transfers, turn: Arc::default(), since: Arc::default(), unreached: Arc::default() }
+    pub(super) fn new(transfers: Transfers, unreached: Unreached) -> Self {
+        Self { transfers, turn: Arc::default(), since: Arc::default(), unreached }
+    }
+
+    /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
+    pub(super) fn spawn_tasks(&self, context: &Context, policy: &MemberPolicy) {
+        let Context { tasks, local, removal, .. } = context;
+        let (cluster, stopping) = (self.transfers.cluster, tasks.stopping());
+        tasks.spawn(reconciler::reconcile(self.clone(), policy.clone(), stopping.clone()));
+        tasks.spawn(own_entry::follow_own_entry(cluster, self.raft().clone(), local.clone(), stopping.clone()));
+        tasks.spawn(removal::watch_removal(self.clone(), local.member().clone(), removal.clone(), stopping.clone()));
     }
 
     fn raft(&self) -> &RaftNode {
@@ -186,27 +192,27 @@ impl Membership {
         self.raft().roster().members.values().all(|member| member.name != name)
     }
 
-    /// Answers an order of another member, or of a node that wants to be one; `None` for what is none to this one. `caller` is the
+    /// Answers a request of another member, or of a node that wants to be one; `None` for what is none to this one. `caller` is the
     /// name in the caller's certificate, if it has one.
     pub(super) async fn handle(&self, caller: Option<&str>, message: &[u8]) -> Option<Bytes> {
-        let order: ChangeRequest = match decode(message) {
-            Ok(order) => order,
+        let request: ChangeRequest = match decode(message) {
+            Ok(request) => request,
             Err(why) => return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why)))),
         };
-        if order.cluster.is_some_and(|cluster| cluster != self.transfers.cluster) {
-            let (theirs, ours) = (order.cluster.unwrap_or_default(), self.transfers.cluster);
+        if request.cluster.is_some_and(|cluster| cluster != self.transfers.cluster) {
+            let (theirs, ours) = (request.cluster.unwrap_or_default(), self.transfers.cluster);
             let why = format!("the request is for cluster {theirs}, this is cluster {ours}; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
-        if let Some(caller) = caller.filter(|caller| self.is_stranger(caller) && !order.change.is_for(caller)) {
+        if let Some(caller) = caller.filter(|caller| self.is_stranger(caller) && !request.change.is_for(caller)) {
             let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
-        let deadline = clock::now() + Duration::from_millis(order.timeout_ms).min(ORDER_TIMEOUT_MAX);
-        let result = match order.to {
+        let deadline = clock::now() + Duration::from_millis(request.timeout_ms).min(REQUEST_TIMEOUT_MAX);
+        let result = match request.to {
             Some(to) if to != self.raft().id() => return None,
-            Some(_) => self.as_leader(&order.change, order.options, deadline).await,
-            None => self.carry_out(&order.change, order.options, deadline).await,
+            Some(_) => self.as_leader(&request.change, request.options, deadline).await,
+            None => self.carry_out(&request.change, request.options, deadline).await,
         };
         Some(encode(&result))
     }
@@ -221,7 +227,7 @@ impl Membership {
         let silence = self.transfers.timers.leader_silence();
         loop {
             let result = match self.raft().leader_heard(silence) {
-                Leader::Other(id, leader) => self.pass_on(id, &leader, change, options, deadline).await,
+                Leader::Other(id, leader) => self.forward(id, &leader, change, options, deadline).await,
                 // One that has lost its quorum says so itself.
                 Leader::Me => self.as_leader(change, options, deadline).await,
                 Leader::None if self.raft().leader() == Leader::Me => Err(MemberError::NoQuorum),
@@ -238,7 +244,7 @@ impl Membership {
         }
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
         leader: NodeId,
         member: &Member,
@@ -250,11 +256,11 @@ impl Membership {
         let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let cluster = Some(self.transfers.cluster);
-        let order = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
+        let request = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
         // Not where votes travel: they may be asked for while this waits for its answer.
-        let call = self.transfers.transport.call(&address, Channel::Forward, encode(&order), deadline);
+        let call = self.transfers.transport.call(&address, Channel::Forward, encode(&request), deadline);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|why| Err(MemberError::Unknown(why))),
             Err(error @ CallError::NoAnswer { .. }) => Err(MemberError::Unknown(error.to_string())),
@@ -291,15 +297,15 @@ impl Membership {
             Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
         };
         let reachable = self.check_quorum(&roster, &plan, options)?;
-        let mut changed = told(&roster, &plan, id, &reachable);
+        let mut changed = outcome_of(&roster, &plan, id, &reachable);
         let me = self.raft().id();
         let loses_own_vote = roster.voters.contains(&me) && !plan.voters.contains(&me);
-        let heir = if loses_own_vote { Some(self.heir().await?) } else { None };
+        let target = if loses_own_vote { Some(self.transfer_target().await?) } else { None };
         if options.dry_run || plan.changes_nothing(&roster) {
             return Ok(changed);
         }
-        if let Some(heir) = heir {
-            self.give_away(heir, deadline).await;
+        if let Some(target) = target {
+            self.step_down(target, deadline).await;
             return Err(MemberError::NotLeader);
         }
         self.raft().change_members(roster.position, plan.members.clone(), plan.voters.clone(), deadline).await?;
@@ -352,8 +358,8 @@ impl Membership {
     }
 
     /// Who shall lead instead of this node, which is to lose its vote.
-    async fn heir(&self) -> Result<NodeId, MemberError> {
-        self.transfers.heir_of_all().await.ok_or_else(|| {
+    async fn transfer_target(&self) -> Result<NodeId, MemberError> {
+        self.transfers.best_target().await.ok_or_else(|| {
             MemberError::Conflict(
                 "this member is the leader, and no other voter is reachable and caught up; nothing was changed".into(),
             )
@@ -361,15 +367,15 @@ impl Membership {
     }
 
     /// Has another voter lead, because this node is to lose its vote: the next leader makes the change.
-    async fn give_away(&self, heir: NodeId, deadline: Instant) {
-        if let Err(error) = self.raft().transfer_leadership(heir, deadline).await {
+    async fn step_down(&self, target: NodeId, deadline: Instant) {
+        if let Err(error) = self.raft().transfer_leadership(target, deadline).await {
             tracing::warn!(%error, "leadership transfer failed");
         }
     }
 }
 
-/// What is told of a plan.
-fn told(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> ChangeOutcome {
+/// The outcome to report for a plan.
+fn outcome_of(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> ChangeOutcome {
     let after = plan.at_last(reachable);
     let done = plan.members.values().all(|member| member.wish == Wish::Stay);
     ChangeOutcome {
@@ -382,30 +388,32 @@ fn told(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<N
     }
 }
 
-impl Node {
-    /// Changes the members. A change that takes time is begun when this returns; the leader goes on with it by itself. One
-    /// that is only told ([`ChangeOptions::dry_run`]) changes nothing.
-    ///
-    /// # Errors
-    /// [`MemberError`]; only [`MemberError::Unknown`] leaves open whether it comes about.
-    pub async fn change_members(
+impl Membership {
+    /// Makes a change, then waits briefly for its pending steps.
+    pub(super) async fn change(
         &self,
+        context: &Context,
         change: &Change,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        let membership = self.membership().map_err(MemberError::NotReady)?;
-        let mut changed = membership.carry_out(change, options, deadline).await?;
+        let mut changed = self.carry_out(change, options, deadline).await?;
         if !options.dry_run {
-            changed.done = self.await_wish(change, &changed, deadline).await;
+            changed.done = self.await_pending(context, change, &changed, deadline).await;
         }
         Ok(changed)
     }
 
-    /// Waits a little for what is wished for a member to be done, as far as this node hears of it.
-    async fn await_wish(&self, change: &Change, changed: &ChangeOutcome, deadline: Instant) -> bool {
-        let (Ok(raft), Some(id)) = (self.raft(), changed.id) else { return false };
-        let until = deadline.min(clock::now() + self.0.timers.election_max);
+    /// Waits up to one election timeout for the pending steps of a change. Returns whether they are done.
+    async fn await_pending(
+        &self,
+        context: &Context,
+        change: &Change,
+        changed: &ChangeOutcome,
+        deadline: Instant,
+    ) -> bool {
+        let (Ok(raft), Some(id)) = (context.raft(), changed.id) else { return false };
+        let until = deadline.min(clock::now() + self.transfers.timers.election_max);
         let mut changes = raft.changes();
         loop {
             let roster = raft.roster();
@@ -422,14 +430,9 @@ impl Node {
             }
         }
     }
-
-    pub(super) fn membership(&self) -> Result<&Membership, String> {
-        self.raft()?;
-        self.0.membership.get().ok_or_else(|| "it is starting".into())
-    }
 }
 
-/// What a node answers to an order before it is a member, or while it is none.
+/// What a node answers to a request before it is a member, or while it is none.
 pub(super) fn not_ready(why: &str) -> Bytes {
     encode(&Err::<ChangeOutcome, _>(MemberError::NotReady(why.to_owned())))
 }

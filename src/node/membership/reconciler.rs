@@ -112,7 +112,7 @@ impl Membership {
     ) {
         let election = self.transfers.timers.election_max;
         let urgent = replaces_leader(roster, facts);
-        let wanted = if urgent { self.transfers.heir_of_all().await } else { preferred_leader(roster, facts) };
+        let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, facts) };
         let Some(wanted) = wanted else {
             memory.preferred = None;
             return;

@@ -7,23 +7,19 @@
 //! The process keeps running after a removal, so that an operator can see the reason. An unreachable node logs the
 //! command that corrects its address.
 
-use std::sync::{Arc, OnceLock};
-
 use tokio_util::sync::CancellationToken;
 
 use super::address_change::command;
 use super::{MemberPatch, Membership};
 use crate::clock;
 use crate::node::cluster::view::{self, MemberReport};
+use crate::node::context::Removal;
 use crate::raft::{Leader, Roster};
 use crate::types::{Member, NodeId, Wish};
 
 /// A member that others lead without reaching it for so many silences tells so: the leader looks for one that was away less
 /// often.
 const UNREACHED_SILENCES: u32 = 5;
-
-/// Why this node is no member any more, once it knows.
-pub(in crate::node) type Removal = Arc<OnceLock<String>>;
 
 /// Finds out whether this node, which was started as `me`, was taken out, until it was or until `shutdown`; and tells if a leader
 /// does not reach it.
@@ -33,10 +29,10 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
     let mut changes = raft.changes();
     let mut unreached_since = None;
     loop {
-        let told = says_so(&raft.roster(), raft.id());
+        let leaving = is_leaving(&raft.roster(), raft.id());
         let is_led = raft.leader_heard(silence) != Leader::None;
-        let accounts = if told || !is_led { membership.accounts_of_others().await } else { Vec::new() };
-        if is_led || !accounts.iter().any(|account| account.leads) {
+        let reports = if leaving || !is_led { membership.reports_of_others().await } else { Vec::new() };
+        if is_led || !reports.iter().any(|report| report.leads) {
             unreached_since = None;
             membership.note_unreached(None);
         } else if unreached_since.get_or_insert_with(clock::now).elapsed() > silence * UNREACHED_SILENCES {
@@ -44,7 +40,9 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
         }
         // Its own log alone is no proof: that may be of an earlier time, which it is catching up with.
         let mine = raft.committed_roster();
-        if mine.members.contains_key(&raft.id()) && accounts.iter().any(|account| shows_it(&mine, raft.id(), account)) {
+        if mine.members.contains_key(&raft.id())
+            && reports.iter().any(|report| proves_removal(&mine, raft.id(), report))
+        {
             let cluster = membership.transfers.cluster;
             let why = format!(
                 "it was removed from cluster {cluster}, and its id {} is never reused; stop it, and to add the \
@@ -56,7 +54,7 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
             let _ = removal.set(why);
             return;
         }
-        let pause = if told { membership.transfers.timers.heartbeat } else { silence };
+        let pause = if leaving { membership.transfers.timers.heartbeat } else { silence };
         let news = tokio::time::timeout(pause, changes.changed());
         if shutdown.run_until_cancelled(news).await.is_none() {
             return;
@@ -65,14 +63,14 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
 }
 
 /// Whether this node's own log says that it leaves: then it is cut off soon.
-fn says_so(roster: &Roster, me: NodeId) -> bool {
+fn is_leaving(roster: &Roster, me: NodeId) -> bool {
     let leaves = roster.members.get(&me).is_some_and(|member| member.wish == Wish::Leave);
     leaves && !roster.voters.contains(&me)
 }
 
 /// Whether another member's membership shows that this node, which was in `mine`, is out.
-fn shows_it(mine: &Roster, me: NodeId, account: &MemberReport) -> bool {
-    let newer = account.roster.as_ref().filter(|theirs| mine.position < Some(theirs.position));
+fn proves_removal(mine: &Roster, me: NodeId, report: &MemberReport) -> bool {
+    let newer = report.roster.as_ref().filter(|theirs| mine.position < Some(theirs.position));
     newer.is_some_and(|theirs| !theirs.members.contains(&me))
 }
 
@@ -101,7 +99,7 @@ impl Membership {
     }
 
     /// What the others know, as far as they answer.
-    async fn accounts_of_others(&self) -> Vec<MemberReport> {
+    async fn reports_of_others(&self) -> Vec<MemberReport> {
         let (me, roster) = (self.raft().id(), self.raft().committed_roster());
         let others = roster.members.iter().filter(|(id, _)| **id != me);
         let asked = others.map(|(id, member)| {
@@ -133,22 +131,22 @@ mod tests {
     #[test]
     fn a_member_asks_once_its_own_log_says_that_it_leaves() {
         let me = NodeId::new(4);
-        assert!(says_so(&roster(5, Wish::Leave, false, true), me));
-        assert!(!says_so(&roster(5, Wish::Leave, true, true), me), "it votes still");
-        assert!(!says_so(&roster(5, Wish::Stay, false, true), me));
-        assert!(!says_so(&roster(5, Wish::Leave, false, true), NodeId::new(5)), "it is not there yet");
+        assert!(is_leaving(&roster(5, Wish::Leave, false, true), me));
+        assert!(!is_leaving(&roster(5, Wish::Leave, true, true), me), "it votes still");
+        assert!(!is_leaving(&roster(5, Wish::Stay, false, true), me));
+        assert!(!is_leaving(&roster(5, Wish::Leave, false, true), NodeId::new(5)), "it is not there yet");
     }
 
     #[test]
     fn only_a_newer_membership_of_another_member_shows_that_one_is_out() {
         let (me, mine) = (NodeId::new(4), roster(5, Wish::Stay, true, true));
-        let account = |index, members: &[u64]| {
+        let report = |index, members: &[u64]| {
             let members = members.iter().copied().map(NodeId::new).collect();
             MemberReport { roster: Some(KnownMembers { position: at(index), members }), ..MemberReport::default() }
         };
-        assert!(shows_it(&mine, me, &account(6, &[1, 2])));
-        assert!(!shows_it(&mine, me, &account(6, &[1, 4])));
-        assert!(!shows_it(&mine, me, &account(4, &[1, 2])), "it was not added yet");
-        assert!(!shows_it(&mine, me, &MemberReport::default()));
+        assert!(proves_removal(&mine, me, &report(6, &[1, 2])));
+        assert!(!proves_removal(&mine, me, &report(6, &[1, 4])));
+        assert!(!proves_removal(&mine, me, &report(4, &[1, 2])), "it was not added yet");
+        assert!(!proves_removal(&mine, me, &MemberReport::default()));
     }
 }

@@ -1,0 +1,125 @@
+//! What every part of a node depends on: its identity, timers, transport and tasks, and Raft once it runs.
+//!
+//! The context refers to no part, so a part can reach only the parts that it was given.
+
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::lifecycle::bootstrap::LocalIdentity;
+use super::tasks::Tasks;
+use crate::clock::Instant;
+use crate::raft::{Fatal, Leader, RaftNode, Timers};
+use crate::transport::Transport;
+use crate::types::{ClusterId, Member, NodeId};
+
+/// Holds the reason once this node knows that it was removed from the cluster.
+pub(super) type Removal = Arc<OnceLock<String>>;
+
+/// Why the leader can't reach this node, while that is so.
+pub(super) type Unreached = Arc<Mutex<Option<String>>>;
+
+/// The shared dependencies of a node's parts.
+pub(super) struct Context {
+    /// The name and addresses that this process was started with.
+    pub(super) member: Member,
+    pub(super) timers: Timers,
+    pub(super) local: Arc<LocalIdentity>,
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) fatal: Fatal,
+    pub(super) tasks: Tasks,
+    pub(super) removal: Removal,
+    pub(super) unreached: Unreached,
+    pub(super) raft: OnceLock<RaftNode>,
+}
+
+impl Context {
+    pub(super) fn new(
+        member: Member,
+        timers: Timers,
+        local: Arc<LocalIdentity>,
+        transport: Arc<dyn Transport>,
+    ) -> Self {
+        Self {
+            member,
+            timers,
+            local,
+            transport,
+            fatal: Fatal::default(),
+            tasks: Tasks::default(),
+            removal: Removal::default(),
+            unreached: Unreached::default(),
+            raft: OnceLock::new(),
+        }
+    }
+
+    /// Makes Raft available to all parts. A node is started only once.
+    pub(super) fn set_raft(&self, raft: RaftNode) -> &RaftNode {
+        self.raft.get_or_init(|| raft)
+    }
+
+    /// Raft once it has started, even if this node was removed since.
+    pub(super) fn started(&self) -> Option<&RaftNode> {
+        self.raft.get()
+    }
+
+    /// Raft if this node can serve requests, or else the reason why it can't.
+    pub(super) fn raft(&self) -> Result<&RaftNode, String> {
+        if let Some(why) = self.removal.get() {
+            return Err(why.clone());
+        }
+        self.started().ok_or_else(|| match self.local.identity() {
+            Some(_) => "it is starting".into(),
+            None if self.local.has_given_up() => {
+                "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
+            }
+            None => "the cluster is not bootstrapped yet".into(),
+        })
+    }
+
+    /// A part that is created at startup, if this node can serve requests, or else the reason why it can't.
+    pub(super) fn running<'a, T>(&self, part: &'a OnceLock<T>) -> Result<&'a T, String> {
+        self.raft()?;
+        part.get().ok_or_else(|| "it is starting".into())
+    }
+
+    /// The id of the cluster; zero while the node has no identity.
+    pub(super) fn cluster_id(&self) -> ClusterId {
+        self.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster)
+    }
+
+    /// The leader, if this node has heard from it recently.
+    pub(super) fn leader(&self) -> Option<(NodeId, Member)> {
+        let raft = self.started()?;
+        match raft.leader_heard(self.timers.leader_silence()) {
+            Leader::Me => Some((raft.id(), self.find_member(raft.id()))),
+            Leader::Other(id, member) => Some((id, member)),
+            Leader::None => None,
+        }
+    }
+
+    /// A member's entry in the membership. An unknown member gets its id as its name.
+    pub(super) fn find_member(&self, id: NodeId) -> Member {
+        let members = self.started().map(|raft| raft.status().members()).unwrap_or_default();
+        let found = members.into_iter().find(|(member, ..)| *member == id).map(|(_, member, _)| member);
+        found.unwrap_or_else(|| Member { name: id.get().to_string(), ..Member::default() })
+    }
+
+    /// Proves with a read barrier that linearizable reads can be served.
+    pub(super) async fn ready(&self, deadline: Instant) -> Result<(), String> {
+        let raft = self.raft()?;
+        if let Some(reason) = self.fatal.reason() {
+            return Err(reason);
+        }
+        raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))
+    }
+
+    /// Adds the likely cause to a reason for not being ready: the leader can't reach this node, or a member rejects it.
+    pub(super) fn explain_not_ready(&self, reason: String) -> String {
+        let unreached = self.unreached.lock().clone();
+        match unreached.or_else(|| self.started().and_then(RaftNode::refusal)) {
+            Some(why) => format!("{reason}; {why}"),
+            None => reason,
+        }
+    }
+}

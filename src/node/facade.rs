@@ -1,0 +1,421 @@
+//! The methods of [`Node`]. Each forwards to the part that owns the state and the logic.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::alarms::{self, Alarm};
+use super::auth::admin_recovery::AdminRecovery;
+use super::changes::{WatchSpec, Watcher};
+use super::cluster::format_level::Levels;
+use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
+use super::cluster::probes::PeerLatency;
+use super::datadir::advertised::AdvertisedLocation;
+use super::kv::compaction::{History, MirrorRetention};
+use super::kv::leases::LeaseTime;
+use super::lifecycle::start::NodeConfig;
+use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
+use super::request::{ReadError, ReadOptions, ReadView, WriteError};
+use super::status::{ClusterStatus, SnapshotFile};
+use super::{Node, kv};
+use crate::audit::AuditLog;
+use crate::clock::{self, Instant};
+use crate::latest_value;
+use crate::raft::Fatal;
+use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
+use crate::tls::NodeTls;
+use crate::transport::PeerHandler;
+use crate::types::{LeaseId, Member, NodeId, Revision};
+
+/// Setup, and the health of this node.
+impl Node {
+    /// Gives the node its audit log, which it archives, monitors and closes. Call it once, before [`Self::start`].
+    pub fn set_audit_log(&self, log: AuditLog) {
+        let _ = self.0.audit.set(log);
+    }
+
+    /// The handler of peer RPCs. It responds as soon as the node is open.
+    #[must_use]
+    pub fn peer_handler(&self) -> Arc<dyn PeerHandler> {
+        self.0.peer_router.clone()
+    }
+
+    /// Raises and clears the alarm `certificate_expiring` until the node stops.
+    pub(crate) fn watch_certificates(&self, tls: NodeTls) {
+        alarms::certificates::spawn(&self.0.context.tasks, self.0.alarms.clone(), tls);
+    }
+
+    /// Proves with a read barrier that linearizable reads can be served.
+    ///
+    /// # Errors
+    /// The reason why they can't.
+    pub async fn ready(&self, deadline: Instant) -> Result<(), String> {
+        self.0.context.ready(deadline).await
+    }
+
+    /// Why this node serves no requests: it is starting, or was removed from the cluster. Cheap.
+    #[must_use]
+    pub fn unavailable_reason(&self) -> Option<String> {
+        self.0.context.raft().err()
+    }
+
+    /// Reports a failure after which the process must exit.
+    #[must_use]
+    pub fn fatal(&self) -> &Fatal {
+        &self.0.context.fatal
+    }
+
+    /// The active alarms of this node.
+    #[must_use]
+    pub fn local_alarms(&self) -> Vec<Alarm> {
+        self.0.alarms.all()
+    }
+
+    /// The smoothed latency of an fsync of the log; `None` before the first.
+    #[must_use]
+    pub fn fsync_latency(&self) -> Option<Duration> {
+        self.0.prober.fsync_latency()
+    }
+
+    /// How full the buffer of applied changes that wait for the disk is. Writes pause at 100. It is 0 during startup.
+    #[must_use]
+    pub fn apply_backlog_percent(&self) -> usize {
+        self.0.context.raft().map_or(0, |raft| raft.reader().overlay_percent())
+    }
+
+    /// The deadline that is `timeout` from now.
+    #[must_use]
+    pub fn deadline_in(timeout: Duration) -> Instant {
+        clock::now() + timeout
+    }
+}
+
+/// Keys, watches and history.
+impl Node {
+    /// The newest revision that this node has applied. Cheap.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.0.context.started().map_or(Revision::ZERO, |raft| raft.applied().borrow().revision)
+    }
+
+    /// Returns a view of the state that is as fresh as requested.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn read(&self, options: ReadOptions) -> Result<ReadView, ReadError> {
+        kv::read::read(&self.0.context, options).await
+    }
+
+    /// Proposes a transaction and waits for its outcome until `deadline`.
+    ///
+    /// A retry with the same idempotency key (`request`) is not applied again. The format level is raised if the
+    /// transaction needs that ([`Txn::is_wide`], leases, idempotency keys).
+    ///
+    /// # Errors
+    /// [`WriteError`], including the errors of [`Self::raise_level`]. The outcome is unknown only with
+    /// [`WriteError::OutcomeUnknown`].
+    pub async fn write(
+        &self,
+        txn: Txn,
+        principal: Principal,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<TxnReply, WriteError> {
+        self.0.writer.write(&self.1, txn, principal, request, deadline).await
+    }
+
+    /// The state on which a read-only transaction can run without the log. It includes every write that was acknowledged
+    /// before this call. Raises the format level as [`Self::write`] does.
+    pub(crate) async fn reader_for(&self, txn: &Txn, deadline: Instant) -> Result<Arc<StateReader>, WriteError> {
+        self.0.writer.reader_for(&self.1, txn, deadline).await
+    }
+
+    /// Starts a watch.
+    ///
+    /// # Errors
+    /// [`ReadError::NotReady`].
+    pub fn watch(&self, spec: WatchSpec) -> Result<Watcher, ReadError> {
+        Ok(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.watch(spec))
+    }
+
+    /// Returns a snapshot file that contains at least everything applied before the call.
+    ///
+    /// # Errors
+    /// [`ReadError`], also if the file was not finished by `deadline`.
+    pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
+        SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
+    }
+
+    /// Checks that a view at this revision may stay pinned. A pinned view keeps disk space from being freed.
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] once a requested compaction has passed the revision.
+    pub fn check_pinned(&self, requested: Revision) -> Result<(), ReadError> {
+        self.0.compactor.check_pinned(requested)
+    }
+
+    /// Compacts the history below a revision, ends the streamed listings of it, and returns the oldest revision. Raises
+    /// the format level if necessary.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        self.0.compactor.compact(&self.1, revision, deadline).await
+    }
+
+    /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
+    /// all history is kept.
+    pub fn start_auto_compaction(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
+        self.0.compactor.spawn_auto_compaction(self.1.clone(), history, held, data_dir);
+    }
+}
+
+/// Leases and quotas.
+impl Node {
+    /// Restarts the TTL of a lease.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. An expired or revoked lease is rejected.
+    pub async fn keep_lease_alive(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
+        let leases = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
+        leases.ask_leader(lease, true, deadline).await
+    }
+
+    /// The remaining time of a lease.
+    ///
+    /// # Errors
+    /// As [`Self::keep_lease_alive`].
+    pub async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
+        let leases = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
+        leases.ask_leader(lease, false, deadline).await
+    }
+
+    /// The quotas in the state that this node has applied.
+    #[must_use]
+    pub fn local_quotas(&self) -> Quotas {
+        self.0.quotas.local()
+    }
+
+    /// A linearizable read of the quotas.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn quotas(&self, deadline: Instant) -> Result<Quotas, ReadError> {
+        self.0.quotas.list(deadline).await
+    }
+
+    /// Creates or changes a quota, and raises the format level if necessary. Returns the quota once the existing data is
+    /// counted, or at the deadline.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. Without `force`, a limit below the existing data is rejected. If the count ends after the
+    /// deadline, only the leader's log reports that.
+    pub async fn set_quota(
+        &self,
+        prefix: Bytes,
+        limit_bytes: u64,
+        force: bool,
+        deadline: Instant,
+    ) -> Result<Quota, WriteError> {
+        self.0.quotas.set(&self.1, prefix, limit_bytes, force, deadline).await
+    }
+
+    /// Removes a quota, and returns its last status.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn remove_quota(&self, prefix: Bytes, deadline: Instant) -> Result<Quota, WriteError> {
+        self.0.quotas.remove(&self.1, prefix, deadline).await
+    }
+
+    /// Counts the bytes of the keys and values under a prefix. That takes about a second per million keys.
+    ///
+    /// # Errors
+    /// As [`Self::read`]; [`ReadError::NotReady`] if the deadline passes first.
+    pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
+        self.0.quotas.stored_bytes(prefix, deadline).await
+    }
+}
+
+/// Members, leadership and the format level.
+impl Node {
+    /// The leader, if this node has heard from it recently. Cheap.
+    #[must_use]
+    pub fn leader(&self) -> Option<(NodeId, Member)> {
+        self.0.context.leader()
+    }
+
+    /// A member's entry in the membership. An unknown member gets its id as its name.
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Member {
+        self.0.context.find_member(id)
+    }
+
+    /// The leader's view of the cluster, or this node's own if no leader responds.
+    ///
+    /// # Errors
+    /// The reason why this node is not a running member.
+    pub async fn cluster(&self) -> Result<ClusterStatus, String> {
+        self.0.view.status().await
+    }
+
+    /// The round-trip time to each other member.
+    #[must_use]
+    pub fn peer_latencies(&self) -> Vec<PeerLatency> {
+        self.0.prober.peer_latencies()
+    }
+
+    /// Changes the membership. A slow change has only begun on return, and the leader completes it. A dry run
+    /// ([`ChangeOptions::dry_run`]) changes nothing.
+    ///
+    /// # Errors
+    /// [`MemberError`]. The outcome is unknown only with [`MemberError::Unknown`].
+    pub async fn change_members(
+        &self,
+        change: &Change,
+        options: ChangeOptions,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome, MemberError> {
+        let membership = self.0.context.running(&self.0.membership).map_err(MemberError::NotReady)?;
+        membership.change(&self.0.context, change, options, deadline).await
+    }
+
+    /// Publishes this node's advertised addresses and zone in the background. Call it once, after [`Self::start`].
+    pub fn advertise(&self, config: &NodeConfig, here: AdvertisedLocation) {
+        if let Some(membership) = self.0.membership.get() {
+            membership.advertise(&self.0.context, config, here);
+        }
+    }
+
+    /// Transfers the leadership to a voter, and waits until `deadline` for it to be elected.
+    ///
+    /// # Errors
+    /// [`TransferError`]. The outcome is unknown only with [`TransferError::Unknown`].
+    pub async fn transfer_leadership(
+        &self,
+        target: NodeId,
+        deadline: Instant,
+    ) -> Result<TransferOutcome, TransferError> {
+        let transfers = Transfers::of(&self.0.context).map_err(TransferError::NotReady)?;
+        transfers.transfer(target, deadline).await
+    }
+
+    /// If this node is the leader, transfers the leadership to another voter and waits until the members know. Call it
+    /// before [`Self::stop`], while clients and peers are still served.
+    pub async fn step_down(&self) {
+        if let Ok(transfers) = Transfers::of(&self.0.context) {
+            transfers.step_down().await;
+        }
+    }
+
+    /// The format level of the cluster, and the members that block a raise.
+    #[must_use]
+    pub fn format_levels(&self) -> Levels {
+        self.0.level.status()
+    }
+
+    /// Checks that this node has applied a raise to the level `needed` or higher.
+    ///
+    /// # Errors
+    /// [`WriteError::Rejected`] if the level is too low, or [`WriteError::NotReady`].
+    pub fn require_level(&self, needed: Level) -> Result<(), WriteError> {
+        self.0.level.require(needed)
+    }
+
+    /// Raises the format level, and returns the current level. The level never falls, so afterwards no member can be
+    /// downgraded to a version that does not support it.
+    ///
+    /// # Errors
+    /// As [`Self::write`]; [`WriteError::LevelHeldBack`] if a member does not support the level or does not respond.
+    pub async fn raise_level(&self, to: Level, deadline: Instant) -> Result<Level, WriteError> {
+        self.0.level.raise(&self.1, to, deadline).await
+    }
+}
+
+/// Users and authentication.
+impl Node {
+    /// The users and roles that this node has applied; none while it starts.
+    #[must_use]
+    pub fn users(&self) -> Users {
+        self.0.auth.users()
+    }
+
+    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide access.
+    #[must_use]
+    pub fn is_auth_enabled_locally(&self) -> bool {
+        self.0.auth.is_enabled_locally()
+    }
+
+    /// Changes users, roles or tokens, and waits until this node has applied the change. Raises the format level if
+    /// necessary.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn change_users(&self, change: UserChange, deadline: Instant) -> Result<(), WriteError> {
+        self.0.auth.change_users(&self.1, &self.0.level, change, deadline).await
+    }
+
+    /// Waits until every acknowledged write is applied here, or until the deadline.
+    pub async fn catch_up(&self, deadline: Instant) {
+        self.0.auth.catch_up(deadline).await;
+    }
+
+    /// Records that other machines can reach the client port, whatever URL the node advertises.
+    pub(crate) fn mark_exposed(&self) {
+        self.0.auth.mark_exposed();
+    }
+
+    /// Whether authentication is enabled. Waits until `deadline` if the node is about to find out.
+    pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
+        self.0.auth.auth_enabled(deadline).await
+    }
+
+    /// The users that requests are authorized against. Unlike [`Self::users`], fails while the node starts.
+    pub(crate) fn applied_users(&self) -> Result<Users, ReadError> {
+        self.0.auth.applied_users()
+    }
+
+    /// Subscribes to changes of users; `None` while the node starts.
+    pub(crate) fn user_news(&self) -> Option<latest_value::Receiver<Users>> {
+        self.0.auth.subscribe()
+    }
+
+    /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
+    pub(crate) fn is_starting_or_removed(&self) -> bool {
+        self.0.auth.is_starting_or_removed()
+    }
+
+    /// Whether the node's state is more than a replay of history from before it became a member.
+    pub(crate) fn has_member_state(&self) -> bool {
+        self.0.auth.has_member_state()
+    }
+
+    /// Fails unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
+    pub(crate) fn check_permissions_current(&self) -> Result<(), ReadError> {
+        self.0.auth.check_permissions_current()
+    }
+
+    /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.
+    pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.0.auth.confirm_permissions(deadline).await
+    }
+
+    /// Returns once every acknowledged change of permissions is applied here, so that a change can be authorized.
+    pub(crate) async fn catch_up_before_change(&self, deadline: Instant) -> Result<(), WriteError> {
+        self.0.auth.catch_up_before_change(deadline).await
+    }
+
+    /// Serves the requests of `quorate auth recover` until the node stops. Call it once, after [`Self::start`].
+    pub(crate) fn serve_admin_recovery(&self, data_dir: PathBuf) {
+        let recovery = AdminRecovery {
+            context: self.0.context.clone(),
+            auth: self.0.auth.clone(),
+            level: self.0.level.clone(),
+            submitter: self.1.clone(),
+            audit: self.0.audit.get().cloned(),
+        };
+        recovery.spawn(data_dir);
+    }
+}

@@ -1,0 +1,154 @@
+//! The steps of startup that give a node its identity and its log, and make it a member.
+//!
+//! The existence of the log is recorded before the log can hold a vote, so a lost log is detected.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::bootstrap::{self, BootstrapError, FirstMembers, Formed};
+use super::rejoin::join_requests;
+use super::start::{NodeConfig, Origin, StartError};
+use crate::host;
+use crate::node::context::Context;
+use crate::node::datadir::directory::{DirectoryError, Identity};
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::membership;
+use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode};
+use crate::telemetry::Metrics;
+use crate::types::{ClusterId, Member, NodeId};
+
+/// The pause before a node that has an identity asks to join again.
+const JOIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// A node that is starting.
+pub(super) struct Startup<'a> {
+    pub(super) context: &'a Context,
+    pub(super) config: &'a NodeConfig,
+}
+
+impl Startup<'_> {
+    /// Uses the identity in the directory, or gets one by bootstrap, join or rejoin. Returns the initial members if this
+    /// node must write the first membership.
+    pub(super) async fn obtain_identity(
+        &self,
+        lost: Option<DirectoryError>,
+    ) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
+        let config = self.config;
+        if let Some(lost) = lost {
+            return self.rejoin(lost.into()).await.map(|()| None);
+        }
+        if self.context.local.identity().is_some() {
+            return Ok(None);
+        }
+        match &config.origin {
+            // Nothing is left but what it knew of the others.
+            Origin::Directory => {
+                let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
+                let wiped = BootstrapError::Wiped { name: config.member.name.clone(), cluster };
+                self.rejoin(wiped.into()).await.map(|()| None)
+            }
+            Origin::FirstMembers(members) => match self.bootstrap(members).await {
+                Ok(formed) => Ok(formed.members),
+                Err(StartError::Forming(wiped @ BootstrapError::Wiped { .. })) => {
+                    self.rejoin(wiped.into()).await.map(|()| None)
+                }
+                Err(error) => Err(error),
+            },
+            Origin::Join(join) => {
+                tracing::info!(addresses = join.addresses.join(","), "asking to join the cluster");
+                membership::join(&self.context.local, &self.context.transport, std::slice::from_ref(join), None)
+                    .await?;
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) async fn open_raft(&self, metrics: &Metrics) -> Result<(Identity, RaftNode), StartError> {
+        let identity = self.create_log().await?;
+        let raft_identity = RaftIdentity {
+            cluster: identity.cluster,
+            me: identity.id,
+            zone: self.config.member.zone.clone(),
+            transport: self.context.transport.clone(),
+        };
+        let raft = RaftNode::open(&self.config.raft, raft_identity, metrics, self.context.fatal.clone()).await?;
+        Ok((identity, raft))
+    }
+
+    /// Creates the log and then records that there is one, in this order: a crash in between must not look like a loss.
+    /// Recording syncs the node's directory, and with it the log's entry there.
+    pub(super) async fn create_log(&self) -> Result<Identity, StartError> {
+        let config = self.config;
+        let no_identity = || StartError::NoIdentity(config.data_dir.clone());
+        if !self.context.local.identity().ok_or_else(no_identity)?.has_log {
+            let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
+            let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
+            creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
+        }
+        self.context.local.mark_log()?.ok_or_else(no_identity)
+    }
+
+    async fn bootstrap(&self, first: &FirstMembers) -> Result<Formed, StartError> {
+        let formed = bootstrap::form(&self.context.local, &self.context.transport, first).await?;
+        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
+        Ok(formed)
+    }
+
+    /// Repeats the join request until the local log says that this node is a member. The change that assigned its identity
+    /// may be incomplete, or the node may have been removed before it caught up.
+    pub(super) fn continue_joining(&self, identity: &Identity, raft: &RaftNode) {
+        let (local, transport, raft) = (self.context.local.clone(), self.context.transport.clone(), raft.clone());
+        let (removal, stopping, joins) =
+            (self.context.removal.clone(), self.context.tasks.stopping().clone(), join_requests(self.config, identity));
+        self.context.tasks.spawn(async move {
+            let is_member = || raft.committed_roster().members.contains_key(&raft.id());
+            let asking = async {
+                while !is_member() && removal.get().is_none() {
+                    // One that a leader has called a member only asks whether it still is.
+                    let was_member = local.was_member();
+                    let ways = if was_member { &joins[..joins.len().min(1)] } else { &joins };
+                    let refused = match ways {
+                        [] => None,
+                        ways => membership::join(&local, &transport, ways, None).await.err(),
+                    };
+                    if let Some(error) = refused.filter(|_| !is_member()) {
+                        tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
+                        if was_member {
+                            let _ = removal.set(error.to_string());
+                        }
+                    }
+                    tokio::time::sleep(JOIN_PAUSE).await;
+                }
+                local.set_initialized(true);
+            };
+            stopping.run_until_cancelled(asking).await;
+        });
+    }
+
+    /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.
+    pub(super) async fn initialize(
+        &self,
+        known: Option<BTreeMap<NodeId, Member>>,
+        identity: &Identity,
+        raft: &RaftNode,
+    ) -> Result<(), StartError> {
+        let first_members =
+            self.config.origin.first_members().filter(|first| first.keys().next() == Some(&identity.name));
+        if let Some(first_members) = first_members {
+            let members = match known {
+                Some(members) => Some(members),
+                None => self.bootstrap(first_members).await?.members,
+            };
+            raft.initialize(members.unwrap_or_default()).await?;
+            self.context.local.set_initialized(true);
+            return Ok(());
+        }
+        let (local, raft) = (self.context.local.clone(), raft.clone());
+        // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
+        self.context.tasks.spawn(async move {
+            raft.wait_initialized().await;
+            local.set_initialized(true);
+        });
+        Ok(())
+    }
+}

@@ -85,7 +85,7 @@ impl Api {
     }
 
     /// Sets the token that ends watches and other endless responses.
-    pub(crate) fn ends_with(&self, shutdown: &CancellationToken) {
+    pub(crate) fn set_shutdown_token(&self, shutdown: &CancellationToken) {
         let _ = self.0.closing.set(shutdown.clone());
     }
 

@@ -199,7 +199,7 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
         let pass = api.admission().streams.enter(1)?;
         let view = call.read(api, plan.freshness, Some((&plan.range).into())).await?;
         let (api, caller, rest) = (api.clone(), call.caller.clone(), Some(plan.range.clone()));
-        return Ok(stream_response(Streaming { api, caller, plan, view, rest, _pass: pass }));
+        return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _pass: pass }));
     }
     let deadline = call.deadline(api)?;
     let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
@@ -288,8 +288,8 @@ impl Plan {
     }
 }
 
-/// Where a stream stands.
-struct Streaming {
+/// The position of a streamed listing.
+struct ListingStream {
     api: Api,
     caller: Caller,
     plan: Plan,
@@ -302,7 +302,7 @@ struct Streaming {
 
 /// Streams a whole range. Nothing is read before the client has taken what was read before. A compaction on command
 /// breaks it off, and so does a loss of access; a compaction that the leader does by itself does not.
-fn stream_response(start: Streaming) -> Response {
+fn stream_response(start: ListingStream) -> Response {
     let chunks = stream::try_unfold(start, |mut streaming| async move {
         let Some(range) = streaming.rest.take() else { return Ok(None) };
         // The status has been sent, so only a broken connection can show that the stream is incomplete.
@@ -315,7 +315,7 @@ fn stream_response(start: Streaming) -> Response {
     response
 }
 
-impl Streaming {
+impl ListingStream {
     /// Reads the first lines of a range, and notes what is left of it.
     async fn chunk(&mut self, range: KeyRange) -> Result<Bytes, Failure> {
         let (service, revision, keys_only) = (self.api.service(), self.view.revision(), self.plan.keys_only);
@@ -327,7 +327,7 @@ impl Streaming {
         let (bytes, Page { records, more }) = service.scan(None, measure).await?;
         let last = records.last().filter(|_| more).map(|record| record.key.clone());
         self.rest = last.and_then(|last| self.plan.cursor_behind(last, revision, 0).rest());
-        let memory = self.api.admission().await_answer(bytes).await;
+        let memory = self.api.admission().reserve_stream_part(bytes).await;
         let lines = service.scan(None, move || lines(records, keys_only, bytes)).await?;
         service.check_listing(&self.caller, &self.plan.range, revision)?;
         Ok(memory.answer(lines))

@@ -77,7 +77,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
     let expected = match expected_answer_bytes(&txn) {
         0 => None,
         // Once it is done it can't be refused any more.
-        bytes => Some(api.admission().expect_answer(bytes)?),
+        bytes => Some(api.admission().reserve_response(bytes)?),
     };
     call.note_name(&held.bytes)?;
     let reply = call.write(api, txn, held.bytes.len()).await?;

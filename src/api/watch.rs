@@ -78,7 +78,7 @@ pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
     let watch = parse(&call.query(PARAMETERS)?, call.headers(), api.config().idle_timeout)?;
     let form = form_of(call.headers());
     let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
-    Ok(response(form, Streaming { api: api.clone(), watcher, form, is_first: true }))
+    Ok(response(form, WatchStream { api: api.clone(), watcher, form, is_first: true }))
 }
 
 /// Somebody who is told piece by piece.
@@ -196,15 +196,15 @@ impl From<WatchStatus> for WatchMessage {
     }
 }
 
-/// Where a watch stands.
-struct Streaming {
+/// The state of an open watch response.
+struct WatchStream {
     api: Api,
     watcher: Watcher,
     form: Form,
     is_first: bool,
 }
 
-impl MessageSource for Streaming {
+impl MessageSource for WatchStream {
     async fn next(&mut self) -> Result<(Bytes, bool), String> {
         let mut out = Vec::new();
         if std::mem::take(&mut self.is_first) && self.form == Form::Events {
@@ -225,7 +225,7 @@ impl MessageSource for Streaming {
     }
 }
 
-impl Streaming {
+impl WatchStream {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
     async fn encode(&mut self, found: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
         let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
@@ -234,7 +234,7 @@ impl Streaming {
         // Reserved before the messages are written: each watcher that does not read holds its own copy.
         let memory = tokio::select! {
             biased;
-            memory = self.api.admission().await_answer(messages.bytes()) => memory,
+            memory = self.api.admission().reserve_stream_part(messages.bytes()) => memory,
             end = self.watcher.interrupted() => return Ok(Err(end)),
         };
         let write = move || messages.write(form).map_err(|error| ServiceError::Internal(error.to_string()));

@@ -166,7 +166,7 @@ where
     let serving = async {
         let opening = async {
             let (mut stream, slot, user) = service.handshake(stream, slot).await?;
-            let (first, is_http2) = http2::opening(&mut stream, activity).await?;
+            let (first, is_http2) = http2::detect_http2(&mut stream, activity).await?;
             io::Result::Ok((stream, (slot, user), first, is_http2))
         };
         let (stream, (slot, user), first, is_http2) = tokio::select! {

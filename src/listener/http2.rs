@@ -39,8 +39,8 @@ tokio::task_local! {
     static RESET: CancellationToken;
 }
 
-/// Reads as much of a connection as tells whether it speaks HTTP/2, and gives it back with the answer.
-pub(super) async fn opening(stream: &mut Stream, activity: &Activity) -> std::io::Result<(Bytes, bool)> {
+/// Reads enough of a connection to detect HTTP/2. Returns the bytes read, and whether it is HTTP/2.
+pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> std::io::Result<(Bytes, bool)> {
     let mut first = [0; PREFACE.len()];
     let mut came = 0;
     while came < first.len() && first[..came] == PREFACE[..came] {
@@ -76,7 +76,7 @@ where
             let response = answer.await;
             drop(work);
             let taken = Arc::new(taken);
-            let held = move |data| Bytes::from_owner(Sending { data, _taken: Arc::clone(&taken) });
+            let held = move |data| Bytes::from_owner(InFlightBytes { data, _taken: Arc::clone(&taken) });
             let response = response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&held))));
             let reset = RESET.try_with(CancellationToken::clone).ok();
             Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, activity, reset)))
@@ -113,13 +113,13 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
     }
 }
 
-/// Bytes of an answer that hold the place of their request until they are sent.
-struct Sending {
+/// Response bytes that hold the slot of their request until they are sent.
+struct InFlightBytes {
     data: Bytes,
     _taken: Arc<Option<SlotGuard>>,
 }
 
-impl AsRef<[u8]> for Sending {
+impl AsRef<[u8]> for InFlightBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }

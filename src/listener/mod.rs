@@ -25,7 +25,7 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 
 /// Like [`serve`], with optional TLS.
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    api.ends_with(&shutdown);
+    api.set_shutdown_token(&shutdown);
     let front_end = FrontEnd::new(api.clone());
     let handler = move |request: Request, slot: SlotKind, ip: IpAddr| {
         let front_end = front_end.clone();

@@ -33,7 +33,7 @@ impl UnreadBody {
         if body.is_end_stream() {
             return Body::empty();
         }
-        Body::new(Lent { body: Some(body), home: Arc::clone(&self.0) })
+        Body::new(HandlerBody { body: Some(body), home: Arc::clone(&self.0) })
     }
 
     /// Whether something was left.
@@ -63,14 +63,14 @@ impl UnreadBody {
     }
 }
 
-/// A body that a handler has.
-struct Lent {
+/// The request body as the handler sees it.
+struct HandlerBody {
     /// `None` once it has come to its end.
     body: Option<Incoming>,
     home: Arc<Mutex<Option<Incoming>>>,
 }
 
-impl http_body::Body for Lent {
+impl http_body::Body for HandlerBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -92,7 +92,7 @@ impl http_body::Body for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for HandlerBody {
     fn drop(&mut self) {
         if let Some(body) = self.body.take().filter(|body| !body.is_end_stream()) {
             *self.home.lock() = Some(body);

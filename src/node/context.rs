@@ -70,7 +70,7 @@ impl Context {
         }
         self.started().ok_or_else(|| match self.local.identity() {
             Some(_) => "it is starting".into(),
-            None if self.local.has_given_up() => {
+            None if self.local.is_rejoining() => {
                 "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
             }
             None => "the cluster is not bootstrapped yet".into(),

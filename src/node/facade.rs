@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::alarms::{self, Alarm};
 use super::auth::admin_recovery::AdminRecovery;
 use super::changes::{WatchSpec, Watcher};
-use super::cluster::format_level::Levels;
+use super::cluster::format_level::FormatLevels;
 use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
 use super::cluster::probes::PeerLatency;
 use super::datadir::advertised::AdvertisedLocation;
@@ -312,7 +312,7 @@ impl Node {
 
     /// The format level of the cluster, and the members that block a raise.
     #[must_use]
-    pub fn format_levels(&self) -> Levels {
+    pub fn format_levels(&self) -> FormatLevels {
         self.0.level.status()
     }
 
@@ -378,7 +378,7 @@ impl Node {
     }
 
     /// Subscribes to changes of users; `None` while the node starts.
-    pub(crate) fn user_news(&self) -> Option<latest_value::Receiver<Users>> {
+    pub(crate) fn subscribe_users(&self) -> Option<latest_value::Receiver<Users>> {
         self.0.auth.subscribe()
     }
 

@@ -33,7 +33,7 @@ pub use archiving::{
 };
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
-pub use cluster::format_level::Levels;
+pub use cluster::format_level::FormatLevels;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
@@ -45,9 +45,10 @@ pub use kv::compaction::{History, MirrorRetention};
 pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::recover::{
-    NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor, Unfinished,
+    NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
+    UnfinishedRecovery,
 };
-pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, Restored, state_at};
+pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub use lifecycle::start::{NodeConfig, Origin, StartError};
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,
@@ -56,14 +57,15 @@ pub use membership::{
 pub use mirrors::SourceStatus;
 pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
-pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, Source};
+pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
 
 // The names of earlier releases.
 #[doc(hidden)]
 pub use self::{
     AdvertisedAddress as Said, AdvertisedLocation as Whereabouts, BootstrapError as FormingError, ChangeBatch as Found,
-    ChangeOutcome as Changed, MirrorRetention as Held, PeerLatency as Neighbour, RecoverOptions as Founding,
-    RecoverySource as Opened, RestoreDirectory as Emptied, SourceStatus as SourceSeen, TransferOutcome as Moved,
+    ChangeOutcome as Changed, FormatLevels as Levels, MirrorRetention as Held, PeerLatency as Neighbour,
+    RecoverOptions as Founding, RecoverySource as Opened, RestoreDirectory as Emptied, RestoredCluster as Restored,
+    SourceStatus as SourceSeen, TransferOutcome as Moved, UnfinishedRecovery as Unfinished, ViewSource as Source,
     WatchError as Lost, WatchSpec as Wanted, Watcher as Follower,
 };
 

@@ -107,7 +107,7 @@ impl PeerRouter {
             },
             // Who asks to be taken in reads this.
             (Some(&MEMBERSHIP), None) => {
-                let why = if self.bootstrap.has_given_up() {
+                let why = if self.bootstrap.is_rejoining() {
                     "its data is corrupt or missing as well"
                 } else {
                     "it is starting"

@@ -49,7 +49,7 @@ pub struct ReadView {
     pub staleness: Option<Duration>,
 }
 
-/// Why a write was not done, or is not known to be done.
+/// Why a write failed, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// Nothing was proposed: no leader was known within the deadline.
@@ -70,7 +70,7 @@ pub enum WriteError {
     /// It may have been done, now or later, or not at all.
     #[error("the write was proposed, but its outcome is not known: {0}")]
     OutcomeUnknown(String),
-    /// Nothing was proposed: it was to be off-site, and there are not enough places for backups that count.
+    /// Nothing was proposed: it was to be off-site, and there are not enough eligible backup targets.
     #[error(
         "the write requires {wanted} off-site copies, but only {known} eligible backup targets are known; nothing was \
          changed. Write without durability=offsite, or configure a [[backup]] on the nodes"
@@ -95,13 +95,13 @@ pub enum WriteError {
         /// How many were to have it.
         wanted: usize,
     },
-    /// Nothing was proposed: it could make the data grow, and no majority has room for that.
+    /// Nothing was proposed: it could make the data grow, and no majority has free disk space.
     #[error(
         "{members} have nearly full disks or are unreachable; writes that add data need a majority with free disk \
          space, so nothing was changed. Free disk space on them; deletes and compaction are still accepted"
     )]
     NoRoom {
-        /// Who has no room.
+        /// The members that are nearly full or unreachable.
         members: String,
     },
     /// Nothing was proposed: the format level can't be raised yet.
@@ -131,7 +131,7 @@ impl WriteError {
     }
 }
 
-/// Why a read brought nothing.
+/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// No leader was known within the deadline.
@@ -151,7 +151,7 @@ pub enum ReadError {
         /// What can be proven; `None` if nothing.
         proven: Option<Duration>,
     },
-    /// History below a revision was given up.
+    /// The revision was compacted.
     #[error("revision {requested} is compacted; the oldest that can be read is {oldest}")]
     Compacted {
         /// What was asked for.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Node;
 use super::alarms::Alarm;
-use super::cluster::format_level::Levels;
+use super::cluster::format_level::FormatLevels;
 use super::cluster::probes::PeerLatency;
 use super::kv::read::barrier_error;
 use super::request::ReadError;
@@ -17,7 +17,7 @@ use crate::raft::{BarrierError, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
 use crate::state::Quota;
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
-/// The part a member plays at present.
+/// The current role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Orders the writes.
@@ -28,11 +28,11 @@ pub enum Role {
     Candidate,
     /// Follows without a vote.
     Learner,
-    /// It is starting: the cluster is not formed yet, or the log is being replayed.
+    /// It is starting: the cluster is not bootstrapped yet, or the log is being replayed.
     Starting,
     /// Stopped.
     Shutdown,
-    /// Taken out of the group.
+    /// Removed from the cluster.
     Removed,
 }
 
@@ -45,7 +45,7 @@ pub struct NodeStatus {
     pub cluster_id: ClusterId,
     /// Its name and addresses.
     pub member: Member,
-    /// Its part.
+    /// Its role.
     pub role: Role,
     /// The leader it knows.
     pub leader: Option<(NodeId, Member)>,
@@ -66,10 +66,10 @@ pub struct NodeStatus {
     /// History below this revision is gone.
     pub compacted_revision: Revision,
     /// The format level of the cluster.
-    pub levels: Levels,
+    pub levels: FormatLevels,
     /// The hash of its state at `applied_index`, 32 hexadecimal digits.
     pub state_hash: String,
-    /// What it takes.
+    /// Its disk and memory usage.
     pub sizes: Sizes,
     /// Whether it serves linearizable reads, and if not, why.
     pub readiness: Result<(), String>,
@@ -77,13 +77,13 @@ pub struct NodeStatus {
     pub timers_ms: (u64, u64, u64),
     /// The round-trip time that they were made for, in milliseconds.
     pub timers_rtt_ms: u64,
-    /// The other members, and how far away they are.
+    /// The round-trip time to each other member.
     pub neighbours: Vec<PeerLatency>,
-    /// How long one sync of the log takes, of late.
+    /// The recent latency of an fsync of the log.
     pub sync_time: Option<Duration>,
     /// The wall clock here.
     pub wall: WallTime,
-    /// What an operator should look at here.
+    /// Its active alarms.
     pub alarms: Vec<Alarm>,
     /// Quotas that are nearly full.
     pub quotas: Vec<Quota>,
@@ -102,16 +102,16 @@ pub struct Sizes {
     pub snapshot_bytes: u64,
 }
 
-/// Whose view of the group is told.
+/// Whose view of the cluster is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ViewSource {
     /// The leader's: the logs are compared with its own.
     Leader,
     /// That of the node that was asked: no leader answered it.
     Local,
 }
 
-/// The group.
+/// The status of the cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterStatus {
     /// Its id.
@@ -121,12 +121,12 @@ pub struct ClusterStatus {
     /// The leader, where known.
     pub leader: Option<NodeId>,
     /// Whose view this is.
-    pub source: Source,
+    pub source: ViewSource,
     /// The members, by id.
     pub members: Vec<MemberStatus>,
 }
 
-/// One member of the group.
+/// The status of one member.
 #[derive(Debug, Clone)]
 pub struct MemberStatus {
     /// Its id.
@@ -147,10 +147,10 @@ pub struct MemberStatus {
     pub version: Option<String>,
 }
 
-/// A snapshot of this moment.
+/// A snapshot file of this node.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
-    /// Where it lies; stays readable while this value is held.
+    /// Its path. The file stays readable while this value exists.
     pub path: PathBuf,
     /// Its size in bytes.
     pub size: u64,

@@ -140,26 +140,26 @@ impl Admission {
         if bytes.len() <= UNCOUNTED_BYTES_MAX {
             return Ok(bytes);
         }
-        Ok(self.expect_answer(bytes.len())?.answer(bytes))
+        Ok(self.reserve_response(bytes.len())?.answer(bytes))
     }
 
-    /// Sets room aside for an answer that can't be refused once it is there. Too little may be set aside; what is over the
-    /// limit then counts against those that come after it.
-    pub(crate) fn expect_answer(&self, bytes: usize) -> Result<Expected, OverloadReason> {
+    /// Reserves memory for a response that can't be rejected once it exists. If the reservation turns out too small, the
+    /// excess counts against later responses.
+    pub(crate) fn reserve_response(&self, bytes: usize) -> Result<ResponseReservation, OverloadReason> {
         let pass = self.answers.enter_or_alone(bytes);
         let pass = pass.inspect_err(|_| self.lacked_memory.store(true, Ordering::Relaxed))?;
-        Ok(Expected { pass: Some(pass), streamed: None })
+        Ok(ResponseReservation { pass: Some(pass), streamed: None })
     }
 
     /// Reserves memory for the next part of a stream, waiting in order of arrival. A small part never waits.
-    pub(crate) async fn await_answer(&self, bytes: usize) -> Expected {
+    pub(crate) async fn reserve_stream_part(&self, bytes: usize) -> ResponseReservation {
         if bytes <= UNCOUNTED_BYTES_MAX {
-            return Expected { pass: None, streamed: None };
+            return ResponseReservation { pass: None, streamed: None };
         }
         let streamed = self.streamed.wait(bytes.min(self.streamed_bytes_max)).await;
         loop {
-            match self.expect_answer(bytes) {
-                Ok(expected) => return Expected { pass: expected.pass, streamed: Some(streamed) },
+            match self.reserve_response(bytes) {
+                Ok(expected) => return ResponseReservation { pass: expected.pass, streamed: Some(streamed) },
                 Err(_) => tokio::time::sleep(ROOM_PAUSE).await,
             }
         }
@@ -179,14 +179,14 @@ impl Admission {
     }
 }
 
-/// Room for an answer to come.
-pub(crate) struct Expected {
+/// Memory that is reserved for a response.
+pub(crate) struct ResponseReservation {
     pass: Option<Permit>,
     /// Its part of the memory for streams.
     streamed: Option<Permit>,
 }
 
-impl Expected {
+impl ResponseReservation {
     /// The answer is there.
     pub(crate) fn answer(mut self, bytes: impl Into<Bytes>) -> Bytes {
         let bytes = bytes.into();
@@ -196,25 +196,25 @@ impl Expected {
         if let Some(pass) = &mut self.pass {
             pass.settle(bytes.len());
         }
-        Counted { bytes, _passes: [self.pass, self.streamed] }.into()
+        CountedBytes { bytes, _passes: [self.pass, self.streamed] }.into()
     }
 }
 
-/// Bytes that hold their share for as long as anybody holds them: the parser keeps them until the socket took them, long
-/// after it has dropped the body.
-struct Counted {
+/// Response bytes that count against the memory limit until the last reference is dropped. The HTTP library keeps them
+/// until the socket has taken them, long after it has dropped the body.
+struct CountedBytes {
     bytes: Bytes,
     _passes: [Option<Permit>; 2],
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl From<Counted> for Bytes {
-    fn from(counted: Counted) -> Self {
+impl From<CountedBytes> for Bytes {
+    fn from(counted: CountedBytes) -> Self {
         Self::from_owner(counted)
     }
 }
@@ -252,27 +252,27 @@ mod tests {
     #[tokio::test]
     async fn streams_leave_half_of_the_memory_to_reads() {
         let admission = Admission::new(&limits());
-        let unread = admission.await_answer(40_000).await.answer(vec![1; 40_000]);
+        let unread = admission.reserve_stream_part(40_000).await.answer(vec![1; 40_000]);
         assert!(!admission.is_memory_short());
-        let mut waiting = Box::pin(admission.await_answer(40_000));
+        let mut waiting = Box::pin(admission.reserve_stream_part(40_000));
         assert!(futures::poll!(&mut waiting).is_pending() && admission.is_memory_short());
         assert!(admission.answer(vec![2; 60_000]).is_ok());
-        assert!(futures::poll!(Box::pin(admission.await_answer(100))).is_ready(), "a small message never waits");
+        assert!(futures::poll!(Box::pin(admission.reserve_stream_part(100))).is_ready(), "a small message never waits");
         drop(unread);
         drop(waiting.await);
         assert!(!admission.is_memory_short());
-        drop(admission.await_answer(1_000_000).await);
+        drop(admission.reserve_stream_part(1_000_000).await);
     }
 
     #[test]
     fn an_answer_that_must_be_given_counts_for_what_it_is() {
         let admission = Admission::new(&limits());
-        let expected = admission.expect_answer(50_000).unwrap();
+        let expected = admission.reserve_response(50_000).unwrap();
         let large = expected.answer(vec![1; 150_000]);
         assert_eq!(admission.answer_bytes(), 150_000);
-        assert!(admission.expect_answer(1).is_err() && admission.answer(vec![1; 20_000]).is_err());
+        assert!(admission.reserve_response(1).is_err() && admission.answer(vec![1; 20_000]).is_err());
         drop(large);
-        drop(admission.expect_answer(50_000).unwrap().answer("small"));
+        drop(admission.reserve_response(50_000).unwrap().answer("small"));
         assert_eq!(admission.answer_bytes(), 0);
     }
 }

@@ -174,7 +174,7 @@ impl Service {
         if users.check(&caller.principal, Right::Admin, Keys::ALL).is_ok() {
             return Ok(Visibility::All);
         }
-        let quotas = self.node.quotas_here();
+        let quotas = self.node.local_quotas();
         let readable = quotas.iter().filter(|quota| may_read_prefix(&users, caller, &quota.prefix));
         Ok(Visibility::Limited { quotas: readable.map(|quota| quota_label(&quota.prefix)).collect() })
     }

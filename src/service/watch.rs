@@ -135,7 +135,7 @@ impl Watcher {
             Some(Ok(found)) => Ok(WatchUpdate::Changes(found)),
             Some(Err(WatchError::Compacted { oldest })) => Ok(WatchUpdate::Status(WatchStatus::Compacted { oldest })),
             Some(Err(WatchError::Failed(error))) => Err(error),
-            None => Ok(WatchUpdate::Status(match self.node.follows_no_more() {
+            None => Ok(WatchUpdate::Status(match self.node.unavailable_reason() {
                 Some(why) => self.end(why),
                 None => self.progress(),
             })),
@@ -156,13 +156,13 @@ impl Watcher {
     fn progress(&mut self) -> WatchStatus {
         self.last = clock::now();
         let leader = self.node.leader().map(|(_, member)| member.name);
-        WatchStatus::Progress { revision: self.changes.given(), leader }
+        WatchStatus::Progress { revision: self.changes.delivered(), leader }
     }
 
     fn end(&mut self, why: String) -> WatchStatus {
         let revision = match self.unsent {
             Some(first) => Revision::new(first.get() - 1),
-            None => self.changes.given(),
+            None => self.changes.delivered(),
         };
         WatchStatus::End { revision, why }
     }

@@ -95,10 +95,10 @@ struct Window {
     peak: AtomicUsize,
 }
 
-/// Work under way; its share is given back on drop.
+/// An in-flight write's share of the limit. Dropping it releases the share.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Work<'a> {
+pub(crate) struct WritePermit<'a> {
     limiter: &'a WriteLimiter,
     bytes: usize,
     began: Instant,
@@ -123,7 +123,7 @@ impl WriteLimiter {
 
     /// Begins work on this many bytes, or says that it would take too long. `backlog` is how far the disk is behind, in
     /// percent of what stops all work.
-    pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<Work<'_>, OverloadReason> {
+    pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<WritePermit<'_>, OverloadReason> {
         let bytes = bytes.saturating_add(WORK_BYTES);
         let limit = self.limit.load(Relaxed);
         let span = BACKLOG_FULL - BACKLOG_NOTED;
@@ -133,7 +133,7 @@ impl WriteLimiter {
         match self.taken.fetch_update(Relaxed, Relaxed, fits) {
             Ok(others) => {
                 self.window.peak.fetch_max(others + bytes, Relaxed);
-                Ok(Work { limiter: self, bytes, began: clock::now() })
+                Ok(WritePermit { limiter: self, bytes, began: clock::now() })
             }
             Err(_) => Err(self.refuse(limit)),
         }
@@ -146,7 +146,7 @@ impl WriteLimiter {
         bytes: usize,
         backlog: impl Fn() -> usize,
         deadline: Instant,
-    ) -> Result<Work<'_>, OverloadReason> {
+    ) -> Result<WritePermit<'_>, OverloadReason> {
         if bytes < LARGE_BYTES {
             return self.begin(bytes, backlog());
         }
@@ -236,14 +236,14 @@ impl WriteLimiter {
     }
 }
 
-impl Work<'_> {
+impl WritePermit<'_> {
     /// The work has ended, well or not, in the time that it took this node.
     pub(crate) fn end(self) {
         self.limiter.ended(self.began, clock::now());
     }
 }
 
-impl Drop for Work<'_> {
+impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         self.limiter.taken.fetch_sub(self.bytes, Relaxed);
         self.limiter.given_back.notify_one();

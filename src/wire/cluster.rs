@@ -275,7 +275,7 @@ pub struct QuorumInfo {
     pub spare: u64,
 }
 
-/// Whose view of the cluster is returned.
+/// Whose view of the cluster is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ViewSource {
@@ -426,8 +426,8 @@ impl From<node::ClusterStatus> for ClusterReply {
             term: status.term.get(),
             leader: status.leader.map(|id| id.get()),
             view: match status.source {
-                node::Source::Leader => ViewSource::Leader,
-                node::Source::Local => ViewSource::Local,
+                node::ViewSource::Leader => ViewSource::Leader,
+                node::ViewSource::Local => ViewSource::Local,
             },
             quorum: QuorumInfo::of(&members),
             members,

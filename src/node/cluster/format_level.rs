@@ -34,7 +34,7 @@ pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The format level of the cluster, and the members that block a raise.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Levels {
+pub struct FormatLevels {
     /// The current level of the cluster.
     pub level: Level,
     /// The newest level that this node supports.
@@ -43,7 +43,7 @@ pub struct Levels {
     pub held_back_by: Vec<(String, Option<Level>)>,
 }
 
-impl Levels {
+impl FormatLevels {
     /// One sentence for each member that blocks a raise.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
@@ -81,7 +81,7 @@ impl FormatLevel {
     }
 
     /// The current level, and the members that block a raise according to their latest probe replies.
-    pub(in crate::node) fn status(&self) -> Levels {
+    pub(in crate::node) fn status(&self) -> FormatLevels {
         self.levels_by(Level::NEWEST, |id| self.prober.recent_reply(id).map(|reply| reply.level))
     }
 
@@ -91,14 +91,14 @@ impl FormatLevel {
         if level < needed { Err(Rejection::LevelTooLow { level, needed }.into()) } else { Ok(()) }
     }
 
-    fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> Levels {
-        let Some(raft) = self.context.started() else { return Levels { newest, ..Levels::default() } };
+    fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {
+        let Some(raft) = self.context.started() else { return FormatLevels { newest, ..FormatLevels::default() } };
         let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
         let known = others.map(|(id, member)| (member.name, known_by(id)));
         let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
         let level = raft.reader().applied().level;
         let held_back_by = known.filter(|(_, knows)| level < newest && *knows < Some(newest)).collect();
-        Levels { level, newest, held_back_by }
+        FormatLevels { level, newest, held_back_by }
     }
 
     /// Raises the level to `to` if all members support it, and returns the current level.
@@ -139,7 +139,7 @@ impl FormatLevel {
     }
 
     /// A member with an older program has a way back to keep, and so has the cluster.
-    fn note_older(&self, levels: &Levels) -> bool {
+    fn note_older(&self, levels: &FormatLevels) -> bool {
         let is_any_older = levels.held_back_by.iter().any(|(_, knows)| knows.is_some());
         if is_any_older {
             self.mark_established();
@@ -159,7 +159,7 @@ impl FormatLevel {
             return;
         }
         let levels = self.status();
-        let Levels { level, newest, held_back_by } = &levels;
+        let FormatLevels { level, newest, held_back_by } = &levels;
         let (level, newest) = (*level, *newest);
         if level >= newest || self.note_older(&levels) {
             self.mark_established();

@@ -8,7 +8,7 @@
 //! 0xF1 | version (1) | postcard of ViewRequest or MemberReport
 //! ```
 //!
-//! The leader's view ([`Source::Leader`]) includes every membership and leadership change that was acknowledged before
+//! The leader's view ([`ViewSource::Leader`]) includes every membership and leadership change that was acknowledged before
 //! the call. A call takes at most a few times [`ASK_TIMEOUT_MIN`] or the minimum election timeout, whatever the other
 //! members do.
 
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
-use crate::node::status::{ClusterStatus, MemberStatus, Source};
+use crate::node::status::{ClusterStatus, MemberStatus, ViewSource};
 use crate::raft::{Leader, RaftNode, Roster, Timers};
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Term};
@@ -207,7 +207,7 @@ impl ClusterView {
             cluster_id: self.context.cluster_id(),
             term,
             leader: leader.map(|(id, _)| *id),
-            source: if leader.is_some() && known <= roster.position { Source::Leader } else { Source::Local },
+            source: if leader.is_some() && known <= roster.position { ViewSource::Leader } else { ViewSource::Local },
             members: members(roster).iter().map(member).collect(),
         }
     }

@@ -154,9 +154,9 @@ impl LocalIdentity {
         self.identity.lock().clone()
     }
 
-    /// From now on this node waits for a new identity from the cluster that it was in, whatever its directory holds. Nothing
-    /// there is touched before that comes.
-    pub(in crate::node) fn give_up(&self, cluster: Option<ClusterId>) {
+    /// From now on this node waits for a new identity from its former cluster. Nothing in its directory changes until that
+    /// arrives.
+    pub(in crate::node) fn begin_rejoin(&self, cluster: Option<ClusterId>) {
         *self.given_up.lock() = Some(cluster);
         *self.identity.lock() = None;
         self.identified.send_replace(false);
@@ -180,8 +180,8 @@ impl LocalIdentity {
         self.identity().is_some_and(is_it)
     }
 
-    /// Whether this node waits for a new identity in the place of one that it had.
-    pub(in crate::node) fn has_given_up(&self) -> bool {
+    /// Whether this node waits for a new identity to replace its old one.
+    pub(in crate::node) fn is_rejoining(&self) -> bool {
         self.given_up.lock().is_some()
     }
 
@@ -217,7 +217,7 @@ impl LocalIdentity {
             Some(mine) => return Err(format!("{} already belongs to cluster {}", mine.name, mine.cluster)),
             None => {}
         }
-        if self.has_given_up()
+        if self.is_rejoining()
             && let Some(aside) = quarantine::set_aside(self.directory.path()).map_err(|error| error.to_string())?
         {
             tracing::warn!(folder = %aside.display(), "the previous data of this node was quarantined");
@@ -280,14 +280,14 @@ impl LocalIdentity {
                 Some(initialized) => Response::Identified { member, identity: identity.clone(), initialized },
                 None => Response::Refused("it is starting".into()),
             },
-            None if self.has_given_up() => Response::Pristine { member, first_members: FirstMembers::new() },
+            None if self.is_rejoining() => Response::Pristine { member, first_members: FirstMembers::new() },
             None => Response::Pristine { member, first_members: self.first_members.clone().unwrap_or_default() },
         }
     }
 }
 
-/// The outcome of forming: who this node is, and for the coordinator the members to begin with.
-pub(in crate::node) struct Formed {
+/// The result of a bootstrap: this node's identity, and on the coordinator the initial members.
+pub(in crate::node) struct BootstrapOutcome {
     pub(in crate::node) identity: Identity,
     /// Set where this node must write the first membership.
     pub(in crate::node) members: Option<BTreeMap<NodeId, Member>>,
@@ -295,7 +295,7 @@ pub(in crate::node) struct Formed {
 
 /// One attempt's findings.
 enum Attempt {
-    Formed(Formed),
+    BootstrapOutcome(BootstrapOutcome),
     /// Not yet; for whom or what is waited.
     Waiting(String),
 }
@@ -305,15 +305,15 @@ pub(in crate::node) async fn form(
     local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
-) -> Result<Formed, BootstrapError> {
+) -> Result<BootstrapOutcome, BootstrapError> {
     let coordinates = first_members.keys().next() == Some(&local.member.name);
     let mut identified = local.identified.subscribe();
     for attempt in 1_u32.. {
         if !coordinates && let Some(identity) = local.identity() {
-            return Ok(Formed { identity, members: None });
+            return Ok(BootstrapOutcome { identity, members: None });
         }
         match attempt_once(local, transport, first_members, coordinates).await? {
-            Attempt::Formed(formed) => return Ok(formed),
+            Attempt::BootstrapOutcome(formed) => return Ok(formed),
             Attempt::Waiting(reason) if attempt % ATTEMPTS_PER_NOTICE == 0 => {
                 tracing::warn!(waiting_for = reason, "the cluster is not bootstrapped yet");
             }
@@ -404,7 +404,7 @@ async fn hand_out(
     }
     let Some(mine) = local.identity() else { return Ok(Attempt::Waiting("this node's own identity".into())) };
     let members = members.into_iter().map(|(name, member)| (ids[&name], member)).collect();
-    Ok(Attempt::Formed(Formed { identity: mine, members: Some(members) }))
+    Ok(Attempt::BootstrapOutcome(BootstrapOutcome { identity: mine, members: Some(members) }))
 }
 
 /// Ends the forming where first members are in a cluster already.

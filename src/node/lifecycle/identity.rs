@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bootstrap::{self, BootstrapError, FirstMembers, Formed};
+use super::bootstrap::{self, BootstrapError, BootstrapOutcome, FirstMembers};
 use super::rejoin::join_requests;
 use super::start::{NodeConfig, Origin, StartError};
 use crate::host;
@@ -88,7 +88,7 @@ impl Startup<'_> {
         self.context.local.mark_log()?.ok_or_else(no_identity)
     }
 
-    async fn bootstrap(&self, first: &FirstMembers) -> Result<Formed, StartError> {
+    async fn bootstrap(&self, first: &FirstMembers) -> Result<BootstrapOutcome, StartError> {
         let formed = bootstrap::form(&self.context.local, &self.context.transport, first).await?;
         tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
         Ok(formed)

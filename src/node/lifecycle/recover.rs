@@ -88,23 +88,23 @@ impl RecoverError {
     }
 }
 
-/// What a directory turned out to be.
+/// What was found in a directory that is to be recovered.
 #[derive(Debug)]
 pub enum RecoverySource {
     /// Something to found a cluster anew from.
     Survivor(Box<Survivor>),
     /// An earlier attempt has made all that is new, and was interrupted while it took its place.
-    Unfinished(Unfinished),
+    Unfinished(UnfinishedRecovery),
 }
 
-/// A recovery that was confirmed and made, and only has to take its place.
+/// A recovery or restore whose new files are complete, but not yet moved into place.
 #[derive(Debug)]
-pub struct Unfinished {
+pub struct UnfinishedRecovery {
     pub(in crate::node) directory: Directory,
     pub(in crate::node) exchange: Swap,
 }
 
-/// Something to found a cluster anew from. Its directory stays locked.
+/// The data of a surviving member, or a snapshot file, from which a cluster is recovered. Its directory stays locked.
 #[derive(Debug)]
 pub struct Survivor {
     directory: Directory,
@@ -114,7 +114,7 @@ pub struct Survivor {
     log: LogConfig,
 }
 
-/// What is decided about the new cluster.
+/// The settings of the recovered cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoverOptions {
     /// Name of its member; taken for a snapshot file only, a survivor keeps its own.
@@ -129,7 +129,7 @@ pub struct RecoverOptions {
     pub accept_lost_end: bool,
 }
 
-/// A cluster that was founded anew.
+/// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCluster {
     /// Its only member.
@@ -153,7 +153,7 @@ impl Survivor {
         }
         let directory = Directory::open(data_dir)?;
         if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(RecoverySource::Unfinished(Unfinished { directory, exchange }));
+            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, exchange }));
         }
         let identity = directory.stored_identity()?.ok_or_else(|| RecoverError::NoMember(data_dir.to_owned()))?;
         if !identity.has_log {
@@ -173,7 +173,7 @@ impl Survivor {
         let survey = raft::survey(DataSource::File(file.to_owned()), log.clone()).await?;
         let directory = Directory::open(data_dir)?;
         if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(RecoverySource::Unfinished(Unfinished { directory, exchange }));
+            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, exchange }));
         }
         let names = swap::names(data_dir)?;
         if names.iter().any(|name| !swap::means_nothing(name)) {
@@ -286,7 +286,7 @@ impl Survivor {
     }
 }
 
-impl Unfinished {
+impl UnfinishedRecovery {
     /// Goes on to the end.
     ///
     /// # Errors

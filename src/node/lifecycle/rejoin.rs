@@ -68,7 +68,7 @@ impl Startup<'_> {
             tracing::error!(why = %lost, "local data is corrupt or missing; rejoining the cluster with a new member id");
             vec![returning]
         };
-        self.context.local.give_up(cluster);
+        self.context.local.begin_rejoin(cluster);
         match membership::join(&self.context.local, &self.context.transport, &ways, Some(REJOIN_TIMEOUT)).await {
             Ok(()) => {
                 cleanup::remove_quarantined_state(&self.context.tasks, &config.data_dir);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::recover::{FIRST_ID, RecoverError, Unfinished, another_cluster};
+use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
 use crate::backup::plan::Target;
 use crate::backup::rebuild::{self, Reached, RebuildError};
 use crate::backup::stage::Staged;
@@ -76,22 +76,22 @@ impl RestoreError {
     }
 }
 
-/// What a directory turned out to be.
+/// What was found in the directory that a restore writes to.
 #[derive(Debug)]
 pub enum Restorable {
     /// It is empty, but for what an earlier attempt may have fetched.
     Empty(RestoreDirectory),
     /// An earlier attempt has made all that is new, and was interrupted while it took its place.
-    Unfinished(Unfinished),
+    Unfinished(UnfinishedRecovery),
 }
 
 /// A directory without a member. It stays locked.
 #[derive(Debug)]
 pub struct RestoreDirectory(Directory);
 
-/// A cluster that was restored.
+/// The result of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoredCluster {
     /// Its only member.
     pub founder: InitialMember,
     /// What it has.
@@ -108,7 +108,7 @@ impl RestoreDirectory {
     pub fn open(data_dir: &Path) -> Result<Restorable, RecoverError> {
         let directory = Directory::open(data_dir)?;
         if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(Restorable::Unfinished(Unfinished { directory, exchange }));
+            return Ok(Restorable::Unfinished(UnfinishedRecovery { directory, exchange }));
         }
         let known = |name: &String| name == RESTORE_STAGE || swap::means_nothing(name);
         if swap::names(data_dir)?.iter().all(known) {
@@ -136,7 +136,7 @@ impl RestoreDirectory {
         member: Member,
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
-    ) -> Result<Restored, RestoreError> {
+    ) -> Result<RestoredCluster, RestoreError> {
         self.restore_within(BuildMemory::AMPLE, staged, target, member, raise, seen).await
     }
 
@@ -152,7 +152,7 @@ impl RestoreDirectory {
         member: Member,
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
-    ) -> Result<Restored, RestoreError> {
+    ) -> Result<RestoredCluster, RestoreError> {
         let note = Request::new(staged.cluster, target, &member.name).encode();
         let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
@@ -166,7 +166,7 @@ impl RestoreDirectory {
         write_identity(&place, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
         preparation.write_note(&note)?;
         self.take_place(&preparation.complete()?)?;
-        Ok(Restored { founder, made, reached })
+        Ok(RestoredCluster { founder, made, reached })
     }
 
     /// From here on only the way forward is left: what was fetched may go, and must before there is an identity.
@@ -204,7 +204,7 @@ impl fmt::Display for Request {
     }
 }
 
-impl Unfinished {
+impl UnfinishedRecovery {
     /// Whether it comes from a recovery, or the restore of a file, which is one.
     ///
     /// # Errors

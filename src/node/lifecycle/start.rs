@@ -155,7 +155,7 @@ impl Node {
         let local = Arc::new(LocalIdentity::new(config.member.clone(), first_members, directory, identity));
         if lost.is_some() {
             // From the first question on: it must not be taken for a first member that has nothing yet.
-            local.give_up(last.map(|last| last.cluster));
+            local.begin_rejoin(last.map(|last| last.cluster));
         }
         Ok(Self::assemble(config, transport, local, lost))
     }

@@ -376,7 +376,7 @@ impl Membership {
 
 /// The outcome to report for a plan.
 fn outcome_of(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> ChangeOutcome {
-    let after = plan.at_last(reachable);
+    let after = plan.final_quorums(reachable);
     let done = plan.members.values().all(|member| member.wish == Wish::Stay);
     ChangeOutcome {
         id,

@@ -282,8 +282,8 @@ impl Plan {
         self.members == roster.members && self.voters == roster.voters
     }
 
-    /// How voters stand at last.
-    pub(super) fn at_last(&self, reachable: &BTreeSet<NodeId>) -> Quorums {
+    /// The quorums once all pending steps are done.
+    pub(super) fn final_quorums(&self, reachable: &BTreeSet<NodeId>) -> Quorums {
         let members = self.members.iter().filter(|(id, _)| self.members_at_last.contains(id));
         let members = members.map(|(id, member)| (*id, member.clone())).collect();
         Quorums::of(&members, &self.voters_at_last, reachable)

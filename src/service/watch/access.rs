@@ -35,7 +35,7 @@ fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> 
 
 impl StreamAccess {
     pub(in crate::service) fn new(node: &Node, caller: Caller, rights: &'static [Right], selector: Selector) -> Self {
-        Self { node: node.clone(), caller, rights, selector, users: node.user_news() }
+        Self { node: node.clone(), caller, rights, selector, users: node.subscribe_users() }
     }
 
     /// Whether the caller is still authorized. Call it after reading the data that is to be sent.
@@ -86,7 +86,7 @@ impl Service {
         range: &KeyRange,
         revision: Revision,
     ) -> Result<(), ServiceError> {
-        self.node.may_hold(revision)?;
+        self.node.check_pinned(revision)?;
         authorize(&self.node, caller, &[Right::Read], range.into())
     }
 }

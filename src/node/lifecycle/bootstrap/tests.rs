@@ -62,7 +62,7 @@ fn first_members() -> FirstMembers {
     NAMES.iter().map(|name| ((*name).to_owned(), address(name))).collect()
 }
 
-async fn run(local: &LocalIdentity, network: &Network) -> Result<Formed, BootstrapError> {
+async fn run(local: &LocalIdentity, network: &Network) -> Result<BootstrapOutcome, BootstrapError> {
     let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&local.member.peer_addr));
     tokio::time::timeout(PATIENCE, form(local, &transport, &first_members())).await.expect("forming hangs")
 }
@@ -279,14 +279,14 @@ async fn what_a_node_had_goes_aside_for_a_new_identity_and_not_before() {
     let local = seat.start(&Network::new());
     let new = Identity { id: NodeId::new(1_009), ..old.clone() };
     assert!(local.adopt(new.clone()).is_err(), "it has one");
-    local.give_up(Some(old.cluster));
+    local.begin_rejoin(Some(old.cluster));
     let Response::Pristine { first_members, .. } = local.introduce() else { panic!("it waits for an identity") };
     assert!(first_members.is_empty(), "it forms nothing");
     assert_eq!((local.identity(), local.cluster()), (None, Some(old.cluster)));
     assert_eq!(local.directory().identity("a").unwrap(), Some(old), "nothing was touched");
     local.adopt(new.clone()).unwrap();
     assert_eq!(local.directory().identity("a").unwrap(), Some(new));
-    assert!(seat.dir.path().join("damaged-1/identity").exists() && !local.has_given_up());
+    assert!(seat.dir.path().join("damaged-1/identity").exists() && !local.is_rejoining());
 }
 
 #[tokio::test]
@@ -294,7 +294,7 @@ async fn who_waits_to_be_taken_in_again_is_waited_for() {
     let network = Network::new();
     let seats = NAMES.map(Seat::new);
     let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    desks[1].give_up(None);
+    desks[1].begin_rejoin(None);
     // No word of another list: that would end it.
     run_and_kill(&desks[0], &network, || true).await;
     assert_eq!(desks[0].identity(), None);

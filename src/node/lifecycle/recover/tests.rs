@@ -33,7 +33,7 @@ async fn survivor(dir: &Path) -> Box<Survivor> {
     }
 }
 
-async fn unfinished(dir: &Path) -> Unfinished {
+async fn unfinished(dir: &Path) -> UnfinishedRecovery {
     match Survivor::open(dir, LogConfig::default()).await.unwrap() {
         RecoverySource::Survivor(_) => panic!("an exchange was begun"),
         RecoverySource::Unfinished(unfinished) => unfinished,

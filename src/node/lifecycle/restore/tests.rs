@@ -62,7 +62,7 @@ impl Scene {
         stage.fill(&self.repository, &self.plan, &Identities::default(), |_| ()).await.unwrap()
     }
 
-    async fn restore(&self) -> Restored {
+    async fn restore(&self) -> RestoredCluster {
         let emptied = self.emptied();
         let staged = self.stage(&emptied).await;
         let raise = RevisionBump::To(self.plan.revision_unseen(WallTime::ZERO));

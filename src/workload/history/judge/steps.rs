@@ -114,9 +114,9 @@ fn condition<'a>(if_revision: Option<u64>, if_absent: bool, answer: Option<&Answ
         let revision = if_revision.filter(|_| !if_absent).map(|revision| Seen::At(Some(revision)));
         return if_absent.then_some(Seen::Exists(false)).into_iter().chain(revision).collect();
     };
-    // That it did not hold, and what there was instead.
+    // The reported revision comes first: it may settle an unknown revision, which the failed condition is checked against.
     let refused = if if_absent { Some(Seen::Exists(true)) } else { if_revision.map(Seen::NotAt) };
-    refused.into_iter().chain(revision.map(|_| Seen::At(*mod_revision))).collect()
+    revision.map(|_| Seen::At(*mod_revision)).into_iter().chain(refused).collect()
 }
 
 /// What a transaction means whose branch is known; without its answer for one that was seen.

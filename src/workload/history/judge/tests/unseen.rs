@@ -81,3 +81,13 @@ fn a_transaction_that_nobody_saw_was_done_in_one_of_its_branches_only() {
     assert_eq!(judge(&told(2).0).verdict, Verdict::Right);
     tells_apart(told(3), told(4), ViolationKind::AppliedTwice, &[0, 2]);
 }
+
+#[test]
+fn a_condition_cannot_fail_on_an_unobserved_write_at_the_revision_it_asked_for() {
+    let verdict = |if_revision| {
+        let put_if = Put { key: "k".into(), value: "b".into(), if_revision: Some(if_revision), if_absent: false };
+        let failed = Answer::Failed(FailedAnswer { revision: Some(3), mod_revision: Some(3) });
+        judge(&Script::default().unknown(0, put("k", "a")).done(10, 20, Action::Put(put_if), failed).0).verdict
+    };
+    assert_eq!((verdict(2), verdict(3)), (Verdict::Right, Verdict::Violated));
+}

@@ -30,8 +30,8 @@ use quorate::state::Level;
 use wire::Weather;
 use world::{Failure, Options, Planted, Report, run};
 
-/// Seeds and steps where nobody asks for others: a share that `cargo test` has the time for.
-const SEEDS: u64 = 40;
+/// The short setting of `cargo test`. `scripts/sim` runs more.
+const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
 /// What `scripts/sim` asks for.

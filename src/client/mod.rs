@@ -13,12 +13,12 @@ mod error;
 mod kv;
 mod leases;
 mod legacy;
-#[cfg(test)]
-mod mtls_tests;
 mod options;
 mod quotas;
 mod snapshot;
 mod syncs;
+#[cfg(test)]
+mod tests;
 mod users;
 mod watch;
 

@@ -1,4 +1,4 @@
-//! The error for an invalid configuration.
+//! The error for a configuration that is unreadable, incomplete or inconsistent.
 
 use std::path::PathBuf;
 

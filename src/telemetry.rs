@@ -18,10 +18,10 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{Layer as _, fmt as lines};
 
-mod plain;
 mod process;
+mod prometheus_text;
 
-pub use plain::{PLAIN_CONTENT_TYPE, plain_text};
+pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
 /// The upper bounds, in seconds, of every latency histogram: from a loopback call to what a person would give up on. The
 /// same for all, so that they can be laid over each other.

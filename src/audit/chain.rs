@@ -7,7 +7,7 @@ use super::record::Record;
 
 /// What is wrong with a line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ChainError {
     /// It is not what was written.
     #[error("this record was changed")]
     Changed,
@@ -28,32 +28,32 @@ pub enum Fault {
 
 /// Where a log stands that is read line by line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Chain {
+pub struct ChainVerifier {
     last: Option<(u64, String)>,
     /// How many records were read.
     pub records: u64,
 }
 
-impl Chain {
+impl ChainVerifier {
     /// Reads the next line. Behind a fault it goes on from there.
     ///
     /// # Errors
-    /// [`Fault`].
-    pub fn read(&mut self, line: &str) -> Result<Record, Fault> {
+    /// [`ChainError`].
+    pub fn read(&mut self, line: &str) -> Result<Record, ChainError> {
         self.records += 1;
         let Some((record, hash)) = Record::open(line) else {
             // What follows is compared with the hash that stands there, which may well be the right one.
             self.last = self.last.take().map(|(seq, _)| (seq + 1, String::new()));
-            return Err(Fault::Changed);
+            return Err(ChainError::Changed);
         };
         let before = self.last.replace((record.seq, hash.to_owned()));
         match before {
             Some((seq, _)) if record.seq > seq + 1 => {
-                Err(Fault::Missing { count: record.seq - seq - 1, first: seq + 1, last: record.seq - 1 })
+                Err(ChainError::Missing { count: record.seq - seq - 1, first: seq + 1, last: record.seq - 1 })
             }
-            Some((seq, _)) if record.seq <= seq => Err(Fault::Foreign),
+            Some((seq, _)) if record.seq <= seq => Err(ChainError::Foreign),
             // Nothing is known of the one before if that one was changed.
-            Some((_, hash)) if !hash.is_empty() && hash != record.after => Err(Fault::Foreign),
+            Some((_, hash)) if !hash.is_empty() && hash != record.after => Err(ChainError::Foreign),
             _ => Ok(record),
         }
     }
@@ -86,8 +86,8 @@ mod tests {
     }
 
     /// What is found, by line from 1.
-    fn faults(lines: &[String]) -> Vec<(usize, Fault)> {
-        let mut chain = Chain::default();
+    fn faults(lines: &[String]) -> Vec<(usize, ChainError)> {
+        let mut chain = ChainVerifier::default();
         (1..).zip(lines).filter_map(|(at, line)| chain.read(line).err().map(|fault| (at, fault))).collect()
     }
 
@@ -97,29 +97,29 @@ mod tests {
         assert_eq!(faults(&lines()[4..]), [], "older files may be gone");
         let mut changed = lines();
         changed[3] = changed[3].replace("request 4", "request 5");
-        assert_eq!(faults(&changed), [(4, Fault::Changed)]);
+        assert_eq!(faults(&changed), [(4, ChainError::Changed)]);
     }
 
     #[test]
     fn records_that_are_left_out_put_in_or_replaced_are_found() {
         let mut cut = lines();
         cut.drain(3..5);
-        assert_eq!(faults(&cut), [(4, Fault::Missing { count: 2, first: 4, last: 5 })]);
+        assert_eq!(faults(&cut), [(4, ChainError::Missing { count: 2, first: 4, last: 5 })]);
         let mut twice = lines();
         twice.insert(3, twice[1].clone());
-        assert_eq!(faults(&twice)[0], (4, Fault::Foreign));
+        assert_eq!(faults(&twice)[0], (4, ChainError::Foreign));
         // Whoever knows how hashes are made must change all that follow.
         let mut forged = lines();
         let (record, _) = Record::open(&forged[3]).unwrap();
         forged[3] = Record { request: "nothing".into(), ..record }.line().0;
-        assert_eq!(faults(&forged), [(5, Fault::Foreign)]);
+        assert_eq!(faults(&forged), [(5, ChainError::Foreign)]);
     }
 
     #[test]
     fn fuzzed_records_are_read_or_refused() {
         crate::test_support::fuzz::run([lines()[..2].join("\n")], |bytes| {
-            let mut chain = Chain::default();
-            crate::audit::number(bytes).is_some()
+            let mut chain = ChainVerifier::default();
+            crate::audit::first_seq(bytes).is_some()
                 & String::from_utf8_lossy(bytes).lines().all(|line| chain.read(line).is_ok())
         });
     }

@@ -11,14 +11,14 @@ const EXTENSION: &str = ".jsonl";
 
 /// A file: it is named after its first record, and after the log that it belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Part {
+pub(super) struct LogFile {
     pub(super) first: u64,
     pub(super) log: u64,
     /// Bytes of whole lines.
     pub(super) bytes: u64,
 }
 
-impl Part {
+impl LogFile {
     pub(super) fn path(&self, folder: &Path) -> PathBuf {
         folder.join(format!("{:020}-{:016x}{EXTENSION}", self.first, self.log))
     }
@@ -34,15 +34,15 @@ impl Part {
 /// Whether a file has the name of one of an audit log.
 #[must_use]
 pub fn is_log(path: &Path) -> bool {
-    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| Part::named(name, 0).is_some())
+    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| LogFile::named(name, 0).is_some())
 }
 
 /// The files of a folder, oldest first.
-pub(super) fn list(folder: &Path) -> io::Result<Vec<Part>> {
+pub(super) fn list(folder: &Path) -> io::Result<Vec<LogFile>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        parts.extend(Part::named(&entry.file_name().to_string_lossy(), entry.metadata()?.len()));
+        parts.extend(LogFile::named(&entry.file_name().to_string_lossy(), entry.metadata()?.len()));
     }
     parts.sort_unstable();
     Ok(parts)
@@ -50,33 +50,38 @@ pub(super) fn list(folder: &Path) -> io::Result<Vec<Part>> {
 
 /// Where reading goes on: behind so many bytes of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct ReadPosition {
     first: u64,
     offset: u64,
 }
 
 /// Where the record behind this one begins; the oldest where that is gone.
-pub(super) fn behind(folder: &Path, parts: &[Part], seq: u64) -> io::Result<Place> {
+pub(super) fn position_after(folder: &Path, parts: &[LogFile], seq: u64) -> io::Result<ReadPosition> {
     let Some(part) = parts.iter().rev().find(|part| part.first <= seq.saturating_add(1)) else {
-        return Ok(Place { first: parts.first().map_or(0, |part| part.first), offset: 0 });
+        return Ok(ReadPosition { first: parts.first().map_or(0, |part| part.first), offset: 0 });
     };
     let mut text = Vec::new();
     File::open(part.path(folder))?.take(part.bytes).read_to_end(&mut text)?;
     let skipped = usize::try_from(seq.saturating_add(1) - part.first).unwrap_or(usize::MAX);
     let ends = text.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at as u64 + 1);
     let offset = std::iter::once(0).chain(ends).nth(skipped).unwrap_or(part.bytes);
-    Ok(Place { first: part.first, offset })
+    Ok(ReadPosition { first: part.first, offset })
 }
 
 /// The next whole lines, about `bytes_max` of them if there are as many and no line is longer, and where they end; none at the end.
-pub(super) fn page(folder: &Path, parts: &[Part], from: Place, bytes_max: usize) -> io::Result<(Vec<u8>, Place)> {
+pub(super) fn page(
+    folder: &Path,
+    parts: &[LogFile],
+    from: ReadPosition,
+    bytes_max: usize,
+) -> io::Result<(Vec<u8>, ReadPosition)> {
     if parts.first().is_some_and(|oldest| oldest.first > from.first) {
         return Err(io::Error::other(
             "the oldest records were removed during the read; start again from the beginning",
         ));
     }
     let rest = parts.iter().filter(|part| part.first >= from.first);
-    let at = |part: &Part| if part.first == from.first { from.offset } else { 0 };
+    let at = |part: &LogFile| if part.first == from.first { from.offset } else { 0 };
     let Some(part) = rest.into_iter().find(|part| at(part) < part.bytes) else { return Ok((Vec::new(), from)) };
     let (mut file, offset) = (File::open(part.path(folder))?, at(part));
     file.seek(SeekFrom::Start(offset))?;
@@ -88,7 +93,7 @@ pub(super) fn page(folder: &Path, parts: &[Part], from: Place, bytes_max: usize)
         if whole > 0 || read == 0 {
             text.truncate(whole);
             let offset = if whole == 0 { part.bytes } else { offset + whole as u64 };
-            return Ok((text, Place { first: part.first, offset }));
+            return Ok((text, ReadPosition { first: part.first, offset }));
         }
         wanted = wanted.saturating_mul(2);
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::files::{self, Part, Place};
+use super::files::{self, LogFile, ReadPosition};
 use super::record::Record;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -33,7 +33,7 @@ const WAITING_MAX: usize = 4_096;
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 /// After so long it is tried again whether a disk that failed takes something.
-const TRY_EVERY: Duration = Duration::from_secs(5);
+const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// How often an idle writer checks that its files are still there.
 const IDLE: Duration = Duration::from_secs(1);
@@ -46,20 +46,20 @@ const FILE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const PAGE_BYTES: usize = 256 * 1024;
 
 /// What the writer is to do.
-struct Order {
+struct WriteRequest {
     /// What it writes; without it all before is brought to disk.
     record: Option<Box<Record>>,
     /// Who waits until it is on disk.
     done: Option<oneshot::Sender<()>>,
     /// Its place in the queue.
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 /// What others see of the writer.
 #[derive(Debug, Default)]
-struct Seen {
-    parts: Mutex<Vec<Part>>,
-    trouble: Mutex<Option<(WallTime, String)>>,
+struct WriterStatus {
+    parts: Mutex<Vec<LogFile>>,
+    write_failure: Mutex<Option<(WallTime, String)>>,
     /// Records for which there was no place.
     missed: AtomicU64,
 }
@@ -70,9 +70,9 @@ pub struct AuditLog {
     folder: Arc<Path>,
     /// Tells logs apart: another begins where the directory of the node was lost.
     id: u64,
-    seen: Arc<Seen>,
-    places: Arc<Semaphore>,
-    orders: SyncSender<Order>,
+    writer_status: Arc<WriterStatus>,
+    slots: Arc<Semaphore>,
+    requests: SyncSender<WriteRequest>,
 }
 
 struct Writer {
@@ -80,7 +80,7 @@ struct Writer {
     id: u64,
     node: String,
     bytes_max: u64,
-    seen: Arc<Seen>,
+    writer_status: Arc<WriterStatus>,
     file: Option<File>,
     /// The number of the next record, and the hash of the last.
     next: u64,
@@ -135,15 +135,15 @@ impl AuditLog {
             break;
         }
         let id = parts.last().map_or_else(host::random, |part| part.log);
-        let (folder, seen): (Arc<Path>, _) = (folder.into(), Arc::new(Seen::default()));
-        *seen.parts.lock() = parts;
-        let (orders, waiting) = sync_channel(WAITING_MAX);
+        let (folder, writer_status): (Arc<Path>, _) = (folder.into(), Arc::new(WriterStatus::default()));
+        *writer_status.parts.lock() = parts;
+        let (requests, waiting) = sync_channel(WAITING_MAX);
         let writer = Writer {
             folder: Arc::clone(&folder),
             id,
             node: node.to_owned(),
             bytes_max,
-            seen: Arc::clone(&seen),
+            writer_status: Arc::clone(&writer_status),
             file: None,
             next,
             after,
@@ -153,43 +153,46 @@ impl AuditLog {
             notices: Vec::new(),
         };
         std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&waiting))?;
-        let log = Self { folder, id, seen, places: Arc::new(Semaphore::new(WAITING_MAX)), orders };
-        log.note(Record { request: format!("started, version {}", env!("CARGO_PKG_VERSION")), ..Record::default() });
+        let log = Self { folder, id, writer_status, slots: Arc::new(Semaphore::new(WAITING_MAX)), requests };
+        log.try_append(Record {
+            request: format!("started, version {}", env!("CARGO_PKG_VERSION")),
+            ..Record::default()
+        });
         Ok(log)
     }
 
     /// Records something, or counts it as left out where too much waits already.
-    pub fn note(&self, record: Record) {
-        let place = Arc::clone(&self.places).try_acquire_owned().ok();
-        let order = place.map(|place| Order { record: Some(Box::new(record)), done: None, _place: place });
-        if order.is_none_or(|order| self.orders.try_send(order).is_err()) {
-            self.seen.missed.fetch_add(1, Ordering::Relaxed);
+    pub fn try_append(&self, record: Record) {
+        let place = Arc::clone(&self.slots).try_acquire_owned().ok();
+        let order = place.map(|place| WriteRequest { record: Some(Box::new(record)), done: None, _slot: place });
+        if order.is_none_or(|order| self.requests.try_send(order).is_err()) {
+            self.writer_status.missed.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Records something, in its turn. With `surely` it is on disk on return, unless that fails.
-    pub async fn tell(&self, record: Record, surely: bool) {
+    /// Records something, in its turn. With `durable` it is on disk on return, unless that fails.
+    pub async fn append(&self, record: Record, durable: bool) {
         let (done, written) = oneshot::channel();
-        if self.order(Some(Box::new(record)), surely.then_some(done)).await && surely {
+        if self.enqueue(Some(Box::new(record)), durable.then_some(done)).await && durable {
             let _ = written.await;
         }
     }
 
     /// Records that the node stops, and brings everything to disk.
-    pub async fn end(&self) {
-        self.tell(Record { request: "stopped".to_owned(), ..Record::default() }, true).await;
+    pub async fn close(&self) {
+        self.append(Record { request: "stopped".to_owned(), ..Record::default() }, true).await;
     }
 
     /// Waits for a place in the queue, which has as many as there are.
-    async fn order(&self, record: Option<Box<Record>>, done: Option<oneshot::Sender<()>>) -> bool {
-        let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return false };
-        self.orders.try_send(Order { record, done, _place: place }).is_ok()
+    async fn enqueue(&self, record: Option<Box<Record>>, done: Option<oneshot::Sender<()>>) -> bool {
+        let Ok(place) = Arc::clone(&self.slots).acquire_owned().await else { return false };
+        self.requests.try_send(WriteRequest { record, done, _slot: place }).is_ok()
     }
 
     /// Since when nothing can be written, and why.
     #[must_use]
-    pub fn trouble(&self) -> Option<(WallTime, String)> {
-        self.seen.trouble.lock().clone()
+    pub fn write_failure(&self) -> Option<(WallTime, String)> {
+        self.writer_status.write_failure.lock().clone()
     }
 
     /// Tells this log from others of nodes of the same name.
@@ -202,40 +205,40 @@ impl AuditLog {
     ///
     /// # Errors
     /// What the system says.
-    pub async fn behind(&self, seq: u64) -> io::Result<Place> {
+    pub async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
         let (done, written) = oneshot::channel();
-        if self.order(None, Some(done)).await {
+        if self.enqueue(None, Some(done)).await {
             let _ = written.await;
         }
-        let (folder, parts) = (Arc::clone(&self.folder), self.seen.parts.lock().clone());
-        host::blocking(move || files::behind(&folder, &parts, seq)).await.map_err(io::Error::other)?
+        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
+        host::blocking(move || files::position_after(&folder, &parts, seq)).await.map_err(io::Error::other)?
     }
 
     /// The next whole lines, and where to go on; none at the end.
     ///
     /// # Errors
     /// What the system says.
-    pub async fn page(&self, from: Place) -> io::Result<(Bytes, Place)> {
-        let (folder, parts) = (Arc::clone(&self.folder), self.seen.parts.lock().clone());
+    pub async fn page(&self, from: ReadPosition) -> io::Result<(Bytes, ReadPosition)> {
+        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
         let read = host::blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
         read.await.map_err(io::Error::other)?.map(|(text, place)| (text.into(), place))
     }
 }
 
 impl Writer {
-    fn run(mut self, orders: &Receiver<Order>) {
+    fn run(mut self, requests: &Receiver<WriteRequest>) {
         loop {
-            let fails = self.seen.trouble.lock().is_some();
+            let fails = self.writer_status.write_failure.lock().is_some();
             let pause = if self.unsynced.is_some() { SYNC_EVERY } else { IDLE };
-            match orders.recv_timeout(if fails { TRY_EVERY } else { pause }) {
-                Ok(first) => self.carry_out(std::iter::once(first).chain(orders.try_iter().take(WAITING_MAX))),
+            match requests.recv_timeout(if fails { RETRY_EVERY } else { pause }) {
+                Ok(first) => self.process(std::iter::once(first).chain(requests.try_iter().take(WAITING_MAX))),
                 Err(RecvTimeoutError::Timeout) if fails => {
                     self.check_files(true);
                     let again = "records can be written again".to_owned();
                     let outcome = self.write(vec![Record { request: again, ..Record::default() }]);
-                    self.see(outcome);
+                    self.note_result(outcome);
                 }
-                Err(RecvTimeoutError::Timeout) => self.carry_out(std::iter::empty()),
+                Err(RecvTimeoutError::Timeout) => self.process(std::iter::empty()),
                 Err(RecvTimeoutError::Disconnected) => return self.sync(),
             }
             if self.unsynced.is_some_and(|since| since.elapsed() >= SYNC_EVERY) {
@@ -244,9 +247,9 @@ impl Writer {
         }
     }
 
-    fn carry_out(&mut self, orders: impl Iterator<Item = Order>) {
+    fn process(&mut self, requests: impl Iterator<Item = WriteRequest>) {
         let (mut records, mut waiting) = (Vec::new(), Vec::new());
-        for Order { record, done, .. } in orders {
+        for WriteRequest { record, done, .. } in requests {
             records.extend(record.map(|record| *record));
             waiting.extend(done);
         }
@@ -258,7 +261,7 @@ impl Writer {
             if outcome.is_err() {
                 self.left_out += count;
             }
-            self.see(outcome);
+            self.note_result(outcome);
         }
         if !waiting.is_empty() {
             self.sync();
@@ -270,23 +273,23 @@ impl Writer {
     }
 
     /// Takes note of how the disk does.
-    fn see(&self, outcome: io::Result<()>) {
-        let mut trouble = self.seen.trouble.lock();
-        let since = trouble.take().map(|(since, _)| since);
-        *trouble = outcome.err().map(|error| (since.unwrap_or_else(clock::wall), error.to_string()));
+    fn note_result(&self, outcome: io::Result<()>) {
+        let mut write_failure = self.writer_status.write_failure.lock();
+        let since = write_failure.take().map(|(since, _)| since);
+        *write_failure = outcome.err().map(|error| (since.unwrap_or_else(clock::wall), error.to_string()));
     }
 
     fn sync(&mut self) {
         if self.unsynced.take().is_some()
             && let Some(Err(error)) = self.file.as_ref().map(File::sync_data)
         {
-            self.see(Err(error));
+            self.note_result(Err(error));
         }
     }
 
     /// Notices files that another program has removed, renamed or truncated: the newest, or `all`.
     fn check_files(&mut self, all: bool) {
-        let parts = self.seen.parts.lock().clone();
+        let parts = self.writer_status.parts.lock().clone();
         let from = if all { 0 } else { parts.len().saturating_sub(1) };
         for (at, part) in parts.iter().enumerate().skip(from) {
             let (path, next) = (part.path(&self.folder), parts.get(at + 1));
@@ -305,7 +308,7 @@ impl Writer {
                 self.sync();
                 (self.file, self.needs_new_file) = (None, true);
             }
-            let mut known = self.seen.parts.lock();
+            let mut known = self.writer_status.parts.lock();
             known.iter_mut().filter(|known| known.first == part.first).for_each(|known| known.bytes = bytes);
             known.retain(|known| known.bytes > 0);
             let (first, last) = (part.first, next.map_or(self.next, |next| next.first).saturating_sub(1));
@@ -316,10 +319,10 @@ impl Writer {
     }
 
     /// Opens the file that takes the next record.
-    fn current_file(&mut self) -> io::Result<Part> {
-        let newest = self.seen.parts.lock().last().copied().filter(|_| !self.needs_new_file);
+    fn current_file(&mut self) -> io::Result<LogFile> {
+        let newest = self.writer_status.parts.lock().last().copied().filter(|_| !self.needs_new_file);
         let newest = newest.filter(|part| part.bytes < (self.bytes_max / FILES).min(FILE_BYTES_MAX));
-        let part = newest.unwrap_or(Part { first: self.next, log: self.id, bytes: 0 });
+        let part = newest.unwrap_or(LogFile { first: self.next, log: self.id, bytes: 0 });
         if newest.is_none() || self.file.is_none() {
             self.sync();
             // Not recursively: a data directory that was removed must not come back.
@@ -338,7 +341,7 @@ impl Writer {
         let part = self.current_file()?;
         let (mut text, mut next, mut after, mut left_out) =
             (String::new(), self.next, self.after.clone(), self.left_out);
-        left_out += self.seen.missed.swap(0, Ordering::Relaxed);
+        left_out += self.writer_status.missed.swap(0, Ordering::Relaxed);
         self.left_out = left_out;
         for record in self.notices.iter().cloned().chain(records) {
             let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(clock::wall().get()));
@@ -362,9 +365,9 @@ impl Writer {
         self.needs_new_file = false;
         (self.next, self.after, self.left_out) = (next, after, left_out);
         self.unsynced.get_or_insert_with(clock::now);
-        let mut parts = self.seen.parts.lock();
+        let mut parts = self.writer_status.parts.lock();
         parts.retain(|other| *other != part);
-        parts.push(Part { bytes: part.bytes + text.len() as u64, ..part });
+        parts.push(LogFile { bytes: part.bytes + text.len() as u64, ..part });
         while parts.len() > 1 && parts.iter().map(|part| part.bytes).sum::<u64>() > self.bytes_max {
             let oldest = parts.remove(0).path(&self.folder);
             if let Err(error) = fs::remove_file(&oldest) {
@@ -378,10 +381,10 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::Chain;
+    use crate::audit::ChainVerifier;
 
-    async fn all(log: &AuditLog, behind: u64) -> Vec<String> {
-        let (mut text, mut place) = (Vec::new(), log.behind(behind).await.unwrap());
+    async fn all(log: &AuditLog, position_after: u64) -> Vec<String> {
+        let (mut text, mut place) = (Vec::new(), log.position_after(position_after).await.unwrap());
         loop {
             let (page, next) = log.page(place).await.unwrap();
             if page.is_empty() {
@@ -398,7 +401,7 @@ mod tests {
 
     /// What the records tell, once all were found to follow each other.
     fn told(lines: &[String]) -> Vec<(u64, String, u64)> {
-        let mut chain = Chain::default();
+        let mut chain = ChainVerifier::default();
         let mut read = |line: &String| chain.read(line).map(|record| (record.seq, record.request, record.left_out));
         lines.iter().map(|line| read(line).unwrap()).collect()
     }
@@ -408,13 +411,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let log = open();
-        log.tell(record("one"), true).await;
+        log.append(record("one"), true).await;
         let path = fs::read_dir(dir.path().join(FOLDER)).unwrap().next().unwrap().unwrap().path();
         drop(log);
         let mut file = File::options().append(true).open(&path).unwrap();
         file.write_all(b"{\"seq\":3,\"ti").unwrap();
         let log = open();
-        log.end().await;
+        log.close().await;
         let started = format!("started, version {}", env!("CARGO_PKG_VERSION"));
         let expected = [(1, started.as_str(), 0), (2, "one", 0), (3, started.as_str(), 1), (4, "stopped", 0)];
         let expected = expected.map(|(seq, request, left_out)| (seq, request.to_owned(), left_out));
@@ -428,11 +431,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let log = open();
-        log.tell(record("one"), true).await;
-        let part = Part { first: 3, log: log.id(), bytes: 0 };
+        log.append(record("one"), true).await;
+        let part = LogFile { first: 3, log: log.id(), bytes: 0 };
         for cut_off in ["", "{\"seq\":3"] {
             fs::write(part.path(&dir.path().join(FOLDER)), cut_off).unwrap();
-            open().tell(record("more"), true).await;
+            open().append(record("more"), true).await;
         }
         assert_eq!(told(&all(&open(), 0).await).len(), 7);
     }
@@ -442,7 +445,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
         for number in 0..200 {
-            log.tell(record(&format!("request {number}")), number % 50 == 49).await;
+            log.append(record(&format!("request {number}")), number % 50 == 49).await;
         }
         let left = told(&all(&log, 0).await);
         assert!(left[0].0 > 1 && left.last().unwrap().0 == 201, "{left:?}");
@@ -454,18 +457,18 @@ mod tests {
     async fn what_can_not_be_written_is_told_and_counted_once_it_can() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
-        log.tell(record("one"), true).await;
+        log.append(record("one"), true).await;
         drop(log);
         let folder = dir.path().join(FOLDER);
         fs::remove_dir_all(&folder).unwrap();
         let again = AuditLog::open(dir.path(), "n1", 0).unwrap();
-        again.tell(record("two"), true).await;
+        again.append(record("two"), true).await;
         fs::remove_dir_all(dir.path()).unwrap();
-        again.tell(record("three"), true).await;
-        assert!(again.trouble().unwrap().1.contains("No such file"), "{:?}", again.trouble());
+        again.append(record("three"), true).await;
+        assert!(again.write_failure().unwrap().1.contains("No such file"), "{:?}", again.write_failure());
         fs::create_dir(dir.path()).unwrap();
-        again.tell(record("four"), true).await;
-        assert_eq!(again.trouble(), None);
+        again.append(record("four"), true).await;
+        assert_eq!(again.write_failure(), None);
         let records = told(&all(&again, 0).await);
         assert!(records[0].1.starts_with("audit files were removed"), "{records:?}");
         assert_eq!((records[0].0, records[0].2), (3, 1), "the first record that can be written counts the lost one");
@@ -485,11 +488,11 @@ mod tests {
         for change in changes {
             let dir = tempfile::tempdir().unwrap();
             let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
-            log.tell(record("one"), true).await;
+            log.append(record("one"), true).await;
             let mut lines = all(&log, 0).await;
             change(&fs::read_dir(dir.path().join(FOLDER)).unwrap().next().unwrap().unwrap().path());
-            log.tell(record("two"), true).await;
-            assert_eq!(log.trouble(), None);
+            log.append(record("two"), true).await;
+            assert_eq!(log.write_failure(), None);
             drop(log);
             // Read from the disk, and chained to the records that were taken away.
             lines.extend(all(&AuditLog::open(dir.path(), "n1", 1 << 20).unwrap(), 0).await);

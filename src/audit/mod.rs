@@ -5,15 +5,22 @@
 //! ```
 //!
 //! A changed, removed or inserted record is detected and reported with its line. A record written with
-//! [`AuditLog::tell`] and `surely` is on disk when the call returns. The oldest files are removed when the log exceeds
+//! [`AuditLog::append`] and `durable` is on disk when the call returns. The oldest files are removed when the log exceeds
 //! its size limit. `service` decides what is recorded, and `node` copies it off-site.
 
 mod chain;
+mod compat;
 mod files;
 mod log;
 mod record;
 
-pub use chain::{Chain, Fault};
-pub use files::{Place, is_log};
+pub use chain::{ChainError, ChainVerifier};
+pub use files::{ReadPosition, is_log};
 pub use log::{AuditLog, FOLDER};
-pub use record::{Access, Record, number};
+pub use record::{KeyAccess, Record, first_seq};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    ChainError as Fault, ChainVerifier as Chain, KeyAccess as Access, ReadPosition as Place, first_seq as number,
+};

@@ -44,7 +44,7 @@ pub struct Record {
     pub order: Option<serde_json::Value>,
     /// What it does with keys, of what is to be recorded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub keys: Vec<Access>,
+    pub keys: Vec<KeyAccess>,
     /// The status of the answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
@@ -70,7 +70,7 @@ fn is_zero(number: &u64) -> bool {
 /// UTF-8 stand in base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Access {
+pub struct KeyAccess {
     /// What: `read`, `write`, `watch` or `lock`.
     pub right: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ fn bytes(plain: Option<&String>, base64: Option<&String>) -> Option<Vec<u8>> {
     plain.map(|text| text.clone().into_bytes()).or_else(|| STANDARD.decode(base64?).ok())
 }
 
-impl Access {
+impl KeyAccess {
     /// To one key.
     #[must_use]
     pub fn key(right: &str, key: &[u8]) -> Self {
@@ -117,7 +117,7 @@ impl Access {
 
     /// Whether this key is, or could be, among them.
     #[must_use]
-    pub fn holds(&self, wanted: &[u8]) -> bool {
+    pub fn contains(&self, wanted: &[u8]) -> bool {
         if let Some(key) = bytes(self.key.as_ref(), self.key_base64.as_ref()) {
             return key == wanted;
         }
@@ -133,7 +133,7 @@ fn hash(text: &str) -> String {
 
 /// The number of the first record in some lines.
 #[must_use]
-pub fn number(lines: &[u8]) -> Option<u64> {
+pub fn first_seq(lines: &[u8]) -> Option<u64> {
     let line = lines.split(|byte| *byte == b'\n').next()?;
     serde_json::from_slice::<Record>(line).ok().map(|record| record.seq)
 }
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_line_opens_only_as_it_was_written() {
-        let keys = vec![Access::key("write", b"a\xff"), Access::range("read", b"b", None)];
+        let keys = vec![KeyAccess::key("write", b"a\xff"), KeyAccess::range("read", b"b", None)];
         let record = Record { seq: 7, request: "PUT /v1/kv/a".into(), keys, after: "x".into(), ..Record::default() };
         let (line, hash) = record.line();
         assert!(
@@ -185,9 +185,11 @@ mod tests {
 
     #[test]
     fn a_key_is_found_in_what_was_done_with_ranges() {
-        let range = Access::range("read", b"a", Some(b"c\xff"));
-        assert!(range.holds(b"a") && range.holds(b"c\xfe") && !range.holds(b"c\xff") && !range.holds(b"A"));
-        assert!(Access::range("read", b"a", None).holds(b"zz") && Access::range("read", b"", None).holds(b""));
-        assert!(Access::key("read", b"a\xff").holds(b"a\xff") && !Access::key("read", b"a").holds(b"aa"));
+        let range = KeyAccess::range("read", b"a", Some(b"c\xff"));
+        assert!(range.contains(b"a") && range.contains(b"c\xfe") && !range.contains(b"c\xff") && !range.contains(b"A"));
+        assert!(
+            KeyAccess::range("read", b"a", None).contains(b"zz") && KeyAccess::range("read", b"", None).contains(b"")
+        );
+        assert!(KeyAccess::key("read", b"a\xff").contains(b"a\xff") && !KeyAccess::key("read", b"a").contains(b"aa"));
     }
 }

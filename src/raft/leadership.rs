@@ -144,7 +144,7 @@ impl Leadership {
     }
 
     /// Tells the log who leads, whenever that changes, until `shutdown`.
-    pub(super) async fn tell(self, silence: Duration, shutdown: CancellationToken) {
+    pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
         let mut changes = self.subscribe();
         let mut told = None;
         loop {

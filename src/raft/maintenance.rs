@@ -81,7 +81,7 @@ impl Maintenance {
         until(Box::pin(keeper.run()));
         until(Box::pin(remove_leftovers(receiver, state)));
         until(Box::pin(freshness(barrier)));
-        until(Box::pin(watch_for_the_end(raft, log, fatal)));
+        until(Box::pin(watch_for_fatal_errors(raft, log, fatal)));
     }
 }
 
@@ -172,7 +172,7 @@ pub(super) fn watch_leadership(
     shutdown: &CancellationToken,
 ) {
     host::spawn(tasks, peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()));
-    host::spawn(tasks, leadership.clone().tell(timers.leader_silence(), shutdown.clone()));
+    host::spawn(tasks, leadership.clone().log_changes(timers.leader_silence(), shutdown.clone()));
     let Timers { heartbeat, election_max, .. } = timers;
     host::spawn(tasks, leadership.clone().watch_quorum(raft.metrics(), election_max, heartbeat, shutdown.clone()));
 }
@@ -214,7 +214,7 @@ async fn freshness(barrier: ReadBarrier) {
 }
 
 /// Raises the alarm if the log store or openraft has stopped for a local failure.
-async fn watch_for_the_end(raft: openraft::Raft<TypeConfig, StateStore>, log: LogStore, fatal: Fatal) {
+async fn watch_for_fatal_errors(raft: openraft::Raft<TypeConfig, StateStore>, log: LogStore, fatal: Fatal) {
     let stopped = async {
         let mut metrics = raft.metrics();
         loop {

@@ -1,117 +1,49 @@
 //! [`RaftNode`]: the interface to consensus and the replicated state of a running member.
 //!
-//! Opening loads the log, the snapshots and the state, and replays the log. It fails with a reason rather than serve
-//! doubtful data. Every call has a deadline. Stopping ends every task that the node started. Identity and bootstrap are
-//! in `node`.
+//! Every call has a deadline. Stopping ends every task that the node started. `open` starts the node. Identity and
+//! bootstrap are in `node`.
+
+mod auth;
+mod committed;
+mod compat;
+mod open;
+mod peers;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{InitializeError, RaftError};
-use openraft::{Instant as _, RaftMetrics, ServerState};
-use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::collector::RaftCollector;
-use super::config::{RaftConfig, Timers};
+pub use self::committed::CommittedError;
+pub use self::open::{OpenError, RaftIdentity};
+pub use self::status::{RaftRole, RaftStatus};
 use super::fatal::Fatal;
-use super::leader_transfer::{LeaderTransfer, LeaderTransferError, TransferMetrics};
+use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
-use super::log_store::{LogError, LogStore};
-use super::maintenance::{Maintenance, watch_leadership};
+use super::log_store::LogStore;
 use super::membership_change::{self, ChangeError, Roster};
-use super::metrics::{ProposerMetrics, StateMetrics};
 use super::proposer::clocks::Clocks;
 use super::proposer::{ProposeError, Proposer};
-use super::read::barrier::{BarrierError, ReadBarrier, ReadIndexSource};
-use super::replication::address_book::AddressBook;
-use super::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
+use super::read::barrier::{BarrierError, ReadBarrier};
 use super::replication::lost_entries::AckTracker;
-use super::replication::network::{NetworkFactory, Peers, Quorum};
 use super::replication::server::PeerServer;
-use super::replication::snapshot_transfer::{
-    LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
-};
-use super::store::generations::Generations;
-use super::store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-use super::store::startup::{StartupError, open_machine};
+use super::store::snapshot_store::SnapshotHandle;
 use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::latest_value;
 use crate::state::{Command, Level, Mirrors, Outcome, Quotas, StateReader, Targets, Users};
-use crate::telemetry::Metrics;
-use crate::transport::{PeerHandler, Transport};
-use crate::types::{ClusterId, LogPosition, Member, NodeId, Term, Turn};
+use crate::transport::PeerHandler;
+use crate::types::{LogPosition, Member, NodeId, Term, Turn};
 
-/// Why consensus can't start.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The log can't be opened.
-    #[error(transparent)]
-    Log(#[from] LogError),
-    /// The snapshot directory can't be opened.
-    #[error(transparent)]
-    Snapshots(#[from] SnapshotStoreError),
-    /// The state can't be opened or rebuilt.
-    #[error(transparent)]
-    State(#[from] StartupError),
-    /// Something else of the operating system.
-    #[error("{0}")]
-    Io(#[from] io::Error),
-    /// openraft refused what it found.
-    #[error("Raft can't start: {0}")]
-    Raft(String),
-}
-
-impl OpenError {
-    /// Whether data is damaged, or this machine failed, rather than the way it is used being wrong.
-    #[must_use]
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Log(error) => error.is_damage(),
-            Self::Snapshots(SnapshotStoreError::OtherCluster { .. }) => false,
-            Self::State(StartupError::Shortage(_) | StartupError::Unread { .. }) => false,
-            Self::State(StartupError::Storage(error)) => !error.is_shortage(),
-            Self::Snapshots(_) | Self::State(_) | Self::Raft(_) => true,
-            Self::Io(_) => false,
-        }
-    }
-
-    /// Whether what this node had acknowledged can't be had from its disk any more, however often it is started.
-    #[must_use]
-    pub fn is_loss(&self) -> bool {
-        match self {
-            Self::Log(error) => error.is_damage(),
-            Self::State(error) => matches!(error, StartupError::Unrecoverable { .. }),
-            Self::Snapshots(_) | Self::Raft(_) | Self::Io(_) => false,
-        }
-    }
-}
-
-/// Who this node is and how it reaches others.
-pub struct RaftIdentity {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// This node.
-    pub me: NodeId,
-    /// The data centre it stands in, until the membership tells; empty if none was named.
-    pub zone: String,
-    /// The way to other members.
-    pub transport: Arc<dyn Transport>,
-}
-
-/// Raft's state at one moment.
-#[derive(Debug, Clone)]
-pub struct RaftStatus {
-    /// openraft's own figures.
-    metrics: RaftMetrics<TypeConfig>,
-}
+/// How often a wanted snapshot is looked for where no news comes.
+const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
 
 /// Consensus and the replicated state on this node. A cheap handle.
 #[derive(Clone)]
@@ -125,7 +57,7 @@ struct Inner {
     proposer: Proposer,
     barrier: ReadBarrier,
     leadership: Leadership,
-    mover: LeaderTransfer,
+    leader_transfer: LeaderTransfer,
     server: Arc<PeerServer>,
     acknowledged: Arc<AckTracker>,
     fatal: Fatal,
@@ -134,84 +66,6 @@ struct Inner {
 }
 
 impl RaftNode {
-    /// Opens log, snapshots and state, replays what is committed, and starts. The log must have been created before
-    /// ([`LogStore::open`]): one that is not there held votes that are lost.
-    ///
-    /// # Errors
-    /// [`OpenError`].
-    pub async fn open(
-        config: &RaftConfig,
-        identity: RaftIdentity,
-        metrics: &Metrics,
-        fatal: Fatal,
-    ) -> Result<Self, OpenError> {
-        let (cluster, me, timers, mut log) = (identity.cluster, identity.me, config.timers, open_log(config).await?);
-        let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
-
-        let (holds, moved) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
-        let network = network(config, identity, &state, &holds, &moved, metrics);
-        let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
-        let acknowledged = network.acknowledged.clone();
-        let raft = start_openraft(config, network, log.clone(), store).await?;
-
-        let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let leadership = Leadership::new(me, raft.server_metrics());
-        let (pace, figures) = ((timers, log.metrics().flush_time.clone()), metrics.register(ProposerMetrics::register));
-        let (proposer, proposer_loop) =
-            Proposer::new(raft.clone(), peers.clone(), leadership.clone(), pace, figures, shutdown.clone());
-        let source =
-            ReadIndexSource { raft: raft.clone(), peers: peers.clone(), leadership: leadership.clone(), timers };
-        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), shutdown.clone());
-        let server = Arc::new(PeerServer {
-            cluster,
-            me,
-            raft: raft.clone(),
-            proposer: proposer.clone(),
-            read_index: source,
-            state: state.clone(),
-            log: log.clone(),
-            receiver: receiver(&state, &log, moved),
-            tasks: tasks.clone(),
-            shutdown: shutdown.clone(),
-            leadership: leadership.clone(),
-            forwarded: forwarded(),
-            refusals,
-            unpacker: MessageDecompressor::default(),
-        });
-        collect_figures(&raft, &state, &log, (&leadership, timers), metrics);
-        let maintenance = Maintenance {
-            raft: raft.clone(),
-            log: log.clone(),
-            state: state.clone(),
-            barrier: barrier.clone(),
-            me,
-            snapshot_log_bytes: config.snapshot_log_bytes,
-            holds,
-            receiver: server.receiver.clone(),
-            fatal: fatal.clone(),
-        };
-        tasks.spawn(proposer_loop.run());
-        tasks.spawn(barrier_loop.run());
-        maintenance.spawn(&tasks, &shutdown);
-        watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
-        tasks.close();
-        Ok(Self(Arc::new(Inner {
-            mover: LeaderTransfer::new(raft.clone(), leadership.clone(), metrics.register(TransferMetrics::register)),
-            raft,
-            me,
-            log,
-            state,
-            proposer,
-            barrier,
-            leadership,
-            server,
-            acknowledged,
-            fatal,
-            shutdown,
-            tasks,
-        })))
-    }
-
     /// Answers other members' calls.
     #[must_use]
     pub fn handler(&self) -> Arc<dyn PeerHandler> {
@@ -231,11 +85,11 @@ impl RaftNode {
         let mut metrics = self.0.raft.metrics();
         // Looked up in the metrics, as openraft decides it: to ask openraft would have it send new metrics, and so on without
         // end.
-        let is_so = |metrics: &RaftMetrics<TypeConfig>| {
+        let has_state = |metrics: &RaftMetrics<TypeConfig>| {
             let touched = metrics.last_log_index.is_some() || metrics.vote.leader_id.term != Term::default();
             touched || metrics.running_state.is_err()
         };
-        while !is_so(&metrics.borrow_and_update()) && metrics.changed().await.is_ok() {}
+        while !has_state(&metrics.borrow_and_update()) && metrics.changed().await.is_ok() {}
     }
 
     /// Writes the first membership of a new cluster. Done before, it changes nothing.
@@ -322,8 +176,8 @@ impl RaftNode {
 
     /// News of internal records, such as leases, as of what is applied here.
     #[must_use]
-    pub fn turns(&self) -> latest_value::Receiver<Turn> {
-        self.0.state.turns()
+    pub fn internal_revisions(&self) -> latest_value::Receiver<Turn> {
+        self.0.state.internal_revisions()
     }
 
     /// Who leads, as this node knows it.
@@ -358,7 +212,7 @@ impl RaftNode {
     /// # Errors
     /// [`LeaderTransferError`]; only [`LeaderTransferError::Unknown`] leaves open who leads.
     pub async fn transfer_leadership(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
-        self.0.mover.transfer(to, deadline).await
+        self.0.leader_transfer.transfer(to, deadline).await
     }
 
     /// The members, as the newest entry has them that this node has.
@@ -427,7 +281,7 @@ impl RaftNode {
 
     /// How many times the log was brought to disk in this life, and how long that took together.
     #[must_use]
-    pub fn syncs(&self) -> (u64, Duration) {
+    pub fn fsync_totals(&self) -> (u64, Duration) {
         self.0.log.syncs()
     }
 
@@ -505,194 +359,6 @@ impl RaftNode {
         self.0.me
     }
 }
-
-/// Opens the log, which must have been created before.
-async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
-    let (dir, log_config) = (config.data_dir.join("log"), config.log.clone());
-    let opening = host::blocking(move || LogStore::open_existing(&dir, log_config));
-    let log = opening.await.map_err(io::Error::other)??;
-    log.mark_end();
-    log.find_enabling_entries().await?;
-    Ok(log)
-}
-
-/// Opens the state, or rebuilds it from the newest snapshot and the log.
-async fn open_state(
-    config: &RaftConfig,
-    cluster: ClusterId,
-    log: &mut LogStore,
-    metrics: &Metrics,
-    fatal: &Fatal,
-) -> Result<(StateStore, StateAccess), OpenError> {
-    let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
-    let home = Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
-    let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
-    let state_metrics = metrics.register(StateMetrics::register);
-    Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
-}
-
-/// Has the figures of the log told, and those that are looked up when somebody asks. Behind all that may find data to be lost: the
-/// node is opened once more then.
-fn collect_figures(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-    state: &StateAccess,
-    log: &LogStore,
-    (leadership, timers): (&Leadership, Timers),
-    metrics: &Metrics,
-) {
-    let collector = RaftCollector {
-        metrics: raft.metrics(),
-        leadership: leadership.clone(),
-        silence: timers.leader_silence(),
-        state: state.clone(),
-        log: log.clone(),
-    };
-    metrics.register(|registry| {
-        log.register_metrics(registry);
-        registry.register_collector(Box::new(collector));
-    });
-}
-
-/// The ways to other members, snapshots included.
-fn network(
-    config: &RaftConfig,
-    identity: RaftIdentity,
-    state: &StateAccess,
-    holds: &LogHolds,
-    moved: &SnapshotTransferMetrics,
-    metrics: &Metrics,
-) -> NetworkFactory {
-    let RaftIdentity { cluster, me, zone, transport } = identity;
-    let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
-    let outgoing = Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), moved.clone()));
-    let pipelined = config.timers.far() && transport.has_pipes();
-    let quorum = Quorum::new(config.timers.election_max);
-    let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
-    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
-    let acknowledged = Arc::new(metrics.register(AckTracker::register));
-    NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged }
-}
-
-async fn start_openraft(
-    config: &RaftConfig,
-    network: NetworkFactory,
-    log: LogStore,
-    store: StateStore,
-) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
-    let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
-    let quorum = network.quorum.clone();
-    let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);
-    let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
-    quorum.watch(raft.metrics());
-    Ok(raft)
-}
-
-/// Takes snapshots from the leader; behind the last entry that is here already this node follows the log.
-fn receiver(state: &StateAccess, log: &LogStore, moved: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
-    let found = log.last().max(state.applied().borrow().position);
-    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, moved)))
-}
-
-/// Counts what other members have forwarded. Closed, which only means that it can be waited for whenever it is empty.
-fn forwarded() -> TaskTracker {
-    let forwarded = TaskTracker::new();
-    forwarded.close();
-    forwarded
-}
-
-/// How often a wanted snapshot is looked for where no news comes.
-const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
-
-/// The part a member plays.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RaftRole {
-    /// Orders the writes.
-    Leader,
-    /// Follows and votes.
-    Follower,
-    /// Asks for votes.
-    Candidate,
-    /// Follows without a vote.
-    Learner,
-    /// Stopped.
-    Shutdown,
-}
-
-impl RaftStatus {
-    /// The part this node plays.
-    #[must_use]
-    pub fn role(&self) -> RaftRole {
-        match self.metrics.state {
-            ServerState::Leader => RaftRole::Leader,
-            ServerState::Follower => RaftRole::Follower,
-            ServerState::Candidate => RaftRole::Candidate,
-            ServerState::Learner => RaftRole::Learner,
-            ServerState::Shutdown => RaftRole::Shutdown,
-        }
-    }
-
-    /// The current term.
-    #[must_use]
-    pub fn term(&self) -> Term {
-        self.metrics.current_term
-    }
-
-    /// The leader this node knows.
-    #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
-        self.metrics.current_leader
-    }
-
-    /// Index of the last log entry.
-    #[must_use]
-    pub fn last_log_index(&self) -> Option<u64> {
-        self.metrics.last_log_index
-    }
-
-    /// The last entry known to be committed.
-    #[must_use]
-    pub fn committed(&self) -> Option<LogPosition> {
-        self.metrics.local_committed.map(Into::into)
-    }
-
-    /// The last entry covered by a snapshot.
-    #[must_use]
-    pub fn snapshot(&self) -> Option<LogPosition> {
-        self.metrics.snapshot.map(Into::into)
-    }
-
-    /// The last entry removed from the log.
-    #[must_use]
-    pub fn purged(&self) -> Option<LogPosition> {
-        self.metrics.purged.map(Into::into)
-    }
-
-    /// Every member: id, what is known of it, whether it votes.
-    #[must_use]
-    pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
-        let membership = self.metrics.membership_config.membership();
-        let voters: Vec<NodeId> = membership.voter_ids().collect();
-        membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
-    }
-
-    /// How far the log of a member is known to reach; known to the leader alone.
-    #[must_use]
-    pub fn matched(&self, id: NodeId) -> Option<LogPosition> {
-        self.metrics.replication.as_ref()?.get(&id)?.map(Into::into)
-    }
-
-    /// Time since this leader last heard from a member; `None` where it does not lead or never did.
-    #[must_use]
-    pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
-        self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())
-    }
-}
-
-mod auth;
-mod committed;
-mod peers;
-
-pub use committed::CommittedError;
 
 #[cfg(test)]
 mod tests;

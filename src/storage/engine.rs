@@ -38,7 +38,7 @@ pub enum Error {
 }
 
 /// What a machine may be short of, or refuse, whatever is in the files.
-const SHORTAGES: [Errno; 9] = [
+const RESOURCE_ERRORS: [Errno; 9] = [
     Errno::MFILE,
     Errno::NFILE,
     Errno::NOMEM,
@@ -54,9 +54,18 @@ impl Error {
     /// Whether this machine lacks something: file handles, memory, room, rights. Then nothing is known of the data, and
     /// there is nothing to mend in it.
     #[must_use]
-    pub fn is_shortage(&self) -> bool {
+    pub fn is_resource_error(&self) -> bool {
         let Self::Io { source, .. } = self else { return false };
-        source.raw_os_error().is_some_and(|code| SHORTAGES.iter().any(|errno| errno.raw_os_error() == code))
+        source.raw_os_error().is_some_and(|code| RESOURCE_ERRORS.iter().any(|errno| errno.raw_os_error() == code))
+    }
+}
+
+impl Error {
+    /// Former name of [`Self::is_resource_error`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_shortage(&self) -> bool {
+        self.is_resource_error()
     }
 }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::engine::{self, Batch, Engine, Error, Order, Scan, Write};
-use super::values::{Location, Owner, PREAMBLE_BYTES, Values};
+use super::values::{Location, PREAMBLE_BYTES, ValueOwner, Values};
 
 /// A file of long values that has so many bytes takes no further one. Tests have many files.
 const FILE_BYTES: u64 = if cfg!(test) { 500 } else { 64 * 1024 };
@@ -50,7 +50,7 @@ impl Faults {
     }
 
     /// Counts one call at `point`; whether this is the one that fails.
-    fn strikes(&mut self, point: FaultPoint) -> bool {
+    fn should_fail(&mut self, point: FaultPoint) -> bool {
         let slot = self.slot(point);
         match slot {
             None => false,
@@ -70,7 +70,7 @@ type Map = BTreeMap<Bytes, Bytes>;
 
 /// What the engine holds. `visible` is always `durable` with `unflushed` applied.
 #[derive(Debug, Default)]
-struct State {
+struct EngineState {
     visible: Map,
     durable: Map,
     unflushed: Vec<Batch>,
@@ -83,7 +83,7 @@ struct State {
 /// Long values by file and offset. A file that is removed is gone at once: the worst that a disk may do to who removes it early.
 #[derive(Debug, Default)]
 struct LongValues {
-    files: BTreeMap<u64, BTreeMap<u64, (Owner, Bytes)>>,
+    files: BTreeMap<u64, BTreeMap<u64, (ValueOwner, Bytes)>>,
     /// The file that takes the next value; none that there ever was comes again.
     current: u64,
     /// What was appended since the last flush, each with the number of unflushed batches before it.
@@ -116,7 +116,7 @@ fn location(file: u64, offset: u64, value: &Bytes) -> Location {
 /// An engine in memory with a model of durability. Clones share one state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryEngine {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<EngineState>>,
 }
 
 impl MemoryEngine {
@@ -168,7 +168,7 @@ impl MemoryEngine {
             state.usable()?;
             state.faults.read.is_some()
         };
-        if armed && self.state.write().faults.strikes(FaultPoint::Read) {
+        if armed && self.state.write().faults.should_fail(FaultPoint::Read) {
             return Err(injected("read"));
         }
         Ok(())
@@ -198,7 +198,7 @@ impl MemoryEngines {
     }
 }
 
-impl State {
+impl EngineState {
     fn usable(&self) -> Result<(), Error> {
         match self.broken {
             None => Ok(()),
@@ -210,9 +210,9 @@ impl State {
     }
 
     /// Counts a write-side call; a struck one breaks the engine.
-    fn strike(&mut self, point: FaultPoint, action: &'static str) -> Result<(), Error> {
+    fn count_write(&mut self, point: FaultPoint, action: &'static str) -> Result<(), Error> {
         self.usable()?;
-        if self.faults.strikes(point) {
+        if self.faults.should_fail(point) {
             self.broken = Some(action);
             return Err(injected(action));
         }
@@ -276,7 +276,7 @@ impl Engine for MemoryEngine {
     fn commit(&self, batch: Batch) -> Result<(), Error> {
         engine::check_batch(&batch)?;
         let mut state = self.state.write();
-        state.strike(FaultPoint::Commit, "commit")?;
+        state.count_write(FaultPoint::Commit, "commit")?;
         apply(&mut state.visible, batch.clone());
         state.unflushed.push(batch);
         Ok(())
@@ -284,7 +284,7 @@ impl Engine for MemoryEngine {
 
     fn flush(&self) -> Result<(), Error> {
         let mut state = self.state.write();
-        state.strike(FaultPoint::Flush, "flush")?;
+        state.count_write(FaultPoint::Flush, "flush")?;
         state.values.unflushed.clear();
         let unflushed = std::mem::take(&mut state.unflushed);
         for batch in unflushed {
@@ -307,9 +307,9 @@ impl Engine for MemoryEngine {
 }
 
 impl Values for MemoryEngine {
-    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error> {
+    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
         let mut state = self.state.write();
-        state.strike(FaultPoint::Commit, "append")?;
+        state.count_write(FaultPoint::Commit, "append")?;
         let (before, mut locations) = (state.unflushed.len(), Vec::new());
         let long = &mut state.values;
         for (owner, value) in values {
@@ -324,7 +324,7 @@ impl Values for MemoryEngine {
         Ok(locations)
     }
 
-    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
+    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         self.count_read()?;
         let state = self.state.read();
         let Some(values) = state.values.files.get(&at.file) else { return Ok(None) };
@@ -338,7 +338,7 @@ impl Values for MemoryEngine {
         Ok(state.values.files.keys().map(|file| (*file, state.values.length(*file))).collect())
     }
 
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error> {
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
         self.count_read()?;
         let mut state = self.state.write();
         let long = &mut state.values;
@@ -349,7 +349,7 @@ impl Values for MemoryEngine {
 
     fn remove(&self, file: u64) -> Result<(), Error> {
         let mut state = self.state.write();
-        state.strike(FaultPoint::Commit, "remove")?;
+        state.count_write(FaultPoint::Commit, "remove")?;
         state.values.current += u64::from(state.values.current == file);
         state.values.files.remove(&file);
         Ok(())

@@ -25,4 +25,10 @@ pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub use section::Section;
 pub use sled::{SledConfig, SledEngine};
 pub use spill::Spill;
-pub use values::{Chunk, LINKED_BYTES_MIN, Linked, Location, Logged, Origin, Owner, Values};
+pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    LinkedFile as Linked, LogChunk as Chunk, LogOrigin as Origin, LoggedValue as Logged, ValueOwner as Owner,
+};

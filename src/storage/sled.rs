@@ -185,13 +185,13 @@ impl FlushTotals {
 
 /// The first failure of an engine. A full disk stays a full disk when it is told again: only damage is to be rebuilt.
 #[derive(Debug)]
-struct Failure {
+struct FirstFailure {
     /// The system's kind of error; `None` for damage.
     kind: Option<io::ErrorKind>,
     text: String,
 }
 
-impl Failure {
+impl FirstFailure {
     fn of(error: &Error) -> Self {
         let kind = match error {
             Error::Io { source, .. } => Some(source.kind()),
@@ -222,7 +222,7 @@ pub struct SledEngine {
     /// Held over a whole commit and a whole flush; the order of commits is the order of this lock.
     writer: Mutex<FlushTotals>,
     /// Why the engine may not be used any more.
-    broken: Arc<OnceLock<Failure>>,
+    broken: Arc<OnceLock<FirstFailure>>,
     /// The reads and commits that are under way.
     calls: Watchdog,
     /// Synced before each flush: what sled makes durable may lead to them.
@@ -246,7 +246,7 @@ impl SledEngine {
     /// finds damage, panics or does not come back within `open_timeout`; [`Error::Io`] for what the system refuses.
     /// Damage that cuts off sled's own log can also open as an *older* store: compare the applied marker with the log.
     pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
-        let db = open_patiently(path, config)?;
+        let db = open_with_retry(path, config)?;
         let broken = Arc::new(OnceLock::new());
         let engine = Self {
             handles: RwLock::new(Some(Handles::new(db))),
@@ -283,12 +283,12 @@ impl SledEngine {
         let handles = self.handles.read();
         let handles = match (self.broken.get(), handles.as_ref()) {
             (None, Some(handles)) => handles,
-            (failure, _) => return Err(failure.map_or_else(Failure::closed, Failure::again)),
+            (failure, _) => return Err(failure.map_or_else(FirstFailure::closed, FirstFailure::again)),
         };
         match catch_unwind(AssertUnwindSafe(|| work(handles.db()))) {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(source)) => Err(self.broken_by(classify(&self.path, action, source))),
-            Err(panic) => Err(self.broken_by(panicked(&self.path, action, &panic_text(&*panic)))),
+            Ok(Err(source)) => Err(self.mark_broken(classify(&self.path, action, source))),
+            Err(panic) => Err(self.mark_broken(panicked(&self.path, action, &panic_text(&*panic)))),
         }
     }
 
@@ -303,18 +303,18 @@ impl SledEngine {
         if let Some(failure) = self.broken.get() {
             return Err(failure.again());
         }
-        how(&self.path).map_err(|source| self.broken_by(classify(&self.path, "record the file stamps of", source)))
+        how(&self.path).map_err(|source| self.mark_broken(classify(&self.path, "record the file stamps of", source)))
     }
 
     /// Syncs the long values, and notes that sled's files are about to change.
     fn before_flush(&self) -> Result<(), Error> {
         self.stamp(stamps::begin)?;
-        self.values.sync().map_err(|source| self.broken_by(classify(&self.path, "sync the values of", source)))
+        self.values.sync().map_err(|source| self.mark_broken(classify(&self.path, "sync the values of", source)))
     }
 
     /// Remembers why the engine may not be used any more. The first failure is the one worth telling later.
-    fn broken_by(&self, error: Error) -> Error {
-        let _ = self.broken.set(Failure::of(&error));
+    fn mark_broken(&self, error: Error) -> Error {
+        let _ = self.broken.set(FirstFailure::of(&error));
         error
     }
 
@@ -332,7 +332,7 @@ impl SledEngine {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
         self.stamp(stamps::rest_synced)?;
         let trusting = SledConfig { verify: false, ..self.config.clone() };
-        let db = open_patiently(&self.path, &trusting).map_err(|error| self.broken_by(error))?;
+        let db = open_with_retry(&self.path, &trusting).map_err(|error| self.mark_broken(error))?;
         *handles = Some(Handles::new(db));
         Ok(())
     }
@@ -357,7 +357,7 @@ impl Drop for SledEngine {
 }
 
 /// Puts the metadata of a store into a state that sled can open without losing it (see the top of the file).
-fn mend_metadata(path: &Path) -> io::Result<()> {
+fn repair_metadata(path: &Path) -> io::Result<()> {
     let directory = path.join("metadata");
     let newest = |prefix| Ok::<_, io::Error>(stamps::numbers(path, prefix)?.last().copied());
     match (newest("snapshot_")?, newest("log_")?) {
@@ -379,7 +379,7 @@ fn prepare(path: &Path) -> Result<(), Error> {
     };
     match directory.try_lock() {
         Ok(()) => {
-            stamps::check(path).and_then(|()| mend_metadata(path)).map_err(|source| classify(path, "prepare", source))
+            stamps::check(path).and_then(|()| repair_metadata(path)).map_err(|source| classify(path, "prepare", source))
         }
         Err(TryLockError::WouldBlock) => Err(Error::InUse(path.display().to_string())),
         Err(TryLockError::Error(source)) => Err(classify(path, "lock", source)),
@@ -387,12 +387,12 @@ fn prepare(path: &Path) -> Result<(), Error> {
 }
 
 /// Notices calls that never come back: the engine is broken then.
-fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> Result<Watchdog, Error> {
+fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>) -> Result<Watchdog, Error> {
     let (path, limit, tell, broken) = (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
     let found = move || {
         let text = format!("sled is stuck in a call to {}, after {limit:?} of CPU time", path.display());
         let error = Error::Damaged(text);
-        let _ = broken.set(Failure::of(&error));
+        let _ = broken.set(FirstFailure::of(&error));
         tell(&path, &error);
     };
     Watchdog::watch(limit, found)
@@ -400,7 +400,7 @@ fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<Failure>>) -> R
 }
 
 /// Opens, waiting for a lock that another process may be about to release.
-fn open_patiently(path: &Path, config: &SledConfig) -> Result<Db, Error> {
+fn open_with_retry(path: &Path, config: &SledConfig) -> Result<Db, Error> {
     let mut waited = Duration::ZERO;
     loop {
         match prepare(path).and_then(|()| open_once(path, config)) {
@@ -455,21 +455,22 @@ fn classify(path: &Path, action: &str, source: io::Error) -> Error {
         }
         _ => {
             // sled says where it met an error of the system, and keeps only its kind.
-            let told = source.raw_os_error().is_none().then(|| error_told(&source.to_string())).flatten();
-            Error::Io { action: format!("{action} {}", path.display()), source: told.unwrap_or(source) }
+            let os_error = source.raw_os_error().is_none().then(|| parse_os_error(&source.to_string())).flatten();
+            Error::Io { action: format!("{action} {}", path.display()), source: os_error.unwrap_or(source) }
         }
     }
 }
 
 /// Behind a panic the bytes are under suspicion, unless sled gave up because the machine lacks something.
 fn panicked(path: &Path, action: &str, text: &str) -> Error {
-    let told = error_told(text).map(|source| Error::Io { action: format!("{action} {}", path.display()), source });
+    let os_error =
+        parse_os_error(text).map(|source| Error::Io { action: format!("{action} {}", path.display()), source });
     let damage = || Error::Damaged(format!("sled panicked: {action} {}: {text}", path.display()));
-    told.filter(Error::is_shortage).unwrap_or_else(damage)
+    os_error.filter(Error::is_resource_error).unwrap_or_else(damage)
 }
 
 /// The error of the system that a text tells, in either of the forms in which the standard library shows one.
-fn error_told(text: &str) -> Option<io::Error> {
+fn parse_os_error(text: &str) -> Option<io::Error> {
     ["(os error ", "Os { code: "].iter().find_map(|before| {
         let rest = &text[text.find(before)? + before.len()..];
         let digits = rest.find(|letter: char| !letter.is_ascii_digit())?;
@@ -492,7 +493,7 @@ fn copied(array: &::sled::InlineArray) -> Bytes {
 
 /// Puts in one sled batch, deletes one by one behind it, so that emptied leaves are merged (see the top of the file).
 fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
-    if let Some(puts) = rising_puts(batch) {
+    if let Some(puts) = as_sorted_puts(batch) {
         db.check_error()?;
         return db.apply_batch(puts);
     }
@@ -522,7 +523,7 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
 }
 
 /// The batch, if it is what checkpoints write nearly always: puts alone, each of another key, in order.
-fn rising_puts(batch: &Batch) -> Option<::sled::Batch> {
+fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
     let (mut puts, mut last) = (::sled::Batch::default(), None);
     // From the end: the batch is a tree whose nodes are searched from the left, so that the least key finds its place at once.
     for write in batch.iter().rev() {
@@ -543,7 +544,7 @@ fn flush(db: &Db) -> io::Result<::sled::FlushStats> {
 }
 
 /// Whether sled has cut a leaf in a store (see the top of the file). Reads four bytes for each slot of one size.
-fn has_cut_leaf(path: &Path) -> io::Result<bool> {
+fn has_truncated_leaf(path: &Path) -> io::Result<bool> {
     let slots = match File::open(path.join("slabs").join(CUT_SLOT_BYTES.to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         slots => slots?,
@@ -601,9 +602,12 @@ impl Engine for SledEngine {
         self.before_flush()?;
         let stats = self.call("flush", flush)?;
         flushed.add(&stats);
-        let cut = has_cut_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
+        let cut =
+            has_truncated_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
         if cut {
-            return Err(self.broken_by(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display()))));
+            return Err(
+                self.mark_broken(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display())))
+            );
         }
         // A leaf that was flushed often is counted often: so the estimate is held against the size of the leaves as well.
         let limit = self.config.pinned_bytes;
@@ -638,15 +642,15 @@ mod tests {
     #[test]
     fn what_the_machine_lacks_is_no_damage_however_sled_tells_it() {
         let path = Path::new("state/1");
-        let told = io::Error::other("sled:heap.rs:792 -> Too many open files (os error 24)");
-        assert!(classify(path, "open", told).is_shortage());
+        let os_error = io::Error::other("sled:heap.rs:792 -> Too many open files (os error 24)");
+        assert!(classify(path, "open", os_error).is_resource_error());
         let unwrapped =
             "called `Result::unwrap()` on an `Err` value: Os { code: 28, kind: StorageFull, message: \"No space\" }";
-        assert!(panicked(path, "open", unwrapped).is_shortage());
+        assert!(panicked(path, "open", unwrapped).is_resource_error());
         // A disk that can't be read is rebuilt from.
         for text in ["Input/output error (os error 5)", "Os { code: 5, kind: x }", "assertion failed", "(os error )"] {
             assert!(matches!(panicked(path, "open", text), Error::Damaged(_)), "{text}");
-            assert!(!classify(path, "open", io::Error::other(text)).is_shortage(), "{text}");
+            assert!(!classify(path, "open", io::Error::other(text)).is_resource_error(), "{text}");
         }
         assert!(matches!(classify(path, "open", io::ErrorKind::InvalidData.into()), Error::Damaged(_)));
     }

@@ -44,24 +44,24 @@ const BYTES_PER_SLOT: u64 = 256;
 
 /// The largest capacity, in bytes, and the first place that a slot can't tell.
 const CAPACITY_MAX: u64 = 64 << 30;
-const PLACE_END: u64 = (UNIT as u64) << 40;
+const POSITION_END: u64 = (UNIT as u64) << 40;
 
 /// A file of which less than such a part counts is given up, so that room comes back when keys are deleted.
-const LIVE_PART: u64 = 8;
+const LIVE_DIVISOR: u64 = 8;
 
 /// Such a part of the disk must be free beside the capacity: a cache must not be what fills it.
-const FREE_PART: u64 = 5;
+const FREE_DIVISOR: u64 = 5;
 
 /// From the top: place (40 bits) and length (8) in units, and a part of the key's hash (16). So the oldest is the least; zero is free.
 #[derive(Clone, Copy)]
 struct Slot(u64);
 
 impl Slot {
-    fn new(place: u64, len: usize, hash: u64) -> Self {
-        Self((place / UNIT as u64) << 24 | ((len / UNIT) as u64) << 16 | hash & 0xFFFF)
+    fn new(position: u64, len: usize, hash: u64) -> Self {
+        Self((position / UNIT as u64) << 24 | ((len / UNIT) as u64) << 16 | hash & 0xFFFF)
     }
 
-    fn place(self) -> u64 {
+    fn position(self) -> u64 {
         (self.0 >> 24) * UNIT as u64
     }
 
@@ -127,7 +127,7 @@ impl Spill {
     pub fn new(folder: &Path, bytes: u64) -> Option<Self> {
         let capacity = bytes.min(CAPACITY_MAX) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let (folder, writing, ring) = (folder.to_owned(), Mutex::default(), Mutex::default());
-        (capacity > 0).then_some(Self { folder, capacity, reserve: |size| size / FREE_PART, writing, ring })
+        (capacity > 0).then_some(Self { folder, capacity, reserve: |size| size / FREE_DIVISOR, writing, ring })
     }
 
     /// The value of a key, if it is still there. May block on the disk.
@@ -136,19 +136,19 @@ impl Spill {
         let mut ring = self.ring.lock();
         let slot = Slot(*ring.find(xxh3_64(key))?);
         let mut entry = vec![0; slot.len()];
-        if let Some(at) = slot.place().checked_sub(ring.written) {
+        if let Some(at) = slot.position().checked_sub(ring.written) {
             entry.copy_from_slice(&ring.waiting[at as usize..][..slot.len()]);
         } else {
-            let file = ring.file.clone().filter(|_| ring.written - slot.place() <= self.capacity)?;
+            let file = ring.file.clone().filter(|_| ring.written - slot.position() <= self.capacity)?;
             drop(ring);
             // What is overwritten meanwhile has the sum of another place.
-            file.read_exact_at(&mut entry, slot.place() % self.capacity).ok()?;
+            file.read_exact_at(&mut entry, slot.position() % self.capacity).ok()?;
         }
         let (sum, summed) = entry.split_first_chunk()?;
         let (&[a, b, c, d], rest) = summed.split_first_chunk()?;
         let (found, rest) = rest.split_at_checked(u16::from_le_bytes([a, b]).into())?;
         let len = rest.get(..u16::from_le_bytes([c, d]).into())?.len();
-        let is_sound = u64::from_le_bytes(*sum) == xxh3_64_with_seed(summed, slot.place()) && found == key;
+        let is_sound = u64::from_le_bytes(*sum) == xxh3_64_with_seed(summed, slot.position()) && found == key;
         let at = HEAD_BYTES + key.len();
         is_sound.then(|| Bytes::from(entry).slice(at..at + len))
     }
@@ -161,8 +161,8 @@ impl Spill {
         ring.forget(hash);
         let end = ring.waiting.len();
         let at = if end % BLOCK_BYTES + len > BLOCK_BYTES { end.next_multiple_of(BLOCK_BYTES) } else { end };
-        let place = ring.written + at as u64;
-        ring.is_stopped |= place >= PLACE_END;
+        let position = ring.written + at as u64;
+        ring.is_stopped |= position >= POSITION_END;
         if len > ENTRY_BYTES_MAX || end >= WAITING_BYTES_MAX || ring.is_stopped {
             return;
         }
@@ -172,12 +172,12 @@ impl Spill {
         }
         ring.waiting.resize(at + len, 0);
         let (sum, summed) = ring.waiting[at..].split_at_mut(size_of::<u64>());
-        sum.copy_from_slice(&xxh3_64_with_seed(summed, place).to_le_bytes());
+        sum.copy_from_slice(&xxh3_64_with_seed(summed, position).to_le_bytes());
         if ring.table.is_empty() {
             ring.table = vec![0; (self.capacity / BYTES_PER_SLOT) as usize];
         }
         if let Some(oldest) = ring.ways(hash).iter_mut().min() {
-            let gone = Slot(std::mem::replace(oldest, Slot::new(place, len, hash).0));
+            let gone = Slot(std::mem::replace(oldest, Slot::new(position, len, hash).0));
             ring.live = ring.live + len as u64 - gone.len() as u64;
         }
     }
@@ -200,22 +200,22 @@ impl Spill {
         loop {
             let ring = self.ring.lock();
             let Some(block) = ring.waiting.get(..BLOCK_BYTES).filter(|_| !ring.is_stopped) else { return Ok(()) };
-            let (block, file, place) = (block.to_vec(), ring.file.clone(), ring.written);
+            let (block, file, position) = (block.to_vec(), ring.file.clone(), ring.written);
             drop(ring);
             let file = match file {
                 Some(file) => file,
-                None if self.has_room(0) => Arc::new(tempfile::tempfile_in(&self.folder)?),
+                None if self.has_free_space(0) => Arc::new(tempfile::tempfile_in(&self.folder)?),
                 None => return Err(io::ErrorKind::StorageFull.into()),
             };
-            file.write_all_at(&block, place % self.capacity)?;
+            file.write_all_at(&block, position % self.capacity)?;
             let mut ring = self.ring.lock();
             ring.waiting.drain(..BLOCK_BYTES);
-            (ring.file, ring.written) = (Some(file), place + BLOCK_BYTES as u64);
+            (ring.file, ring.written) = (Some(file), position + BLOCK_BYTES as u64);
         }
     }
 
     /// Whether a file of so many bytes may grow to its capacity.
-    fn has_room(&self, taken: u64) -> bool {
+    fn has_free_space(&self, taken: u64) -> bool {
         rustix::fs::statvfs(&self.folder).is_ok_and(|disk| {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
             let size = bytes(disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail));
@@ -232,9 +232,9 @@ impl Spill {
         let _writing = self.writing.lock();
         let ring = self.ring.lock();
         let taken = ring.written.min(self.capacity);
-        let is_spent = has_failed || ring.is_stopped || ring.live < taken / LIVE_PART;
+        let is_spent = has_failed || ring.is_stopped || ring.live < taken / LIVE_DIVISOR;
         drop(ring);
-        if is_spent || (taken > 0 && !self.has_room(taken)) {
+        if is_spent || (taken > 0 && !self.has_free_space(taken)) {
             // Freed behind the lock: that takes a while.
             let spent = std::mem::take(&mut *self.ring.lock());
             drop(spent);

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::engine::Error;
-use super::values::{Chunk, HEAD_BYTES, Linked, Location, Logged, Owner, PREAMBLE_BYTES, Values};
+use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
 use crate::host::page_cache;
 
 /// The directory, in that of the store.
@@ -40,7 +40,7 @@ const FILE_BYTES: u64 = 64 * 1024 * 1024;
 const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
 
 const HEAD: usize = HEAD_BYTES as usize;
-type Head = [u8; HEAD];
+type ValueHead = [u8; HEAD];
 
 /// The long values of one store.
 pub(super) struct ValueFiles {
@@ -70,7 +70,7 @@ struct WriterState {
     /// The number of the next file.
     next: u64,
     current: Option<CurrentFile>,
-    link: Option<linked::Link>,
+    link: Option<linked::LinkedChunk>,
     /// What was written to since the last sync.
     unsynced: Vec<Arc<File>>,
     /// Why a sync on the way has failed: the system tells that only once.
@@ -92,7 +92,7 @@ impl ValueFiles {
         let writing =
             Mutex::new(WriterState { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
         let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
-        linked::remove_strays(&files.directory)
+        linked::remove_orphaned_heads(&files.directory)
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
@@ -120,8 +120,8 @@ impl ValueFiles {
         let mut last = self.last_read.lock();
         if last.as_ref().is_none_or(|last| last.number != number) {
             // First, since they are removed last: a linked file is never taken for another.
-            let heads = unless_gone(File::open(linked::heads_of(&self.path(number))))?;
-            let Some(file) = unless_gone(File::open(self.path(number)))? else { return Ok(None) };
+            let heads = none_if_missing(File::open(linked::heads_of(&self.path(number))))?;
+            let Some(file) = none_if_missing(File::open(self.path(number)))? else { return Ok(None) };
             *last = Some(Arc::new(OpenFile { number, file, heads }));
         }
         Ok(last.clone())
@@ -145,7 +145,7 @@ impl ValueFiles {
     }
 }
 
-fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -160,7 +160,7 @@ impl WriterState {
     }
 
     /// Writes as many of the values as the file takes, and one sync: at least one.
-    fn write(current: &mut CurrentFile, values: &[(Owner, Bytes)]) -> io::Result<Vec<Location>> {
+    fn write(current: &mut CurrentFile, values: &[(ValueOwner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
         let begin = current.end;
         for (owner, value) in values {
@@ -189,7 +189,7 @@ impl WriterState {
     }
 }
 
-fn head(owner: &Owner, len: u32, value: &[u8]) -> Head {
+fn head(owner: &ValueOwner, len: u32, value: &[u8]) -> ValueHead {
     let mut head = [0; HEAD];
     head[..4].copy_from_slice(&len.to_le_bytes());
     head[4..16].copy_from_slice(owner);
@@ -200,7 +200,7 @@ fn head(owner: &Owner, len: u32, value: &[u8]) -> Head {
 }
 
 /// Owner and length that a head tells; `None` if it is none.
-fn decode_head(head: &Head) -> Option<(Owner, u32)> {
+fn decode_head(head: &ValueHead) -> Option<(ValueOwner, u32)> {
     let (told, sum) = head.split_last_chunk::<4>()?;
     let (len, rest) = told.split_first_chunk::<4>()?;
     let owner = rest.first_chunk::<12>()?;
@@ -208,7 +208,7 @@ fn decode_head(head: &Head) -> Option<(Owner, u32)> {
 }
 
 impl Values for ValueFiles {
-    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error> {
+    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
         let mut writing = self.writing.lock();
         let mut locations: Vec<Location> = Vec::with_capacity(values.len());
         while locations.len() < values.len() {
@@ -236,16 +236,16 @@ impl Values for ValueFiles {
         Ok(locations)
     }
 
-    fn link(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+    fn link(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, Error> {
         self.link_chunk(chunk, values)
     }
 
-    fn linked(&self) -> Result<BTreeMap<u64, Linked>, Error> {
+    fn linked(&self) -> Result<BTreeMap<u64, LinkedFile>, Error> {
         linked::all(&self.directory)
             .map_err(|source| Error::Io { action: format!("list {}", self.directory.display()), source })
     }
 
-    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
+    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
         let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
@@ -265,7 +265,7 @@ impl Values for ValueFiles {
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
         let list = || -> io::Result<BTreeMap<u64, u64>> {
             let mut files = BTreeMap::new();
-            for entry in unless_gone(fs::read_dir(&self.directory))?.into_iter().flatten() {
+            for entry in none_if_missing(fs::read_dir(&self.directory))?.into_iter().flatten() {
                 let entry = entry?;
                 if let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
                     files.insert(number, entry.metadata()?.len());
@@ -276,7 +276,7 @@ impl Values for ValueFiles {
         list().map_err(|source| Error::Io { action: format!("list {}", self.directory.display()), source })
     }
 
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error> {
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
         self.writing.lock().close(file);
         let error = |source| self.error("read", file, source);
         let (mut found, mut offset) = (Vec::new(), from.max(PREAMBLE_BYTES));
@@ -301,7 +301,7 @@ impl Values for ValueFiles {
     fn remove(&self, file: u64) -> Result<(), Error> {
         self.writing.lock().close(file);
         let paths = [self.path(file), linked::heads_of(&self.path(file))];
-        let removed = paths.iter().try_for_each(|path| unless_gone(fs::remove_file(path)).map(drop));
+        let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
         // Now nobody can open it again. Closed behind the lock: that frees its room, and takes a while.
         let _open = self.last_read.lock().take_if(|last| last.number == file);
         removed.map_err(|source| self.error("remove", file, source))
@@ -316,7 +316,7 @@ mod tests {
     fn a_sync_that_failed_on_the_way_fails_every_later_one() {
         let store = tempfile::tempdir().unwrap();
         let files = ValueFiles::open(store.path()).unwrap();
-        let step = [(Owner::default(), Bytes::from(vec![7; SYNC_EVERY_BYTES as usize]))];
+        let step = [(ValueOwner::default(), Bytes::from(vec![7; SYNC_EVERY_BYTES as usize]))];
         files.append(&step).unwrap();
         // It takes writes, and refuses syncs.
         let failing = File::options().write(true).open("/dev/null").unwrap();

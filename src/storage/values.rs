@@ -24,7 +24,7 @@ pub(super) const PREAMBLE_BYTES: u64 = 8;
 pub const LINKED_BYTES_MIN: usize = 2048;
 
 /// Whose value it is, in bytes of the caller's choice: stored beside it, and compared when it is read.
-pub type Owner = [u8; 12];
+pub type ValueOwner = [u8; 12];
 
 /// Where a value stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl Location {
 
 /// A file of the log. What is synced of it never changes.
 #[derive(Debug)]
-pub struct Chunk {
+pub struct LogChunk {
     /// Its name, until it is purged.
     pub path: PathBuf,
     /// Where it begins in the stream of all chunks.
@@ -62,7 +62,7 @@ pub struct Chunk {
     pub synced: Arc<AtomicU64>,
 }
 
-impl Chunk {
+impl LogChunk {
     pub(super) fn synced_bytes(&self) -> u64 {
         self.synced.load(Ordering::Acquire).saturating_sub(self.start)
     }
@@ -70,25 +70,25 @@ impl Chunk {
 
 /// Where bytes stand in the log.
 #[derive(Debug, Clone)]
-pub struct Origin {
+pub struct LogOrigin {
     /// The file.
-    pub chunk: Arc<Chunk>,
+    pub chunk: Arc<LogChunk>,
     /// Where they begin in it.
     pub offset: u64,
 }
 
 /// A value that stands in a chunk.
 #[derive(Debug, Clone, Copy)]
-pub struct Logged<'a> {
+pub struct LoggedValue<'a> {
     /// Whose it is.
-    pub owner: Owner,
+    pub owner: ValueOwner,
     /// The same bytes.
     pub value: &'a [u8],
     /// Where it begins there.
     pub offset: u64,
 }
 
-impl Logged<'_> {
+impl LoggedValue<'_> {
     pub(super) fn end(&self) -> u64 {
         self.offset + self.value.len() as u64
     }
@@ -96,7 +96,7 @@ impl Logged<'_> {
 
 /// How a file stands that the log has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Linked {
+pub struct LinkedFile {
     /// Its length; a crash may take what the log has not synced of that.
     pub bytes: u64,
     /// Whether it has another name still, so that to remove it frees nothing.
@@ -110,14 +110,14 @@ pub trait Values: Send + Sync {
     ///
     /// # Errors
     /// [`Error`], local and fatal.
-    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error>;
+    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error>;
 
     /// As [`Self::append`] without writing them again: the chunk becomes a file of values, which grows for as long as the log writes to
     /// it. They come by rising offset. Takes the first so many, or none; the others are to be appended.
     ///
     /// # Errors
     /// [`Error`], local and fatal.
-    fn link(&self, _chunk: &Chunk, _values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+    fn link(&self, _chunk: &LogChunk, _values: &[LoggedValue<'_>]) -> Result<Vec<Location>, Error> {
         Ok(Vec::new())
     }
 
@@ -125,7 +125,7 @@ pub trait Values: Send + Sync {
     ///
     /// # Errors
     /// [`Error`], local and fatal.
-    fn linked(&self) -> Result<BTreeMap<u64, Linked>, Error> {
+    fn linked(&self) -> Result<BTreeMap<u64, LinkedFile>, Error> {
         Ok(BTreeMap::new())
     }
 
@@ -133,7 +133,7 @@ pub trait Values: Send + Sync {
     ///
     /// # Errors
     /// [`Error`], local and fatal: [`Error::Damaged`] if it is not the value that this owner has there.
-    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error>;
+    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error>;
 
     /// By how much the length in a [`Location`] is greater than that of its value.
     fn overhead_bytes(&self) -> u32 {
@@ -151,7 +151,7 @@ pub trait Values: Send + Sync {
     ///
     /// # Errors
     /// [`Error`], local and fatal.
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error>;
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error>;
 
     /// Removes a file, at once and for good: nothing that is durable may lead there.
     ///

@@ -20,7 +20,7 @@ use thread_local::ThreadLocal;
 use crate::clock;
 
 /// How often the thread looks, unless the limit is shorter.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What no thread has, to the system.
 const UNKNOWN: u32 = 0;
@@ -37,71 +37,71 @@ fn own() -> u32 {
 #[derive(Debug, Default)]
 struct ThreadActivity {
     /// Calls begun and calls ended together: odd within a call.
-    turns: AtomicU64,
+    call_edges: AtomicU64,
     thread: AtomicU32,
 }
 
 /// The calls of all threads. Watched as long as it lives.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    notes: Arc<ThreadLocal<ThreadActivity>>,
+    threads: Arc<ThreadLocal<ThreadActivity>>,
     /// Dropped, it ends the thread.
     _watching: SyncSender<()>,
 }
 
 /// A call is under way until this is dropped.
 #[must_use]
-pub(super) struct Call<'a>(&'a ThreadActivity);
+pub(super) struct CallGuard<'a>(&'a ThreadActivity);
 
 impl Watchdog {
     /// Starts to watch. `found` is called once at most, on a thread of its own, with the call still under way.
     pub(super) fn watch(limit: Duration, found: impl FnOnce() + Send + 'static) -> io::Result<Self> {
-        let notes = Arc::new(ThreadLocal::new());
+        let threads = Arc::new(ThreadLocal::new());
         let (watching, end) = sync_channel::<()>(0);
-        let watched = Arc::clone(&notes);
+        let watched = Arc::clone(&threads);
         thread::Builder::new().name("sled-watch".to_owned()).spawn(move || {
-            let mut lasting = HashMap::new();
-            while end.recv_timeout(LOOK.min(limit)) == Err(RecvTimeoutError::Timeout) {
-                if any_endless(&watched, &mut lasting, limit) {
+            let mut running = HashMap::new();
+            while end.recv_timeout(CHECK_INTERVAL.min(limit)) == Err(RecvTimeoutError::Timeout) {
+                if any_stuck(&watched, &mut running, limit) {
                     return found();
                 }
             }
         })?;
-        Ok(Self { notes, _watching: watching })
+        Ok(Self { threads, _watching: watching })
     }
 
-    pub(super) fn begin(&self) -> Call<'_> {
-        let note = self.notes.get_or_default();
+    pub(super) fn begin(&self) -> CallGuard<'_> {
+        let note = self.threads.get_or_default();
         note.thread.store(own(), Ordering::Relaxed);
         // The thread is seen with the call.
-        note.turns.fetch_add(1, Ordering::Release);
-        Call(note)
+        note.call_edges.fetch_add(1, Ordering::Release);
+        CallGuard(note)
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        self.0.turns.fetch_add(1, Ordering::Release);
+        self.0.call_edges.fetch_add(1, Ordering::Release);
     }
 }
 
-/// `lasting`: the calls that were under way at the last look, by their thread, with the time that it had taken when the
+/// `running`: the calls that were under way at the last look, by their thread, with the time that it had taken when the
 /// call was first seen.
-fn any_endless(
-    notes: &ThreadLocal<ThreadActivity>,
-    lasting: &mut HashMap<u32, (u64, Duration)>,
+fn any_stuck(
+    threads: &ThreadLocal<ThreadActivity>,
+    running: &mut HashMap<u32, (u64, Duration)>,
     limit: Duration,
 ) -> bool {
-    for note in notes.iter() {
-        let turns = note.turns.load(Ordering::Acquire);
+    for note in threads.iter() {
+        let call_edges = note.call_edges.load(Ordering::Acquire);
         let thread = note.thread.load(Ordering::Relaxed);
-        if turns.is_multiple_of(2) || thread == UNKNOWN {
+        if call_edges.is_multiple_of(2) || thread == UNKNOWN {
             continue;
         }
         let Some(taken) = clock::thread_cpu(thread) else { continue };
-        let (seen, since) = lasting.entry(thread).or_insert((turns, taken));
-        if *seen != turns {
-            (*seen, *since) = (turns, taken);
+        let (seen, since) = running.entry(thread).or_insert((call_edges, taken));
+        if *seen != call_edges {
+            (*seen, *since) = (call_edges, taken);
         } else if taken.saturating_sub(*since) >= limit {
             return true;
         }

@@ -45,8 +45,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 4;
 
 /// How much of what still comes is dropped when a connection is parted, in reads of 1 KiB, and for how long.
-const PARTING_READS_MAX: usize = 64;
-const PARTING_TIME: Duration = Duration::from_millis(200);
+const CLOSING_READS_MAX: usize = 64;
+const CLOSING_TIME: Duration = Duration::from_millis(200);
 
 /// Why a frame was not sent.
 #[derive(Debug)]
@@ -58,17 +58,17 @@ pub(super) struct WriteError {
 
 /// One connection and what was read of the next frame.
 #[derive(Debug)]
-pub(super) struct Frames {
+pub(super) struct FramedConnection {
     stream: Stream,
     inbox: BytesMut,
     /// Memory for the large frames of many connections together, in bytes, if they are counted. Small frames go without, so that
     /// a heartbeat or a vote never waits for it.
-    room: Option<Limiter>,
+    memory_limiter: Option<Limiter>,
     /// What this connection has of it.
     held: Vec<Permit>,
 }
 
-impl Frames {
+impl FramedConnection {
     /// Takes over a fresh connection.
     ///
     /// # Errors
@@ -81,12 +81,12 @@ impl Frames {
             .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(KEEPALIVE_PROBES);
         SockRef::from(stream.socket()).set_tcp_keepalive(&keepalive)?;
-        Ok(Self { stream, inbox: BytesMut::new(), room: None, held: Vec::new() })
+        Ok(Self { stream, inbox: BytesMut::new(), memory_limiter: None, held: Vec::new() })
     }
 
     /// Counts what large frames take from now on; it is given back when the next frame is waited for.
-    pub(super) fn within(mut self, room: Limiter) -> Self {
-        self.room = Some(room);
+    pub(super) fn with_memory_limit(mut self, memory_limiter: Limiter) -> Self {
+        self.memory_limiter = Some(memory_limiter);
         self
     }
 
@@ -103,18 +103,18 @@ impl Frames {
 
     /// Ends this side, and drops what still comes for a moment: closing with bytes unread would be a reset, in which what
     /// was sent last is lost.
-    pub(super) async fn part(&mut self) {
+    pub(super) async fn close_gracefully(&mut self) {
         let drop_rest = async {
             self.stream.shutdown().await?;
             let mut rest = [0; 1024];
-            for _ in 0..PARTING_READS_MAX {
+            for _ in 0..CLOSING_READS_MAX {
                 if self.stream.read(&mut rest).await? == 0 {
                     break;
                 }
             }
             io::Result::Ok(())
         };
-        let _ = timeout(PARTING_TIME, drop_rest).await;
+        let _ = timeout(CLOSING_TIME, drop_rest).await;
     }
 
     /// Reads exactly `N` bytes outside of any frame; only before the first frame.
@@ -143,7 +143,7 @@ impl Frames {
     }
 
     /// Waits for the first byte of a frame; false if the other side closed instead.
-    pub(super) async fn begun(&mut self) -> io::Result<bool> {
+    pub(super) async fn wait_for_frame(&mut self) -> io::Result<bool> {
         self.held.clear();
         Ok(!self.inbox.is_empty() || self.fill().await? > 0)
     }
@@ -155,7 +155,7 @@ impl Frames {
             if let Some(frame) = self.take_frame()? {
                 return Ok(Some(frame));
             }
-            self.make_room().await?;
+            self.grow_buffer().await?;
             if self.fill().await? == 0 {
                 return if inside { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(None) };
             }
@@ -168,8 +168,8 @@ impl Frames {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(*header) as usize;
         if length > FRAME_BYTES_MAX {
-            let told = format!("a frame claims {length} bytes; at most {FRAME_BYTES_MAX} are allowed");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, told));
+            let reason = format!("a frame claims {length} bytes; at most {FRAME_BYTES_MAX} are allowed");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         if self.inbox.len() < HEADER_BYTES + length {
             return Ok(None);
@@ -183,19 +183,19 @@ impl Frames {
     }
 
     /// Makes room for more of a frame that has begun.
-    async fn make_room(&mut self) -> io::Result<()> {
+    async fn grow_buffer(&mut self) -> io::Result<()> {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(()) };
         let length = u32::from_be_bytes(*header) as usize;
         let missing = (HEADER_BYTES + length).saturating_sub(self.inbox.len());
         // A stranger could claim much and send little on every connection there is.
         let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_BUFFER_BYTES));
         if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_BUFFER_BYTES {
-            if let Some(room) = self.room.as_ref().filter(|_| length > FIRST_BUFFER_BYTES) {
+            if let Some(memory_limiter) = self.memory_limiter.as_ref().filter(|_| length > FIRST_BUFFER_BYTES) {
                 let counted = self.held.iter().map(Permit::size).sum();
                 let short = (self.inbox.len() + more).saturating_sub(counted);
                 if short > 0 {
                     // Frames that wait for each other half-way are parted by the limit of time that each has.
-                    self.held.push(room.wait(short).await);
+                    self.held.push(memory_limiter.wait(short).await);
                 }
             }
             self.inbox.reserve(more);
@@ -206,8 +206,8 @@ impl Frames {
     /// Reads once from the socket; 0 at the end of the stream.
     async fn fill(&mut self) -> io::Result<usize> {
         // Inside a frame the room that is needed was made: making more would copy the frame.
-        let room = self.inbox.capacity() - self.inbox.len();
-        if room == 0 || (self.inbox.is_empty() && room < READ_BYTES_MIN) {
+        let memory_limiter = self.inbox.capacity() - self.inbox.len();
+        if memory_limiter == 0 || (self.inbox.is_empty() && memory_limiter < READ_BYTES_MIN) {
             self.inbox.reserve(READ_BYTES);
         }
         self.stream.read_buf(&mut self.inbox).await
@@ -240,7 +240,7 @@ mod tests {
     async fn a_frame_gets_room_for_what_has_come_of_it_and_not_for_what_it_claims() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut frames = Frames::new(listener.accept().await.unwrap().0).unwrap();
+        let mut frames = FramedConnection::new(listener.accept().await.unwrap().0).unwrap();
         stream.write_all(&(FRAME_BYTES_MAX as u32).to_be_bytes()).await.unwrap();
         stream.write_all(&[7; 1000]).await.unwrap();
         stream.shutdown().await.unwrap();
@@ -252,12 +252,14 @@ mod tests {
     async fn large_frames_wait_for_room_and_small_ones_never_do() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let taken = Gauge::default();
-        let room = Limiter::shown(2 * 1024 * 1024, (), taken.clone());
+        let memory_limiter = Limiter::shown(2 * 1024 * 1024, (), taken.clone());
         let mut pairs = Vec::new();
         for _ in 0..3 {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-            let receiver = Frames::new(listener.accept().await.unwrap().0).unwrap().within(room.clone());
-            pairs.push((Frames::new(stream).unwrap(), receiver));
+            let receiver = FramedConnection::new(listener.accept().await.unwrap().0)
+                .unwrap()
+                .with_memory_limit(memory_limiter.clone());
+            pairs.push((FramedConnection::new(stream).unwrap(), receiver));
         }
         let large = vec![1; 2 * 1024 * 1024 - HEADER_BYTES];
         let [(sender, holder), (other_sender, waiting), (small_sender, small)] = &mut pairs[..] else { panic!() };
@@ -269,7 +271,7 @@ mod tests {
             assert_eq!(small.next().await.unwrap().unwrap().len(), 1000, "what is small never waits");
             // The next request is waited for: what the last one took is free.
             sender.write(&[3; 10]).await.unwrap();
-            assert!(holder.begun().await.unwrap());
+            assert!(holder.wait_for_frame().await.unwrap());
         };
         let (sent, came, ()) = tokio::join!(other_sender.write(&large), waiting.next(), next);
         assert!(sent.is_ok() && came.unwrap().unwrap().len() == large.len());
@@ -281,8 +283,10 @@ mod tests {
     async fn frames_of_every_size_come_whole_one_behind_the_other() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (mut sender, mut receiver) =
-            (Frames::new(stream).unwrap(), Frames::new(listener.accept().await.unwrap().0).unwrap());
+        let (mut sender, mut receiver) = (
+            FramedConnection::new(stream).unwrap(),
+            FramedConnection::new(listener.accept().await.unwrap().0).unwrap(),
+        );
         let sizes = [0, 1, 8191, 8192, FIRST_BUFFER_BYTES, FIRST_BUFFER_BYTES + 1, 0, 5_000_000, 3, FRAME_BYTES_MAX];
         let sending = async {
             for size in sizes {

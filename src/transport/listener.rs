@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
-use super::frames::Frames;
-use super::hello::{self, OURS, Refusal};
+use super::frames::FramedConnection;
+use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::host::files::Guest;
@@ -92,9 +92,9 @@ pub fn serve_with(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
-    let places = ConnectionSlots::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
-    let room = Limiter::shown(limits.request_bytes_max, (), metrics.frame_bytes.clone());
-    let shared = Arc::new(Shared { tls, handler, limits, metrics, shutdown, places, room });
+    let slots = ConnectionSlots::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
+    let memory_limiter = Limiter::shown(limits.request_bytes_max, (), metrics.frame_bytes.clone());
+    let shared = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
     let connections = tracker.clone();
     tracker.spawn(async move {
         while let Some((stream, from)) = net::accept(&listener, &shared.shutdown).await {
@@ -104,31 +104,31 @@ pub fn serve_with(
 }
 
 /// What all connections of a listener share.
-struct Shared {
+struct ListenerContext {
     tls: Option<NodeTls>,
     handler: Arc<dyn PeerHandler>,
     limits: ListenerLimits,
     metrics: TransportMetrics,
     shutdown: CancellationToken,
-    places: Arc<ConnectionSlots>,
-    room: Limiter,
+    slots: Arc<ConnectionSlots>,
+    memory_limiter: Limiter,
 }
 
-impl Shared {
+impl ListenerContext {
     /// Gives a connection a task if there is room for it.
     fn admit(self: &Arc<Self>, stream: TcpStream, from: SocketAddr, tracker: &TaskTracker) {
-        let Ok(place) = self.places.take(from.ip()) else {
-            self.metrics.connection_refused(Refusal::Busy.name());
+        let Ok(place) = self.slots.take(from.ip()) else {
+            self.metrics.connection_refused(HandshakeRejection::Busy.name());
             debug!(%from, "too many peer connections; closed one");
             // Eight bytes fit into a fresh socket's buffer; if they don't, the close has to say it, as it has to where they should be
             // encrypted.
-            let _ = stream.try_write(&hello::answer(OURS, Err(Refusal::Busy)));
+            let _ = stream.try_write(&handshake::answer(SUPPORTED_VERSIONS, Err(HandshakeRejection::Busy)));
             return;
         };
         let (shared, guards) = (Arc::clone(self), (place, self.metrics.connection_opened()));
         tracker.spawn(async move {
             let _guards = guards;
-            if let Err(end) = shared.converse(stream).await {
+            if let Err(end) = shared.serve_connection(stream).await {
                 if let Some(reason) = end.counted_as() {
                     shared.metrics.connection_refused(reason);
                 }
@@ -138,25 +138,25 @@ impl Shared {
     }
 
     /// One connection from hello to end.
-    async fn converse(&self, stream: TcpStream) -> Result<(), CloseReason> {
+    async fn serve_connection(&self, stream: TcpStream) -> Result<(), CloseReason> {
         // One future each for the whole connection: a request costs a poll of them, not a registration.
         let mut stopping = pin!(self.shutdown.cancelled());
         let (mut frames, caller, channel) = tokio::select! {
             biased;
             () = &mut stopping => return Ok(()),
-            met = within(self.limits.hello_timeout, "the handshake", self.meet(stream)) => met?,
+            met = within(self.limits.hello_timeout, "the handshake", self.accept_handshake(stream)) => met?,
         };
         let mut graced = pin!(async {
             self.shutdown.cancelled().await;
             sleep(SHUTDOWN_GRACE).await;
         });
         let requests = self.metrics.requests(channel);
-        let mut patience = self.limits.first_request_timeout;
+        let mut timeout_limit = self.limits.first_request_timeout;
         loop {
             let request = tokio::select! {
                 biased;
                 () = &mut stopping => return Ok(()),
-                request = self.next_request(&mut frames, patience) => request?,
+                request = self.next_request(&mut frames, timeout_limit) => request?,
             };
             let Some(request) = request else { return Ok(()) };
             let answered = async {
@@ -178,34 +178,37 @@ impl Shared {
                 () = &mut graced => return Err(CloseReason::Stopped),
             }
             requests.inc();
-            patience = self.limits.idle_timeout;
+            timeout_limit = self.limits.idle_timeout;
         }
     }
 
     /// Finds out who calls, if that can be known, then hears the hello and answers it.
-    async fn meet(&self, stream: TcpStream) -> Result<(Frames, Option<String>, Channel), CloseReason> {
+    async fn accept_handshake(
+        &self,
+        stream: TcpStream,
+    ) -> Result<(FramedConnection, Option<String>, Channel), CloseReason> {
         let (stream, caller) = match &self.tls {
             Some(tls) => tls.accept_member(stream).await.map_err(CloseReason::NotTrusted)?,
             None => (stream.into(), None),
         };
-        let mut frames = Frames::new(stream)?.within(self.room.clone());
+        let mut frames = FramedConnection::new(stream)?.with_memory_limit(self.memory_limiter.clone());
         let is_refused = caller.is_none() && self.tls.as_ref().is_some_and(|tls| !tls.allows_clear());
         let channel = self.read_hello(&mut frames, is_refused).await?;
         Ok((frames, caller, channel))
     }
 
-    async fn read_hello(&self, frames: &mut Frames, is_refused: bool) -> Result<Channel, CloseReason> {
+    async fn read_hello(&self, frames: &mut FramedConnection, is_refused: bool) -> Result<Channel, CloseReason> {
         let heard = frames.read_bare().await?;
-        let Some(verdict) = hello::negotiate(OURS, heard) else {
-            if hello::is_http(heard) {
+        let Some(verdict) = handshake::negotiate(SUPPORTED_VERSIONS, heard) else {
+            if handshake::is_http(heard) {
                 // Somebody mixed up the two ports. The answer may be lost in the reset that unread bytes cause.
                 let _ = frames.write_bare(HTTP_ANSWER.as_bytes()).await;
-                frames.part().await;
+                frames.close_gracefully().await;
             }
             return Err(CloseReason::NoHello);
         };
-        let verdict = verdict.and_then(|met| if is_refused { Err(Refusal::Clear) } else { Ok(met) });
-        frames.write_bare(&hello::answer(OURS, verdict.map(|(_, version)| version))).await?;
+        let verdict = verdict.and_then(|met| if is_refused { Err(HandshakeRejection::Plaintext) } else { Ok(met) });
+        frames.write_bare(&handshake::answer(SUPPORTED_VERSIONS, verdict.map(|(_, version)| version))).await?;
         verdict.map(|(channel, _)| channel).map_err(|refusal| {
             let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());
             info!(from, reason = refusal.name(), oldest = heard[4], newest = heard[5], "refused a peer's connection");
@@ -214,8 +217,12 @@ impl Shared {
     }
 
     /// Waits for a request, then reads it.
-    async fn next_request(&self, frames: &mut Frames, patience: Duration) -> Result<Option<bytes::Bytes>, CloseReason> {
-        if !within(patience, "a request", async { Ok(frames.begun().await?) }).await? {
+    async fn next_request(
+        &self,
+        frames: &mut FramedConnection,
+        timeout_limit: Duration,
+    ) -> Result<Option<bytes::Bytes>, CloseReason> {
+        if !within(timeout_limit, "a request", async { Ok(frames.wait_for_frame().await?) }).await? {
             return Ok(None);
         }
         within(self.limits.frame_timeout, "the rest of a request", async { Ok(frames.next().await?) }).await
@@ -228,7 +235,7 @@ async fn within<T>(
     what: &'static str,
     wait: impl Future<Output = Result<T, CloseReason>>,
 ) -> Result<T, CloseReason> {
-    timeout(limit, wait).await.unwrap_or(Err(CloseReason::Late(what)))
+    timeout(limit, wait).await.unwrap_or(Err(CloseReason::TimedOut(what)))
 }
 
 /// Why a connection ended before its other side closed it.
@@ -239,9 +246,9 @@ enum CloseReason {
     #[error("the peer can't be trusted: {0}")]
     NotTrusted(io::Error),
     #[error("rejected, reason: {}", .0.name())]
-    Refused(Refusal),
+    Refused(HandshakeRejection),
     #[error("timed out waiting for {0}")]
-    Late(&'static str),
+    TimedOut(&'static str),
     #[error("the request is not a message of the peer protocol")]
     NotUnderstood,
     #[error("the response is over the frame limit")]
@@ -259,7 +266,7 @@ impl CloseReason {
             Self::NoHello => Some("no_hello"),
             Self::NotTrusted(_) => Some("not_trusted"),
             Self::Refused(refusal) => Some(refusal.name()),
-            Self::Late(_) => Some("timeout"),
+            Self::TimedOut(_) => Some("timeout"),
             Self::NotUnderstood => Some("not_understood"),
             Self::Io(error) if error.kind() == io::ErrorKind::InvalidData => Some("oversized"),
             Self::AnswerTooLarge | Self::Stopped | Self::Io(_) => None,

@@ -20,7 +20,7 @@ use crate::clock::{self, Instant};
 /// The switchboard. Clones are the same one.
 #[derive(Clone, Default)]
 pub struct Network {
-    board: Arc<Mutex<NetworkState>>,
+    state: Arc<Mutex<NetworkState>>,
 }
 
 #[derive(Default)]
@@ -61,12 +61,12 @@ impl Network {
     pub fn serve(&self, address: &str, handler: Arc<dyn PeerHandler>) {
         self.stop(address);
         let served = Endpoint { handler, stopped: CancellationToken::new() };
-        self.board.lock().served.insert(address.to_owned(), served);
+        self.state.lock().served.insert(address.to_owned(), served);
     }
 
     /// The member at `address` is gone: what it was answering ends where it stands, and calls to it find nobody.
     pub fn stop(&self, address: &str) {
-        if let Some(served) = self.board.lock().served.remove(address) {
+        if let Some(served) = self.state.lock().served.remove(address) {
             served.stopped.cancel();
         }
     }
@@ -92,7 +92,7 @@ impl Network {
 
     /// Makes every link whole and immediate.
     pub fn heal_all(&self) {
-        self.board.lock().links.clear();
+        self.state.lock().links.clear();
     }
 
     /// Everything on the way from `from` to `to` takes so long from now on.
@@ -106,26 +106,26 @@ impl Network {
     }
 
     fn link(&self, from: &str, to: &str, change: impl FnOnce(&mut Link)) {
-        change(self.board.lock().links.entry((from.to_owned(), to.to_owned())).or_default());
+        change(self.state.lock().links.entry((from.to_owned(), to.to_owned())).or_default());
     }
 
     /// Spends the delay of a link, then says whether it is whole.
     async fn pass(&self, from: &str, to: &str) -> bool {
-        let delay = self.look(from, to).delay;
+        let delay = self.link_state(from, to).delay;
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        !self.look(from, to).cut
+        !self.link_state(from, to).cut
     }
 
-    fn look(&self, from: &str, to: &str) -> Link {
-        self.board.lock().links.get(&(from.to_owned(), to.to_owned())).copied().unwrap_or_default()
+    fn link_state(&self, from: &str, to: &str) -> Link {
+        self.state.lock().links.get(&(from.to_owned(), to.to_owned())).copied().unwrap_or_default()
     }
 
     /// Takes one off the answers to drop.
     fn drops_answer(&self, from: &str, to: &str) -> bool {
-        let mut board = self.board.lock();
-        match board.links.get_mut(&(from.to_owned(), to.to_owned())) {
+        let mut state = self.state.lock();
+        match state.links.get_mut(&(from.to_owned(), to.to_owned())) {
             Some(link) if link.answers_to_drop > 0 => {
                 link.answers_to_drop -= 1;
                 true
@@ -155,7 +155,7 @@ impl MemoryTransport {
         if !network.pass(from, to).await {
             return Err("the link is cut");
         }
-        let served = network.board.lock().served.get(to).map(|to| (Arc::clone(&to.handler), to.stopped.clone()));
+        let served = network.state.lock().served.get(to).map(|to| (Arc::clone(&to.handler), to.stopped.clone()));
         let (handler, stopped) = served.ok_or("nothing listens at this address")?;
         *sent = true;
         // A task of its own: a caller that gives up does not end the work of the called.

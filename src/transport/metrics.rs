@@ -26,7 +26,7 @@ impl EncodeLabelValue for Channel {
 
 /// One peer's traffic of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct LaneLabels {
+struct PeerChannelLabels {
     peer: LabelText,
     channel: Channel,
 }
@@ -49,7 +49,7 @@ struct ChannelLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RefusalLabels {
+struct RejectionLabels {
     reason: &'static str,
 }
 
@@ -63,17 +63,17 @@ const TOO_LARGE: &str = "too_large";
 /// The series of a transport and a peer listener. Clones share them.
 #[derive(Debug, Clone)]
 pub struct TransportMetrics {
-    calls: Family<LaneLabels, Counter>,
+    calls: Family<PeerChannelLabels, Counter>,
     errors: Family<ErrorLabels, Counter>,
-    connects: Family<LaneLabels, Counter>,
-    sent: Family<LaneLabels, Counter>,
-    received: Family<LaneLabels, Counter>,
-    duration: Family<LaneLabels, Histogram, fn() -> Histogram>,
+    connects: Family<PeerChannelLabels, Counter>,
+    sent: Family<PeerChannelLabels, Counter>,
+    received: Family<PeerChannelLabels, Counter>,
+    duration: Family<PeerChannelLabels, Histogram, fn() -> Histogram>,
     round_trip: Family<PeerLabels, SecondsGauge>,
     connections: Gauge,
     pub(super) frame_bytes: Gauge,
     accepted: Counter,
-    refused: Family<RefusalLabels, Counter>,
+    refused: Family<RejectionLabels, Counter>,
     requests: Family<ChannelLabels, Counter>,
 }
 
@@ -129,11 +129,11 @@ impl TransportMetrics {
     }
 
     /// The series of one peer and channel.
-    pub(super) fn lane(&self, peer: &str, channel: Channel) -> LaneMetrics {
-        let labels = LaneLabels { peer: LabelText::new(peer), channel };
+    pub(super) fn pool(&self, peer: &str, channel: Channel) -> ChannelMetrics {
+        let labels = PeerChannelLabels { peer: LabelText::new(peer), channel };
         let error =
             |error| self.errors.get_or_create_owned(&ErrorLabels { peer: LabelText::new(peer), channel, error });
-        LaneMetrics {
+        ChannelMetrics {
             calls: self.calls.get_or_create_owned(&labels),
             unreachable: error(UNREACHABLE),
             no_answer: error(NO_ANSWER),
@@ -154,7 +154,7 @@ impl TransportMetrics {
     pub(super) fn forget(&self, peer: &str) {
         self.round_trip.remove(&PeerLabels { peer: LabelText::new(peer) });
         for channel in Channel::ALL {
-            let labels = LaneLabels { peer: LabelText::new(peer), channel };
+            let labels = PeerChannelLabels { peer: LabelText::new(peer), channel };
             for family in [&self.calls, &self.connects, &self.sent, &self.received] {
                 family.remove(&labels);
             }
@@ -172,7 +172,7 @@ impl TransportMetrics {
     }
 
     pub(super) fn connection_refused(&self, reason: &'static str) {
-        self.refused.get_or_create(&RefusalLabels { reason }).inc();
+        self.refused.get_or_create(&RejectionLabels { reason }).inc();
     }
 
     /// The counter of one channel's requests.
@@ -183,7 +183,7 @@ impl TransportMetrics {
 
 /// The series of one peer and channel, looked up once.
 #[derive(Debug)]
-pub(super) struct LaneMetrics {
+pub(super) struct ChannelMetrics {
     calls: Counter,
     unreachable: Counter,
     no_answer: Counter,
@@ -194,7 +194,7 @@ pub(super) struct LaneMetrics {
     duration: Histogram,
 }
 
-impl LaneMetrics {
+impl ChannelMetrics {
     /// Counts a call that was answered.
     pub(super) fn answered(&self, request_bytes: usize, answer_bytes: usize, seconds: f64) {
         self.calls.inc();

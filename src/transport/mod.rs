@@ -9,7 +9,7 @@
 //! responses; the listener still handles them one at a time.
 
 mod frames;
-mod hello;
+mod handshake;
 pub mod listener;
 pub mod memory;
 pub mod metrics;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout_at;
 
-use super::frames::Frames;
+use super::frames::FramedConnection;
 use super::tcp::Peer;
 use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe};
 use crate::clock::{self, Instant};
@@ -29,7 +29,7 @@ pub(super) struct TcpPipe {
     channel: Channel,
     address: String,
     /// Gone once anything went wrong with it.
-    frames: Option<Frames>,
+    frames: Option<FramedConnection>,
     sent: VecDeque<InFlightRequest>,
     epoch: Instant,
     _slot: OwnedSemaphorePermit,
@@ -40,7 +40,7 @@ impl TcpPipe {
         peer: Arc<Peer>,
         channel: Channel,
         address: &str,
-        frames: Frames,
+        frames: FramedConnection,
         slot: OwnedSemaphorePermit,
         epoch: Instant,
     ) -> Self {
@@ -49,11 +49,11 @@ impl TcpPipe {
     }
 
     /// Ends the pipe: with what it has sent before, nobody can tell any more which answer is whose.
-    fn break_off(&mut self, reason: impl ToString) -> CallError {
+    fn fail(&mut self, reason: impl ToString) -> CallError {
         self.frames = None;
         self.sent.clear();
         let error = CallError::NoAnswer { peer: self.address.clone(), reason: reason.to_string() };
-        self.peer.lane(self.channel).metrics.failed(&error);
+        self.peer.pool(self.channel).metrics.failed(&error);
         error
     }
 
@@ -62,12 +62,12 @@ impl TcpPipe {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
         }
         // Taken out: a write that is given up half way leaves a connection that is of no use.
-        let Some(mut frames) = self.frames.take() else { return Err(self.break_off("the connection is closed")) };
+        let Some(mut frames) = self.frames.take() else { return Err(self.fail("the connection is closed")) };
         let at = clock::now();
         match timeout_at(deadline, frames.write(&request)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(self.break_off(error.source)),
-            Err(_elapsed) => return Err(self.break_off("timed out sending the request")),
+            Ok(Err(error)) => return Err(self.fail(error.source)),
+            Err(_elapsed) => return Err(self.fail("timed out sending the request")),
         }
         self.frames = Some(frames);
         self.sent.push_back(InFlightRequest { at, bytes: request.len() });
@@ -76,20 +76,20 @@ impl TcpPipe {
 
     async fn answer(&mut self, deadline: Instant) -> Result<Bytes, CallError> {
         if self.sent.is_empty() {
-            return Err(self.break_off("no request is in flight"));
+            return Err(self.fail("no request is in flight"));
         }
-        let Some(frames) = self.frames.as_mut() else { return Err(self.break_off("the connection is closed")) };
+        let Some(frames) = self.frames.as_mut() else { return Err(self.fail("the connection is closed")) };
         let answer = match timeout_at(deadline, frames.next()).await {
             Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Err(self.break_off("it closed the connection without a response")),
-            Ok(Err(error)) => return Err(self.break_off(error)),
-            Err(_elapsed) => return Err(self.break_off("the deadline passed")),
+            Ok(Ok(None)) => return Err(self.fail("it closed the connection without a response")),
+            Ok(Err(error)) => return Err(self.fail(error)),
+            Err(_elapsed) => return Err(self.fail("the deadline passed")),
         };
         if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {
             let ended = clock::now();
             let took: Duration = ended - at;
             self.peer.answered(self.channel, took, ended - self.epoch);
-            self.peer.lane(self.channel).metrics.answered(bytes, answer.len(), took.as_secs_f64());
+            self.peer.pool(self.channel).metrics.answered(bytes, answer.len(), took.as_secs_f64());
         }
         Ok(answer)
     }
@@ -108,7 +108,7 @@ impl Pipe for TcpPipe {
 impl Drop for TcpPipe {
     fn drop(&mut self) {
         if let Some(frames) = self.frames.take().filter(|_| self.sent.is_empty()) {
-            self.peer.lane(self.channel).put_back(frames);
+            self.peer.pool(self.channel).put_back(frames);
         }
     }
 }

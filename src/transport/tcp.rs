@@ -26,9 +26,9 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Semaphore;
 use tokio::time::{timeout, timeout_at};
 
-use super::frames::{Frames, WriteError};
-use super::hello::{self, OURS};
-use super::metrics::{LaneMetrics, TransportMetrics};
+use super::frames::{FramedConnection, WriteError};
+use super::handshake::{self, SUPPORTED_VERSIONS};
+use super::metrics::{ChannelMetrics, TransportMetrics};
 use super::pipe::TcpPipe;
 use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use crate::clock::{self, Instant};
@@ -70,7 +70,7 @@ pub struct TcpTransport {
 /// What is kept of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
-    lanes: [Lane; Channel::ALL.len()],
+    pools: [ChannelPool; Channel::ALL.len()],
     /// Smoothed heartbeat round trip in nanoseconds; 0 until the first.
     rtt_nanos: AtomicU64,
     /// When the last answer came, in nanoseconds since the transport's epoch; 0 if none did.
@@ -80,50 +80,50 @@ pub(super) struct Peer {
 
 /// The connections to one peer for one channel. Idle ones of a peer that is never called again stay until it is forgotten;
 /// the peer's listener closes its side of them.
-pub(super) struct Lane {
+pub(super) struct ChannelPool {
     channel: Channel,
     slots: Arc<Semaphore>,
     /// The most recently used at the end.
-    idle: Mutex<Vec<Idle>>,
+    idle: Mutex<Vec<IdleConnection>>,
     /// A connection that a call began to open and had no time to wait for.
-    begun: Mutex<Option<Opening>>,
-    pub(super) metrics: LaneMetrics,
+    pending: Mutex<Option<PendingConnection>>,
+    pub(super) metrics: ChannelMetrics,
 }
 
-impl fmt::Debug for Lane {
+impl fmt::Debug for ChannelPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lane").field("channel", &self.channel).finish_non_exhaustive()
     }
 }
 
 /// A connection that is being opened.
-struct Opening {
-    opened: BoxFuture<'static, Result<Frames, String>>,
+struct PendingConnection {
+    opened: BoxFuture<'static, Result<FramedConnection, String>>,
     since: Instant,
 }
 
 /// One that a call waits for; left to the next call if this one is given up.
-struct AwaitedOpening<'a> {
-    lane: &'a Lane,
-    opening: Option<Opening>,
+struct PendingConnectionGuard<'a> {
+    pool: &'a ChannelPool,
+    opening: Option<PendingConnection>,
 }
 
-impl Drop for AwaitedOpening<'_> {
+impl Drop for PendingConnectionGuard<'_> {
     fn drop(&mut self) {
         if let Some(opening) = self.opening.take() {
-            self.lane.begun.lock().get_or_insert(opening);
+            self.pool.pending.lock().get_or_insert(opening);
         }
     }
 }
 
 #[derive(Debug)]
-struct Idle {
-    frames: Frames,
+struct IdleConnection {
+    frames: FramedConnection,
     since: Instant,
 }
 
 /// Why an exchange failed, and whether the peer may have seen the request.
-enum Failure {
+enum ExchangeError {
     NotSent(String),
     Sent(String),
 }
@@ -218,17 +218,17 @@ impl TcpTransport {
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
         let peer = self.peer(address);
-        let lane = peer.lane(channel);
+        let pool = peer.pool(channel);
         let started = clock::now();
         let mut sent = None;
-        let result = self.bounded_call(lane, address, &request, started, deadline, &mut sent).await;
+        let result = self.bounded_call(pool, address, &request, started, deadline, &mut sent).await;
         match &result {
             Ok(answer) => {
                 let ended = clock::now();
                 peer.answered(channel, ended - sent.unwrap_or(started), ended - self.epoch);
-                lane.metrics.answered(request.len(), answer.len(), (ended - started).as_secs_f64());
+                pool.metrics.answered(request.len(), answer.len(), (ended - started).as_secs_f64());
             }
-            Err(error) => lane.metrics.failed(error),
+            Err(error) => pool.metrics.failed(error),
         }
         result
     }
@@ -236,7 +236,7 @@ impl TcpTransport {
     /// One call, over by its deadline.
     async fn bounded_call(
         &self,
-        lane: &Lane,
+        pool: &ChannelPool,
         address: &str,
         request: &[u8],
         started: Instant,
@@ -248,13 +248,13 @@ impl TcpTransport {
         }
         // A timeout polls what it bounds before it looks at the clock: a call that comes too late must not be sent.
         let failure = if deadline <= started {
-            Failure::NotSent("its deadline had passed before it was sent".to_owned())
+            ExchangeError::NotSent("its deadline had passed before it was sent".to_owned())
         } else {
-            match timeout_at(deadline, self.exchange(lane, address, request, sent)).await {
+            match timeout_at(deadline, self.exchange(pool, address, request, sent)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(failure)) => failure,
-                Err(_elapsed) if sent.is_some() => Failure::Sent("the deadline passed".to_owned()),
-                Err(_elapsed) => Failure::NotSent("no connection by the deadline".to_owned()),
+                Err(_elapsed) if sent.is_some() => ExchangeError::Sent("the deadline passed".to_owned()),
+                Err(_elapsed) => ExchangeError::NotSent("no connection by the deadline".to_owned()),
             }
         };
         Err(failure.of(address))
@@ -264,54 +264,56 @@ impl TcpTransport {
     /// the future closes the connection.
     async fn exchange(
         &self,
-        lane: &Lane,
+        pool: &ChannelPool,
         address: &str,
         request: &[u8],
         sent: &mut Option<Instant>,
-    ) -> Result<Bytes, Failure> {
-        let Ok(_slot) = lane.slots.acquire().await else {
-            return Err(Failure::NotSent("the transport is closed".to_owned()));
+    ) -> Result<Bytes, ExchangeError> {
+        let Ok(_slot) = pool.slots.acquire().await else {
+            return Err(ExchangeError::NotSent("the transport is closed".to_owned()));
         };
-        let mut idle = lane.take_idle();
+        let mut idle = pool.take_idle();
         let mut frames = loop {
             let pooled = idle.is_some();
             let mut frames = match idle.take() {
                 Some(frames) => frames,
-                None => self.connect(lane, address).await.map_err(Failure::NotSent)?,
+                None => self.connect(pool, address).await.map_err(ExchangeError::NotSent)?,
             };
             *sent = Some(clock::now());
             match frames.write(request).await {
                 Ok(()) => break frames,
                 // An idle connection that died unnoticed: as nothing left, a fresh one may carry the call.
                 Err(WriteError { nothing_sent: true, .. }) if pooled => *sent = None,
-                Err(WriteError { nothing_sent: true, source }) => return Err(Failure::NotSent(source.to_string())),
-                Err(WriteError { nothing_sent: false, source }) => return Err(Failure::Sent(source.to_string())),
+                Err(WriteError { nothing_sent: true, source }) => {
+                    return Err(ExchangeError::NotSent(source.to_string()));
+                }
+                Err(WriteError { nothing_sent: false, source }) => return Err(ExchangeError::Sent(source.to_string())),
             }
         };
         match frames.next().await {
             Ok(Some(answer)) => {
-                lane.put_back(frames);
+                pool.put_back(frames);
                 Ok(answer)
             }
-            Ok(None) => Err(Failure::Sent("it closed the connection without a response".to_owned())),
-            Err(error) => Err(Failure::Sent(error.to_string())),
+            Ok(None) => Err(ExchangeError::Sent("it closed the connection without a response".to_owned())),
+            Err(error) => Err(ExchangeError::Sent(error.to_string())),
         }
     }
 
     /// Opens a connection for a lane, within the connect timeout, or goes on with the opening that an earlier call began.
-    async fn connect(&self, lane: &Lane, address: &str) -> Result<Frames, String> {
+    async fn connect(&self, pool: &ChannelPool, address: &str) -> Result<FramedConnection, String> {
         let (limit, now) = (self.connect_timeout(), clock::now());
-        let begun = lane.begun.lock().take().filter(|begun| now.saturating_duration_since(begun.since) < limit);
-        let opening = begun.unwrap_or_else(|| {
+        let pending = pool.pending.lock().take().filter(|pending| now.saturating_duration_since(pending.since) < limit);
+        let opening = pending.unwrap_or_else(|| {
             let security = self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned()));
-            let opened = Box::pin(open(address.to_owned(), lane.channel, limit, security));
-            Opening { opened, since: now }
+            let opened = Box::pin(open(address.to_owned(), pool.channel, limit, security));
+            PendingConnection { opened, since: now }
         });
-        let mut awaited = AwaitedOpening { lane, opening: Some(opening) };
+        let mut awaited = PendingConnectionGuard { pool, opening: Some(opening) };
         let Some(opening) = awaited.opening.as_mut() else { return Err("no connection is being opened".to_owned()) };
         let opened = opening.opened.as_mut().await;
         awaited.opening = None;
-        lane.metrics.connects.inc();
+        pool.metrics.connects.inc();
         opened
     }
 
@@ -326,7 +328,7 @@ impl TcpTransport {
     ) -> Result<Bytes, CallError> {
         let opened = timeout_at(deadline, open(address.to_owned(), channel, self.connect_timeout(), Some((tls, None))));
         let opened = opened.await.unwrap_or_else(|_elapsed| Err("no connection by the deadline".to_owned()));
-        let mut frames = opened.map_err(|reason| Failure::NotSent(reason).of(address))?;
+        let mut frames = opened.map_err(|reason| ExchangeError::NotSent(reason).of(address))?;
         let exchange = async {
             frames.write(&request).await.map_err(|error| error.source.to_string())?;
             let answer = frames.next().await.map_err(|error| error.to_string())?;
@@ -334,33 +336,33 @@ impl TcpTransport {
         };
         let answer = timeout_at(deadline, exchange).await;
         let answer = answer.unwrap_or_else(|_elapsed| Err("the deadline passed".to_owned()));
-        answer.map_err(|reason| Failure::Sent(reason).of(address))
+        answer.map_err(|reason| ExchangeError::Sent(reason).of(address))
     }
 
     /// A connection for requests one behind the other.
     async fn open_pipe(&self, address: &str, channel: Channel, deadline: Instant) -> Result<TcpPipe, CallError> {
         let peer = self.peer(address);
-        let lane = peer.lane(channel);
+        let pool = peer.pool(channel);
         let opened = async {
-            let slot = Arc::clone(&lane.slots).acquire_owned().await.map_err(|error| error.to_string())?;
-            let frames = match lane.take_idle() {
+            let slot = Arc::clone(&pool.slots).acquire_owned().await.map_err(|error| error.to_string())?;
+            let frames = match pool.take_idle() {
                 Some(frames) => frames,
-                None => self.connect(lane, address).await?,
+                None => self.connect(pool, address).await?,
             };
             Ok((slot, frames))
         };
         let opened = timeout_at(deadline, opened).await;
         let opened = opened.unwrap_or_else(|_elapsed| Err("no connection by the deadline".to_owned()));
         let (slot, frames) = opened.map_err(|reason| {
-            let error = Failure::NotSent(reason).of(address);
-            lane.metrics.failed(&error);
+            let error = ExchangeError::NotSent(reason).of(address);
+            pool.metrics.failed(&error);
             error
         })?;
         Ok(TcpPipe::new(Arc::clone(&peer), channel, address, frames, slot, self.epoch))
     }
 }
 
-impl Failure {
+impl ExchangeError {
     /// What the caller is told.
     fn of(self, address: &str) -> CallError {
         let peer = address.to_owned();
@@ -372,28 +374,28 @@ impl Failure {
 }
 
 /// With what a connection is encrypted, and who must be at its other end, if that is known.
-type Security = (NodeTls, Option<String>);
+type PeerTls = (NodeTls, Option<String>);
 
 /// Opens a connection, hello included.
 async fn open(
     address: String,
     channel: Channel,
     limit: Duration,
-    security: Option<Security>,
-) -> Result<Frames, String> {
+    security: Option<PeerTls>,
+) -> Result<FramedConnection, String> {
     let opened = timeout(limit, async {
         let stream = dial(&address, limit).await.map_err(|error| error.to_string())?;
         let stream = match security {
             Some(security) => secure(stream, &address, limit, security).await?,
             None => stream.into(),
         };
-        let mut frames = Frames::new(stream).map_err(|error| error.to_string())?;
-        let greeted = frames.write_bare(&hello::greet(OURS, channel)).await;
+        let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
+        let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, channel)).await;
         // Read even if that failed: a listener that has no room says so without waiting for a hello.
         let answer = frames.read_bare().await.map_err(|error| {
             format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
         })?;
-        hello::parse_answer(OURS, answer)?;
+        handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
         Ok(frames)
     });
     opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {limit:?}")))
@@ -401,12 +403,7 @@ async fn open(
 
 /// Encrypts a fresh connection and looks who is there. Where connections in the clear are allowed, a member that speaks no TLS yet
 /// gets another one of that kind.
-async fn secure(
-    stream: TcpStream,
-    address: &str,
-    limit: Duration,
-    (tls, expected): Security,
-) -> Result<Stream, String> {
+async fn secure(stream: TcpStream, address: &str, limit: Duration, (tls, expected): PeerTls) -> Result<Stream, String> {
     match tls.call_member(stream).await {
         Ok((_, name)) if expected.as_ref().is_some_and(|expected| *expected != name) => {
             Err(format!("the peer's certificate belongs to {name}, not to {}", expected.unwrap_or_default()))
@@ -444,12 +441,12 @@ async fn dial(address: &str, limit: Duration) -> io::Result<TcpStream> {
 impl Peer {
     fn new(address: &str, metrics: &TransportMetrics) -> Self {
         Self {
-            lanes: Channel::ALL.map(|channel| Lane {
+            pools: Channel::ALL.map(|channel| ChannelPool {
                 channel,
                 slots: Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX)),
                 idle: Mutex::default(),
-                begun: Mutex::default(),
-                metrics: metrics.lane(address, channel),
+                pending: Mutex::default(),
+                metrics: metrics.pool(address, channel),
             }),
             rtt_nanos: AtomicU64::new(0),
             last_ok_nanos: AtomicU64::new(0),
@@ -458,8 +455,8 @@ impl Peer {
     }
 
     /// Its connections for one channel.
-    pub(super) fn lane(&self, channel: Channel) -> &Lane {
-        &self.lanes[channel.index()]
+    pub(super) fn pool(&self, channel: Channel) -> &ChannelPool {
+        &self.pools[channel.index()]
     }
 
     /// Keeps the time of an answer and, for a heartbeat, how long it took. Two at once may lose one sample.
@@ -476,12 +473,12 @@ impl Peer {
     }
 }
 
-impl Lane {
+impl ChannelPool {
     /// The most recently used idle connection that still stands. Those that don't are closed.
-    fn take_idle(&self) -> Option<Frames> {
+    fn take_idle(&self) -> Option<FramedConnection> {
         let now = clock::now();
         let mut idle = self.idle.lock();
-        while let Some(Idle { mut frames, since }) = idle.pop() {
+        while let Some(IdleConnection { mut frames, since }) = idle.pop() {
             if now.saturating_duration_since(since) > POOL_IDLE_MAX {
                 // All below it idled even longer.
                 idle.clear();
@@ -495,7 +492,7 @@ impl Lane {
     }
 
     /// Keeps a connection for the next call. Bounded by the slots: a connection is put back before its slot is free.
-    pub(super) fn put_back(&self, frames: Frames) {
+    pub(super) fn put_back(&self, frames: FramedConnection) {
         // Bytes behind the answer belong to no call: the two sides are out of step.
         if frames.has_unread() {
             return;
@@ -503,7 +500,7 @@ impl Lane {
         let since = clock::now();
         let mut idle = self.idle.lock();
         idle.retain(|old| since.saturating_duration_since(old.since) <= POOL_IDLE_MAX);
-        idle.push(Idle { frames, since });
+        idle.push(IdleConnection { frames, since });
     }
 }
 

@@ -19,7 +19,7 @@ use super::plan::Endpoint;
 use crate::tls::Stream;
 
 /// The largest answer that is taken, in bytes.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 
@@ -34,7 +34,7 @@ pub(super) struct Connection {
 }
 
 /// What a client makes of an answer.
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
     /// When to try again, if the server says so.
     pub(super) retry_after: Option<Duration>,
@@ -44,7 +44,7 @@ pub(super) struct Answer {
 
 /// How a request can be lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lost {
+pub(super) enum ExchangeError {
     /// It never left.
     Unsent,
     /// It may have arrived.
@@ -64,22 +64,22 @@ impl Connection {
     }
 
     /// Sends a request and takes the whole answer.
-    pub(super) async fn exchange(&mut self, mut request: Request<Full<Bytes>>) -> Result<Answer, Lost> {
+    pub(super) async fn exchange(&mut self, mut request: Request<Full<Bytes>>) -> Result<HttpResponse, ExchangeError> {
         let Self { sender, driver, authorization } = self;
         request.headers_mut().extend(authorization.clone().map(|value| (header::AUTHORIZATION, value)));
         let answer = async move {
             let sent = sender.try_send_request(request).await;
             // A request that is handed back was not begun.
             let response = sent.map_err(|mut error| match error.take_message() {
-                Some(_) => Lost::Unsent,
-                None => Lost::Unanswered,
+                Some(_) => ExchangeError::Unsent,
+                None => ExchangeError::Unanswered,
             })?;
             let (head, body) = response.into_parts();
             let retry_after = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-            let body = body.map_err(|_| Lost::Unanswered)?.to_bytes();
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+            let body = body.map_err(|_| ExchangeError::Unanswered)?.to_bytes();
             let retry_after = retry_after.map(Duration::from_secs);
-            Ok(Answer { status: head.status, retry_after, headers: head.headers, body })
+            Ok(HttpResponse { status: head.status, retry_after, headers: head.headers, body })
         };
         let mut answer = pin!(answer);
         poll_fn(|context| {
@@ -94,21 +94,21 @@ impl Connection {
     }
 
     /// Sends a request and hands over its answer piece by piece, as long as it goes on.
-    pub(super) async fn follow(
+    pub(super) async fn stream_response(
         &mut self,
         mut request: Request<Full<Bytes>>,
         mut piece: impl FnMut(&[u8]),
-    ) -> Result<(), Lost> {
+    ) -> Result<(), ExchangeError> {
         let Self { sender, driver, authorization } = self;
         request.headers_mut().extend(authorization.clone().map(|value| (header::AUTHORIZATION, value)));
         let answer = async move {
-            let response = sender.send_request(request).await.map_err(|_| Lost::Unanswered)?;
+            let response = sender.send_request(request).await.map_err(|_| ExchangeError::Unanswered)?;
             if !response.status().is_success() {
-                return Err(Lost::Unanswered);
+                return Err(ExchangeError::Unanswered);
             }
             let mut body = response.into_body();
             while let Some(frame) = body.frame().await {
-                if let Ok(data) = frame.map_err(|_| Lost::Unanswered)?.into_data() {
+                if let Ok(data) = frame.map_err(|_| ExchangeError::Unanswered)?.into_data() {
                     piece(&data);
                 }
             }
@@ -182,7 +182,7 @@ mod tests {
             if looks {
                 assert!(!connection.is_open().await);
             }
-            assert_eq!(connection.exchange(request()).await.err(), Some(Lost::Unsent));
+            assert_eq!(connection.exchange(request()).await.err(), Some(ExchangeError::Unsent));
         }
     }
 }

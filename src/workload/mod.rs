@@ -11,7 +11,7 @@ pub mod history;
 mod plan;
 mod recording;
 mod requests;
-mod tally;
+mod stats;
 mod watcher;
 mod worker;
 
@@ -21,17 +21,21 @@ use std::time::Duration;
 
 pub use echo::{ECHO_BYTES, serve_echo};
 pub use recording::{
-    DEADLINE_MAX, Mix, NOTES_MAX, News, RECORDED_KEYS_MAX, RECORDED_VALUE_BYTES_MAX, Recording, RecordingConfig,
-    Summary,
+    DEADLINE_MAX, LastAcknowledged, Mix, NOTES_MAX, RECORDED_KEYS_MAX, RECORDED_VALUE_BYTES_MAX, Recording,
+    RecordingConfig, Summary,
 };
 pub use requests::Protocol;
-pub use tally::{Latency, Progress, Report};
+pub use stats::{Latency, Progress, Report};
 
 use plan::Plan;
-use tally::{Meter, Shard};
+use stats::{StatsReader, ThreadStats};
 
 use crate::clock;
 use crate::tls::ClientTls;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{Credentials as Access, LastAcknowledged as News};
 
 /// The most clients of one run: each holds a connection.
 pub const CLIENTS_MAX: usize = 10_000;
@@ -164,7 +168,7 @@ pub enum Error {
 
 /// What it takes to be served by a cluster that does not serve everybody.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct Credentials {
     /// Whom to trust at `https://` endpoints, and with which certificate; without it the authorities of the system, and none.
     pub tls: Option<ClientTls>,
     /// The token that says who asks.
@@ -172,7 +176,7 @@ pub struct Access {
 }
 
 /// Without the token.
-impl std::fmt::Debug for Access {
+impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Access").field("tls", &self.tls).finish_non_exhaustive()
     }
@@ -183,14 +187,18 @@ impl std::fmt::Debug for Access {
 /// # Errors
 /// [`Error`]. Failing requests are no error: they are in the report.
 pub fn run(config: &LoadConfig, progress: &mut dyn FnMut(&Progress)) -> Result<Report, Error> {
-    run_with(&Access::default(), config, progress)
+    run_with(&Credentials::default(), config, progress)
 }
 
 /// As [`run`], with what it takes to be served.
 ///
 /// # Errors
 /// As [`run`].
-pub fn run_with(access: &Access, config: &LoadConfig, progress: &mut dyn FnMut(&Progress)) -> Result<Report, Error> {
+pub fn run_with(
+    access: &Credentials,
+    config: &LoadConfig,
+    progress: &mut dyn FnMut(&Progress),
+) -> Result<Report, Error> {
     let plan = Arc::new(Plan::new(config, access)?);
     if config.preload && config.kind.reads() {
         let plan = plan.clone();
@@ -202,18 +210,18 @@ pub fn run_with(access: &Access, config: &LoadConfig, progress: &mut dyn FnMut(&
         preload.join().map_err(|_| Error::Preload("the thread that writes them panicked".to_owned()))??;
     }
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(config.clients);
-    let shards: Vec<_> = (0..threads).map(|_| Arc::new(Shard::new())).collect();
+    let thread_stats: Vec<_> = (0..threads).map(|_| Arc::new(ThreadStats::new())).collect();
     let started = clock::now();
     // Nothing is ever sent: the channel closes when the last thread is done, and that is the message.
     let (running, done) = mpsc::sync_channel::<()>(1);
     let mut handles = Vec::new();
-    for (thread, shard) in shards.iter().enumerate() {
-        let (plan, shard, running) = (plan.clone(), shard.clone(), running.clone());
+    for (thread, stats) in thread_stats.iter().enumerate() {
+        let (plan, stats, running) = (plan.clone(), stats.clone(), running.clone());
         let share = |of: usize| (thread..of).step_by(threads).collect::<Vec<usize>>();
         let watchers = if let Kind::Watch { watchers } = config.kind { share(watchers) } else { Vec::new() };
         let clients = share(config.clients);
         let work = move || -> Result<(), Error> {
-            runtime()?.block_on(worker::run(plan, shard, (clients, watchers), started));
+            runtime()?.block_on(worker::run(plan, stats, (clients, watchers), started));
             drop(running);
             Ok(())
         };
@@ -222,7 +230,7 @@ pub fn run_with(access: &Access, config: &LoadConfig, progress: &mut dyn FnMut(&
         handles.push(spawned.map_err(|error| Error::Local { doing: "start a thread", error })?);
     }
     drop(running);
-    let mut meter = Meter::new(shards, started);
+    let mut meter = StatsReader::new(thread_stats, started);
     while done.recv_timeout(PROGRESS_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
         progress(&meter.progress());
     }

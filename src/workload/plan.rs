@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Access, CLIENTS_MAX, Error, KEYS_MAX, LoadConfig, RATE_MAX};
+use super::{CLIENTS_MAX, Credentials, Error, KEYS_MAX, LoadConfig, RATE_MAX};
 use crate::tls::ClientTls;
 use crate::types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
@@ -44,7 +44,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(config: &LoadConfig, access: &Access) -> Result<Self, Error> {
+    pub(super) fn new(config: &LoadConfig, access: &Credentials) -> Result<Self, Error> {
         let within = |what: &str, value: u64, least: u64, most: u64| match (least..=most).contains(&value) {
             true => Ok(()),
             false => Err(Error::Usage(format!("{what} is {value}; it must be {least} to {most}"))),
@@ -91,7 +91,7 @@ impl Plan {
 }
 
 /// Splits a URL like `http://10.0.0.1:7480`. Where it is encrypted and nobody is named to be trusted, those are whom the system trusts.
-pub(super) fn endpoint(text: &str, access: &Access) -> Result<Endpoint, Error> {
+pub(super) fn endpoint(text: &str, access: &Credentials) -> Result<Endpoint, Error> {
     let usage = |why: &str| Error::Usage(format!("the endpoint '{text}' {why}; it must be like http://10.0.0.1:7480"));
     let url = url::Url::parse(text).map_err(|error| usage(&format!("is not a URL ({error})")))?;
     let (is_encrypted, port) = match url.scheme() {

@@ -14,7 +14,7 @@ use rand::Rng;
 use serde_json::json;
 
 use super::plan::{Endpoint, Plan};
-use super::watcher::MOMENT_DIGITS;
+use super::watcher::TIMESTAMP_DIGITS;
 use super::{Error, Kind};
 
 /// What the endpoints speak.
@@ -42,7 +42,7 @@ pub(super) enum Operation {
     Stale,
     Txn,
     /// A put that tells when it began.
-    Dated,
+    TimestampedPut,
 }
 
 impl Operation {
@@ -52,7 +52,7 @@ impl Operation {
             Kind::Get => Self::Get,
             Kind::Stale => Self::Stale,
             Kind::Txn => Self::Txn,
-            Kind::Watch { .. } => Self::Dated,
+            Kind::Watch { .. } => Self::TimestampedPut,
             Kind::Mixed { reads_per_write } => match random.random_range(0..=reads_per_write) {
                 0 => Self::Put,
                 _ => Self::Get,
@@ -62,7 +62,7 @@ impl Operation {
 
     pub(super) fn effect(self) -> Effect {
         match self {
-            Self::Put | Self::Txn | Self::Dated => Effect::Write,
+            Self::Put | Self::Txn | Self::TimestampedPut => Effect::Write,
             Self::Get | Self::Stale => Effect::Read,
         }
     }
@@ -78,8 +78,8 @@ impl Plan {
         random: &mut impl Rng,
     ) -> Result<Request<Full<Bytes>>, Error> {
         let key = self.key(random);
-        let dated = |random| {
-            let moment = format!("{:0MOMENT_DIGITS$}", moment.as_micros());
+        let timestamped = |random| {
+            let moment = format!("{:0TIMESTAMP_DIGITS$}", moment.as_micros());
             Bytes::from([moment.as_bytes(), &self.value(random)].concat())
         };
         match self.config.protocol {
@@ -87,7 +87,7 @@ impl Plan {
                 let path = |query: &str| format!("/v1/kv/{}{query}", Self::name(&self.path_prefix, key));
                 match operation {
                     Operation::Put => build(endpoint, Method::PUT, path(""), self.value(random)),
-                    Operation::Dated => build(endpoint, Method::PUT, path(""), dated(random)),
+                    Operation::TimestampedPut => build(endpoint, Method::PUT, path(""), timestamped(random)),
                     Operation::Get => build(endpoint, Method::GET, path(""), Bytes::new()),
                     Operation::Stale => build(endpoint, Method::GET, path("?consistency=stale"), Bytes::new()),
                     Operation::Txn => {
@@ -105,7 +105,9 @@ impl Plan {
                 let own = BASE64.encode(self.text(key));
                 let (path, body) = match operation {
                     Operation::Put => ("/v3/kv/put", json!({"key": own, "value": BASE64.encode(self.value(random))})),
-                    Operation::Dated => ("/v3/kv/put", json!({"key": own, "value": BASE64.encode(dated(random))})),
+                    Operation::TimestampedPut => {
+                        ("/v3/kv/put", json!({"key": own, "value": BASE64.encode(timestamped(random))}))
+                    }
                     Operation::Get => ("/v3/kv/range", json!({"key": own})),
                     Operation::Stale => ("/v3/kv/range", json!({"key": own, "serializable": true})),
                     Operation::Txn => {

@@ -12,11 +12,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::connection::Connection;
 use super::plan::Plan;
 use super::requests::{Effect, Protocol};
-use super::tally::{Ending, Shard};
+use super::stats::{RequestOutcome, ThreadStats};
 use crate::clock::{self, Instant};
 
 /// Digits of the moment, in microseconds since the start of the run.
-pub(super) const MOMENT_DIGITS: usize = 16;
+pub(super) const TIMESTAMP_DIGITS: usize = 16;
 
 /// What stands before a value in either protocol.
 const VALUE: &[u8] = b"\"value\":\"";
@@ -25,30 +25,30 @@ const VALUE: &[u8] = b"\"value\":\"";
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Watches all keys of the run until the time is up.
-pub(super) async fn run(plan: Arc<Plan>, shard: Arc<Shard>, index: usize, started: Instant) {
+pub(super) async fn run(plan: Arc<Plan>, stats: Arc<ThreadStats>, index: usize, started: Instant) {
     let end = started + plan.config.duration;
     while clock::now() < end {
-        let watching = watch(&plan, &shard, index, started);
+        let watching = watch(&plan, &stats, index, started);
         if tokio::time::timeout_at(end, watching).await.is_ok() {
-            shard.record(Effect::Read, Ending::Unavailable("watch_ended".to_owned()), Duration::ZERO);
+            stats.record(Effect::Read, RequestOutcome::Unavailable("watch_ended".to_owned()), Duration::ZERO);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }
 
-async fn watch(plan: &Plan, shard: &Shard, index: usize, started: Instant) {
+async fn watch(plan: &Plan, stats: &ThreadStats, index: usize, started: Instant) {
     let endpoint = &plan.endpoints[index % plan.endpoints.len()];
     let Ok(mut connection) = Connection::open(endpoint).await else { return };
     let Ok(request) = plan.watch(endpoint) else { return };
     let mut line = Vec::new();
     let _ = connection
-        .follow(request, |chunk| {
+        .stream_response(request, |chunk| {
             let now = clock::now().saturating_duration_since(started);
             for part in chunk.split_inclusive(|byte| *byte == b'\n') {
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
-                    for moment in moments(&line, plan.config.protocol) {
-                        shard.record(Effect::Read, Ending::Done, now.saturating_sub(moment));
+                    for moment in timestamps(&line, plan.config.protocol) {
+                        stats.record(Effect::Read, RequestOutcome::Done, now.saturating_sub(moment));
                     }
                     line.clear();
                 }
@@ -58,16 +58,16 @@ async fn watch(plan: &Plan, shard: &Shard, index: usize, started: Instant) {
 }
 
 /// When the puts began whose values stand in a message.
-fn moments(line: &[u8], protocol: Protocol) -> impl Iterator<Item = Duration> + '_ {
+fn timestamps(line: &[u8], protocol: Protocol) -> impl Iterator<Item = Duration> + '_ {
     let starts = line.windows(VALUE.len()).enumerate().filter(|(_, window)| *window == VALUE);
     starts.filter_map(move |(at, _)| {
         let value = &line[at + VALUE.len()..];
         let moment = match protocol {
-            Protocol::Quorate => value.get(..MOMENT_DIGITS)?.to_vec(),
+            Protocol::Quorate => value.get(..TIMESTAMP_DIGITS)?.to_vec(),
             // In whole groups of four.
-            Protocol::EtcdGateway => BASE64.decode(value.get(..MOMENT_DIGITS.div_ceil(3) * 4)?).ok()?,
+            Protocol::EtcdGateway => BASE64.decode(value.get(..TIMESTAMP_DIGITS.div_ceil(3) * 4)?).ok()?,
         };
-        std::str::from_utf8(&moment[..MOMENT_DIGITS]).ok()?.parse().ok().map(Duration::from_micros)
+        std::str::from_utf8(&moment[..TIMESTAMP_DIGITS]).ok()?.parse().ok().map(Duration::from_micros)
     })
 }
 
@@ -77,12 +77,12 @@ mod tests {
 
     #[test]
     fn moments_are_found_in_the_messages_of_both_protocols() {
-        let value = format!("{:0MOMENT_DIGITS$}abcdefgh", 1_234_567);
+        let value = format!("{:0TIMESTAMP_DIGITS$}abcdefgh", 1_234_567);
         let plain = format!("{{\"events\":[{{\"key\":\"a\",\"value\":\"{value}\"}},{{\"value\":\"{value}\"}}]}}\n");
         let coded = format!("{{\"result\":{{\"events\":[{{\"kv\":{{\"value\":\"{}\"}}}}]}}}}\n", BASE64.encode(&value));
         let expected = Duration::from_micros(1_234_567);
-        assert_eq!(moments(plain.as_bytes(), Protocol::Quorate).collect::<Vec<_>>(), [expected; 2]);
-        assert_eq!(moments(coded.as_bytes(), Protocol::EtcdGateway).collect::<Vec<_>>(), [expected]);
-        assert_eq!(moments(b"{\"event\":\"progress\"}\n", Protocol::Quorate).count(), 0);
+        assert_eq!(timestamps(plain.as_bytes(), Protocol::Quorate).collect::<Vec<_>>(), [expected; 2]);
+        assert_eq!(timestamps(coded.as_bytes(), Protocol::EtcdGateway).collect::<Vec<_>>(), [expected]);
+        assert_eq!(timestamps(b"{\"event\":\"progress\"}\n", Protocol::Quorate).count(), 0);
     }
 }

@@ -14,10 +14,10 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 
-use super::connection::{Answer, Connection, Lost};
+use super::connection::{Connection, ExchangeError, HttpResponse};
 use super::plan::Plan;
 use super::requests::{Effect, Operation};
-use super::tally::{Ending, Shard};
+use super::stats::{RequestOutcome, ThreadStats};
 use super::{Error, watcher};
 use crate::clock::{self, Instant};
 use crate::wire::{Code, OutcomeKind, Problem};
@@ -46,16 +46,16 @@ const PRELOAD_PAUSE: Duration = Duration::from_millis(100);
 /// Runs these clients until the time is up.
 pub(super) async fn run(
     plan: Arc<Plan>,
-    shard: Arc<Shard>,
+    stats: Arc<ThreadStats>,
     (clients, watchers): (Vec<usize>, Vec<usize>),
     started: Instant,
 ) {
     let mut running = JoinSet::new();
     for index in watchers {
-        running.spawn(watcher::run(plan.clone(), shard.clone(), index, started));
+        running.spawn(watcher::run(plan.clone(), stats.clone(), index, started));
     }
     for index in clients {
-        running.spawn(Client::new(plan.clone(), index).run(shard.clone(), started));
+        running.spawn(Client::new(plan.clone(), index).run(stats.clone(), started));
     }
     // A client ends by returning; a panic is shown by the thread's hook and costs the run its load, not its report.
     while running.join_next().await.is_some() {}
@@ -66,7 +66,7 @@ struct Client {
     plan: Arc<Plan>,
     index: usize,
     /// Which endpoint it talks to; counts on when a connection is lost.
-    place: usize,
+    endpoint_index: usize,
     connection: Option<Connection>,
     random: SmallRng,
     /// When its request began, since the start of the run.
@@ -82,18 +82,18 @@ struct Schedule {
 impl Client {
     fn new(plan: Arc<Plan>, index: usize) -> Self {
         let random = SmallRng::seed_from_u64(plan.config.seed.wrapping_add(1 + index as u64));
-        Self { plan, index, place: index, connection: None, random, moment: Duration::ZERO }
+        Self { plan, index, endpoint_index: index, connection: None, random, moment: Duration::ZERO }
     }
 
-    async fn run(mut self, shard: Arc<Shard>, started: Instant) {
+    async fn run(mut self, stats: Arc<ThreadStats>, started: Instant) {
         let end = started + self.plan.config.duration;
         let mut schedule = self.schedule(started);
         loop {
             let Some(began) = due(&mut schedule, end).await else { return };
             let operation = Operation::choose(self.plan.config.kind, &mut self.random);
             self.moment = clock::now().saturating_duration_since(started);
-            let (ending, pause) = self.perform(operation).await;
-            shard.record(operation.effect(), ending, clock::now() - began);
+            let (outcome, pause) = self.perform(operation).await;
+            stats.record(operation.effect(), outcome, clock::now() - began);
             if let Some(pause) = pause {
                 tokio::time::sleep_until((clock::now() + pause).min(end)).await;
             }
@@ -112,47 +112,47 @@ impl Client {
     }
 
     /// Sends one request; tells how it ended and, if it failed, how long to pause.
-    async fn perform(&mut self, operation: Operation) -> (Ending, Option<Duration>) {
-        let endpoint = &self.plan.endpoints[self.place % self.plan.endpoints.len()];
+    async fn perform(&mut self, operation: Operation) -> (RequestOutcome, Option<Duration>) {
+        let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
         let request = match self.plan.request(operation, endpoint, self.moment, &mut self.random) {
             Ok(request) => request,
-            Err(error) => return (Ending::Unavailable(error.to_string()), Some(ERROR_PAUSE)),
+            Err(error) => return (RequestOutcome::Unavailable(error.to_string()), Some(ERROR_PAUSE)),
         };
         match self.send(request).await {
-            Ok(answer) if answer.status.is_success() => (Ending::Done, None),
+            Ok(answer) if answer.status.is_success() => (RequestOutcome::Done, None),
             Ok(answer) => {
-                let ending = ending_of(operation.effect(), answer.status, &answer.body);
-                (ending, Some(self.pause_behind(&answer)))
+                let outcome = outcome_of(operation.effect(), answer.status, &answer.body);
+                (outcome, Some(self.pause_after(&answer)))
             }
-            Err(ending) => (ending, Some(ERROR_PAUSE)),
+            Err(outcome) => (outcome, Some(ERROR_PAUSE)),
         }
     }
 
     /// How long to leave the server alone. No two clients come back at the same time.
-    fn pause_behind(&mut self, answer: &Answer) -> Duration {
+    fn pause_after(&mut self, answer: &HttpResponse) -> Duration {
         let asked = answer.retry_after.filter(|_| self.plan.config.heed_retry_after);
         asked.map_or(ERROR_PAUSE, |asked| asked.mul_f64(self.random.random_range(1.0..1.5)))
     }
 
     /// Sends over the connection, opening one if need be.
-    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Answer, Ending> {
+    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestOutcome> {
         let is_open = match &mut self.connection {
             Some(connection) => connection.is_open().await,
             None => false,
         };
         if !is_open {
-            let endpoint = &self.plan.endpoints[self.place % self.plan.endpoints.len()];
+            let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
             match tokio::time::timeout(CONNECT_TIMEOUT, Connection::open(endpoint)).await {
                 Ok(Ok(connection)) => self.connection = Some(connection),
                 Ok(Err(_)) | Err(_) => {
-                    self.place += 1;
-                    return Err(Ending::Unavailable("connect_failed".to_owned()));
+                    self.endpoint_index += 1;
+                    return Err(RequestOutcome::Unavailable("connect_failed".to_owned()));
                 }
             }
         }
         // Taken out for the time of the request: a connection with an unknown answer under way is of no use.
         let Some(mut connection) = self.connection.take() else {
-            return Err(Ending::Unavailable("connect_failed".to_owned()));
+            return Err(RequestOutcome::Unavailable("connect_failed".to_owned()));
         };
         match tokio::time::timeout(self.plan.config.timeout, connection.exchange(request)).await {
             Ok(Ok(answer)) => {
@@ -160,15 +160,15 @@ impl Client {
                 Ok(answer)
             }
             Ok(Err(lost)) => {
-                self.place += 1;
+                self.endpoint_index += 1;
                 Err(match lost {
-                    Lost::Unsent => Ending::Unavailable("connection_closed".to_owned()),
-                    Lost::Unanswered => Ending::Unknown("connection_lost".to_owned()),
+                    ExchangeError::Unsent => RequestOutcome::Unavailable("connection_closed".to_owned()),
+                    ExchangeError::Unanswered => RequestOutcome::Unknown("connection_lost".to_owned()),
                 })
             }
             Err(_) => {
-                self.place += 1;
-                Err(Ending::Unknown("timeout".to_owned()))
+                self.endpoint_index += 1;
+                Err(RequestOutcome::Unknown("timeout".to_owned()))
             }
         }
     }
@@ -192,21 +192,21 @@ async fn due(schedule: &mut Option<Schedule>, end: Instant) -> Option<Instant> {
     Some(clock::now())
 }
 
-fn ending_of(effect: Effect, status: StatusCode, body: &Bytes) -> Ending {
+fn outcome_of(effect: Effect, status: StatusCode, body: &Bytes) -> RequestOutcome {
     let Ok(problem) = serde_json::from_slice::<Problem>(body) else {
         let kind = format!("status_{}", status.as_u16());
         return if status.is_server_error() && effect == Effect::Write {
-            Ending::Unknown(kind)
+            RequestOutcome::Unknown(kind)
         } else {
-            Ending::Refused(kind)
+            RequestOutcome::Refused(kind)
         };
     };
     let kind = problem.code.to_string();
     match (problem.outcome, problem.code) {
         // What was done must count as perhaps done.
-        (OutcomeKind::Unknown | OutcomeKind::Applied, _) => Ending::Unknown(kind),
-        (_, Code::NoLeader | Code::NoQuorum | Code::NotReady) => Ending::Unavailable(kind),
-        _ => Ending::Refused(kind),
+        (OutcomeKind::Unknown | OutcomeKind::Applied, _) => RequestOutcome::Unknown(kind),
+        (_, Code::NoLeader | Code::NoQuorum | Code::NotReady) => RequestOutcome::Unavailable(kind),
+        _ => RequestOutcome::Refused(kind),
     }
 }
 
@@ -219,8 +219,8 @@ pub(super) async fn preload(plan: Arc<Plan>) -> Result<(), Error> {
             let plan = plan.clone();
             async move {
                 let mut client = Client::new(plan.clone(), usize::try_from(first).unwrap_or_default());
-                for place in (first..batches).step_by(PRELOAD_CLIENTS as usize) {
-                    let keys = place * batch..((place + 1) * batch).min(plan.config.keys);
+                for endpoint_index in (first..batches).step_by(PRELOAD_CLIENTS as usize) {
+                    let keys = endpoint_index * batch..((endpoint_index + 1) * batch).min(plan.config.keys);
                     client.fill(keys).await?;
                 }
                 Ok::<_, Error>(())
@@ -238,18 +238,18 @@ impl Client {
     async fn fill(&mut self, keys: std::ops::Range<u64>) -> Result<(), Error> {
         let mut last = String::new();
         for _ in 0..PRELOAD_ATTEMPTS {
-            let endpoint = &self.plan.endpoints[self.place % self.plan.endpoints.len()];
+            let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
             let request = self.plan.fill(keys.clone(), endpoint, &mut self.random)?;
             match self.send(request).await {
                 Ok(answer) if answer.status.is_success() => return Ok(()),
-                Ok(answer) => match ending_of(Effect::Write, answer.status, &answer.body) {
-                    Ending::Refused(why) if answer.status != StatusCode::TOO_MANY_REQUESTS => {
+                Ok(answer) => match outcome_of(Effect::Write, answer.status, &answer.body) {
+                    RequestOutcome::Refused(why) if answer.status != StatusCode::TOO_MANY_REQUESTS => {
                         let detail = String::from_utf8_lossy(&answer.body);
                         return Err(Error::Preload(format!("{why}: {}", detail.trim())));
                     }
-                    ending => last = format!("{ending:?}"),
+                    outcome => last = format!("{outcome:?}"),
                 },
-                Err(ending) => last = format!("{ending:?}"),
+                Err(outcome) => last = format!("{outcome:?}"),
             }
             tokio::time::sleep(PRELOAD_PAUSE).await;
         }

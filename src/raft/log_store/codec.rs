@@ -21,7 +21,7 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 use raft_log::codeq::{Decode, Encode};
 
-use super::flush::Flushed;
+use super::flush::FlushCallback;
 use crate::encryption::{self, Keyring};
 use crate::raft::store::membership::of_v1;
 use crate::raft::types::{Entry, LeaderId, Payload, Vote};
@@ -74,7 +74,7 @@ impl raft_log::Types for WalTypes {
     type LogId = LogPosition;
     type LogPayload = WalPayload;
     type Vote = WalVote;
-    type Callback = Flushed;
+    type Callback = FlushCallback;
     type UserData = ();
 
     fn log_index(position: &LogPosition) -> u64 {

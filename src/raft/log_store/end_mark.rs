@@ -40,7 +40,7 @@ impl EndMark {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return 0,
             Err(error) => {
-                passed_over(&path, &error);
+                warn_unreadable(&path, &error);
                 return 0;
             }
         };
@@ -51,7 +51,7 @@ impl EndMark {
         match framed::open(MAGIC, VERSION, &bytes).and_then(|(_, body)| body.try_into().map_err(|_| FrameError::Body)) {
             Ok(end) => u64::from_le_bytes(end),
             Err(error) => {
-                passed_over(&path, &error);
+                warn_unreadable(&path, &error);
                 0
             }
         }
@@ -71,7 +71,7 @@ impl EndMark {
         match open() {
             Ok(file) => Some(Self { file, end: AtomicU64::new(0) }),
             Err(error) => {
-                passed_over(&path, &error);
+                warn_unreadable(&path, &error);
                 None
             }
         }
@@ -91,7 +91,7 @@ impl EndMark {
     }
 }
 
-fn passed_over(path: &Path, error: &dyn std::fmt::Display) {
+fn warn_unreadable(path: &Path, error: &dyn std::fmt::Display) {
     tracing::warn!(file = %path.display(), %error, "ignoring the unreadable end mark of the Raft log");
 }
 

@@ -1,6 +1,6 @@
 //! Completion callbacks of the log writer: they notify the waiter, and report a disk failure to the node.
 //!
-//! Each [`Flushed`] notifies its waiter exactly once, even if the writer stopped and dropped it. The first failure is
+//! Each [`FlushCallback`] notifies its waiter exactly once, even if the writer stopped and dropped it. The first failure is
 //! kept in [`Fatal`].
 
 use std::io;
@@ -55,7 +55,7 @@ pub(super) enum Waiter {
 }
 
 /// Told by raft-log's writer when everything up to here is on the disk, or could not be brought there.
-pub(super) struct Flushed {
+pub(super) struct FlushCallback {
     waiter: Option<Waiter>,
     started: Instant,
     /// Up to where the log is on the disk then, if this is told without an error; 0 where that is not known.
@@ -63,7 +63,7 @@ pub(super) struct Flushed {
     context: Arc<FlushContext>,
 }
 
-impl Flushed {
+impl FlushCallback {
     pub(super) fn new(waiter: Waiter, context: Arc<FlushContext>) -> Self {
         Self { waiter: Some(waiter), started: clock::now(), end: 0, context }
     }
@@ -108,13 +108,13 @@ impl Flushed {
     }
 }
 
-impl raft_log::Callback for Flushed {
+impl raft_log::Callback for FlushCallback {
     fn send(mut self, result: io::Result<()>) {
         self.notify(result);
     }
 }
 
-impl Drop for Flushed {
+impl Drop for FlushCallback {
     fn drop(&mut self) {
         // A writer that failed drops what is still in its queue without a word.
         self.notify(Err(io::Error::other("the log writer has stopped")));

@@ -9,7 +9,7 @@ use raft_log::api::raft_log_writer::RaftLogWriter as _;
 use raft_log::{RaftLog, Segment};
 
 use super::codec::{WalPayload, WalTypes, WalVote};
-use super::flush::Flushed;
+use super::flush::FlushCallback;
 use super::memory::MemoryLog;
 use super::origins::AppendedEntry;
 use super::wal::next_index;
@@ -55,7 +55,7 @@ pub(super) struct JournalStats {
 
 impl LogMarks {
     /// Whether the last entry is one that was purged.
-    fn ends_in_what_is_gone(&self) -> bool {
+    fn is_last_purged(&self) -> bool {
         self.last != self.purged && next_index(self.last.as_ref()) <= next_index(self.purged.as_ref())
     }
 }
@@ -63,7 +63,7 @@ impl LogMarks {
 impl Journal {
     pub(super) fn marks(&self) -> LogMarks {
         let kept = self.kept_marks();
-        LogMarks { last: if kept.ends_in_what_is_gone() { kept.purged } else { kept.last }, ..kept }
+        LogMarks { last: if kept.is_last_purged() { kept.purged } else { kept.last }, ..kept }
     }
 
     fn kept_marks(&self) -> LogMarks {
@@ -97,7 +97,7 @@ impl Journal {
         tell: impl Fn(AppendedEntry),
     ) -> io::Result<u64> {
         let kept = self.kept_marks();
-        if kept.ends_in_what_is_gone() {
+        if kept.is_last_purged() {
             // Otherwise nothing could ever follow.
             self.truncate(next_index(kept.purged.as_ref()))?;
             chunk = self.open_chunk().start;
@@ -142,10 +142,10 @@ impl Journal {
     }
 
     /// Hands all that was written to the writer, which tells when it is done; with `sync`, when it is on disk.
-    pub(super) fn flush(&mut self, sync: bool, told: Option<Flushed>) -> io::Result<()> {
+    pub(super) fn flush(&mut self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
         match self {
-            Self::Disk(log) => log.flush(sync, told),
-            Self::Memory(log) => log.flush(sync, told),
+            Self::Disk(log) => log.flush(sync, flush_callback),
+            Self::Memory(log) => log.flush(sync, flush_callback),
         }
     }
 
@@ -181,7 +181,7 @@ impl Journal {
         }
     }
 
-    pub(super) fn figures(&self) -> JournalStats {
+    pub(super) fn stats(&self) -> JournalStats {
         match self {
             Self::Disk(log) => {
                 let stat = log.stat();
@@ -194,7 +194,7 @@ impl Journal {
                     cached_bytes: stat.payload_cache_size,
                 }
             }
-            Self::Memory(log) => log.figures(),
+            Self::Memory(log) => log.stats(),
         }
     }
 

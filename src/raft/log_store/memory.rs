@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use raft_log::Callback as _;
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
-use super::flush::Flushed;
+use super::flush::FlushCallback;
 use super::journal::{JournalStats, LogMarks};
 use super::wal::next_index;
 use crate::raft::types::{Entry, Vote};
@@ -52,7 +52,7 @@ enum Record {
 
 /// What a log amounts to.
 #[derive(Default, Clone)]
-struct Image {
+struct LogImage {
     marks: LogMarks,
     entries: BTreeMap<u64, (LogPosition, WalPayload)>,
     bytes: u64,
@@ -62,7 +62,7 @@ struct Image {
 struct PendingWrite {
     records: usize,
     sync: bool,
-    told: Option<Flushed>,
+    flush_callback: Option<FlushCallback>,
 }
 
 #[derive(Default)]
@@ -70,8 +70,8 @@ struct Medium {
     exists: bool,
     /// Whether what is handed over waits for [`MemoryLog::complete`].
     held: bool,
-    visible: Image,
-    durable: Image,
+    visible: LogImage,
+    durable: LogImage,
     /// What `visible` has beyond `durable`, oldest first.
     tail: VecDeque<Record>,
     /// How many records of the tail were written, but not synced.
@@ -79,7 +79,7 @@ struct Medium {
     orders: VecDeque<PendingWrite>,
     failed: Option<String>,
     watched: Option<Vec<LogRecord>>,
-    figures: JournalStats,
+    stats: JournalStats,
 }
 
 impl fmt::Debug for MemoryLog {
@@ -144,21 +144,21 @@ impl MemoryLog {
     }
 
     fn finish(&self, honest: bool) {
-        let told = {
+        let flush_callback = {
             let mut medium = self.0.lock();
             let Some(order) = medium.orders.pop_front() else { return };
             medium.written += order.records;
-            medium.figures.writes += 1;
+            medium.stats.writes += 1;
             if order.sync && honest {
-                medium.figures.syncs += 1;
+                medium.stats.syncs += 1;
                 let synced = std::mem::take(&mut medium.written);
                 medium.make_durable(synced);
             }
-            order.told
+            order.flush_callback
         };
         // Without the lock: whoever is told may write.
-        if let Some(told) = told {
-            told.send(Ok(()));
+        if let Some(flush_callback) = flush_callback {
+            flush_callback.send(Ok(()));
         }
     }
 
@@ -169,8 +169,8 @@ impl MemoryLog {
             medium.failed = Some(reason.to_owned());
             std::mem::take(&mut medium.orders)
         };
-        for told in orders.into_iter().filter_map(|order| order.told) {
-            told.send(Err(io::Error::other(reason.to_owned())));
+        for flush_callback in orders.into_iter().filter_map(|order| order.flush_callback) {
+            flush_callback.send(Err(io::Error::other(reason.to_owned())));
         }
     }
 
@@ -210,7 +210,7 @@ impl MemoryLog {
     /// An entry can't be decoded.
     pub fn image(&self) -> io::Result<Vec<LogRecord>> {
         let medium = self.0.lock();
-        let Image { marks, entries, .. } = &medium.visible;
+        let LogImage { marks, entries, .. } = &medium.visible;
         let mut records: Vec<_> = marks.purged.map(Record::Purge).into_iter().collect();
         records.extend(entries.values().map(|(position, payload)| Record::Append(*position, payload.clone())));
         records.extend(marks.vote.map(Record::Vote));
@@ -270,12 +270,12 @@ impl MemoryLog {
         self.0.lock().write(Record::Commit(upto))
     }
 
-    pub(super) fn flush(&self, sync: bool, told: Option<Flushed>) -> io::Result<()> {
+    pub(super) fn flush(&self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
         let held = {
             let mut medium = self.0.lock();
             medium.usable()?;
             let records = medium.tail.len() - medium.handed();
-            medium.orders.push_back(PendingWrite { records, sync, told });
+            medium.orders.push_back(PendingWrite { records, sync, flush_callback });
             medium.held
         };
         if !held {
@@ -299,10 +299,10 @@ impl MemoryLog {
         Ok(())
     }
 
-    pub(super) fn figures(&self) -> JournalStats {
+    pub(super) fn stats(&self) -> JournalStats {
         let medium = self.0.lock();
         let cached_entries = medium.visible.entries.len() as u64;
-        JournalStats { cached_entries, cached_bytes: medium.visible.bytes, ..medium.figures }
+        JournalStats { cached_entries, cached_bytes: medium.visible.bytes, ..medium.stats }
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -339,7 +339,7 @@ impl Medium {
     }
 }
 
-impl Image {
+impl LogImage {
     fn apply(&mut self, record: &Record) -> io::Result<()> {
         let marks = &mut self.marks;
         match record {

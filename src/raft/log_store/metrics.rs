@@ -100,22 +100,22 @@ impl fmt::Debug for WalCollector {
 impl Collector for WalCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let Some(inner) = self.0.upgrade() else { return Ok(()) };
-        let (figures, size) = {
+        let (stats, size) = {
             let wal = inner.wal.read();
-            (wal.log.figures(), wal.log.size_on_disk())
+            (wal.log.stats(), wal.log.size_on_disk())
         };
         let counters = [
-            ("raft_log_writes", "Batches written", figures.writes),
-            ("raft_log_fsyncs", "Batches flushed with fdatasync", figures.syncs),
-            ("raft_log_written_bytes", "Bytes written", figures.written_bytes),
-            ("raft_log_fsync_microseconds", "Time spent in fdatasync", figures.sync_us),
+            ("raft_log_writes", "Batches written", stats.writes),
+            ("raft_log_fsyncs", "Batches flushed with fdatasync", stats.syncs),
+            ("raft_log_written_bytes", "Bytes written", stats.written_bytes),
+            ("raft_log_fsync_microseconds", "Time spent in fdatasync", stats.sync_us),
         ];
         for (name, help, value) in counters {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
         }
         // The same in the unit that Prometheus' own checker wants.
-        let fsync = ConstCounter::new(figures.sync_us as f64 / 1e6);
+        let fsync = ConstCounter::new(stats.sync_us as f64 / 1e6);
         let help = "Time spent in fdatasync";
         fsync.encode(encoder.encode_descriptor(
             "raft_log_fsync",
@@ -125,7 +125,7 @@ impl Collector for WalCollector {
         )?)?;
         let gauges = [
             ("raft_log_size", "Size of the log on disk", size),
-            ("raft_log_cache_size", "Size of the entries held in memory", figures.cached_bytes),
+            ("raft_log_cache_size", "Size of the entries held in memory", stats.cached_bytes),
         ];
         for (name, help, value) in gauges {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));

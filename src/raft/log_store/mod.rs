@@ -219,7 +219,7 @@ impl LogError {
     }
 
     /// There has to be a log, and there is none.
-    fn nothing_left(dir: &Path) -> Self {
+    fn missing_log(dir: &Path) -> Self {
         Self::Damaged { file: dir.to_owned(), offset: 0, reason: "all of its contents are missing".into() }
     }
 }
@@ -286,7 +286,7 @@ impl LogStore {
         config.chunk_bytes = config.chunk_bytes.max(CHUNK_BYTES_MIN);
         match expected {
             Expected::Any => std::fs::create_dir_all(dir).map_err(LogError::io("create", dir))?,
-            Expected::Log | Expected::Rest if !dir.exists() => return Err(LogError::nothing_left(dir)),
+            Expected::Log | Expected::Rest if !dir.exists() => return Err(LogError::missing_log(dir)),
             Expected::Log | Expected::Rest => {}
         }
         let (journal, exists, found_end, lost) = match &config.medium {
@@ -353,7 +353,7 @@ impl LogStore {
     /// How many times it was brought to disk since it was opened, and how long that took together.
     #[must_use]
     pub fn syncs(&self) -> (u64, Duration) {
-        let flush = self.inner.wal.read().log.figures();
+        let flush = self.inner.wal.read().log.stats();
         (flush.syncs, Duration::from_micros(flush.sync_us))
     }
 
@@ -475,7 +475,7 @@ fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
 /// Opens a log in memory; whether it was there.
 fn open_in_memory(dir: &Path, log: &MemoryLog, expected: Expected) -> Result<bool, LogError> {
     if expected != Expected::Any && !log.exists() {
-        return Err(LogError::nothing_left(dir));
+        return Err(LogError::missing_log(dir));
     }
     // A node takes a directory without chunks for a log that was lost.
     let sign = dir.join(format!("in-memory.{LOG_CHUNK_EXTENSION}"));

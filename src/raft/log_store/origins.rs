@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use raft_log::{ChunkId, chunked_wal};
 
 use super::codec::BODY_AT;
-use crate::storage::{Chunk, LINKED_BYTES_MIN, Origin};
+use crate::storage::{LINKED_BYTES_MIN, LogChunk, LogOrigin};
 use crate::types::LogPosition;
 
 /// The most entries that are kept in mind; of a longer backlog the oldest are forgotten.
@@ -38,9 +38,9 @@ pub(in crate::raft) struct Origins {
 
 #[derive(Debug, Default)]
 struct OriginQueue {
-    newest: Option<Arc<Chunk>>,
+    newest: Option<Arc<LogChunk>>,
     /// By rising index.
-    entries: VecDeque<(LogPosition, Origin)>,
+    entries: VecDeque<(LogPosition, LogOrigin)>,
 }
 
 impl Origins {
@@ -56,14 +56,14 @@ impl Origins {
         newest.take_if(|chunk| chunk.start != start);
         let chunk = newest.get_or_insert_with(|| {
             let path = self.dir.join(chunked_wal::Config::chunk_file_name(ChunkId(start)));
-            Arc::new(Chunk { path, start, synced: Arc::clone(&self.synced) })
+            Arc::new(LogChunk { path, start, synced: Arc::clone(&self.synced) })
         });
         // Those were truncated.
         entries.truncate(entries.partition_point(|entry| entry.0.index < position.index));
         if entries.len() == ENTRIES_MAX {
             entries.pop_front();
         }
-        entries.push_back((position, Origin { chunk: Arc::clone(chunk), offset: offset - start + BODY_AT }));
+        entries.push_back((position, LogOrigin { chunk: Arc::clone(chunk), offset: offset - start + BODY_AT }));
     }
 
     /// The log is on the disk up to there.
@@ -72,7 +72,7 @@ impl Origins {
     }
 
     /// Where the body of an entry begins. It is forgotten then, with all before it.
-    pub(in crate::raft) fn take(&self, position: LogPosition) -> Option<Origin> {
+    pub(in crate::raft) fn take(&self, position: LogPosition) -> Option<LogOrigin> {
         let entries = &mut self.noted.lock().entries;
         let last = entries.drain(..entries.partition_point(|entry| entry.0.index <= position.index)).next_back();
         last.filter(|entry| entry.0 == position).map(|entry| entry.1)

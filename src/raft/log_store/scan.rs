@@ -197,7 +197,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
     }
     if end.is_none() && expected != Expected::Any {
         // Before anything is made or cut: otherwise the next start would find a log, and vote with it.
-        return Err(LogError::nothing_left(dir));
+        return Err(LogError::missing_log(dir));
     }
     let sync_dir = || File::open(dir).and_then(|dir| dir.sync_all()).map_err(LogError::io("sync", dir));
     if lost.is_some() {

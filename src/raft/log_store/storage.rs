@@ -106,7 +106,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         // Made before anything can fail, so that the callback is told in any case.
-        let told = self.inner.told(Waiter::Entries(callback));
+        let flush_callback = self.inner.flush_callback(Waiter::Entries(callback));
         let records: io::Result<Vec<_>> = entries
             .into_iter()
             .map(|entry| {
@@ -118,7 +118,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let records = match records {
             Ok(records) => records,
             Err(error) => {
-                told.refuse(&error);
+                flush_callback.refuse(&error);
                 return Err(error);
             }
         };
@@ -129,9 +129,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let origins = self.inner.keyring.is_none().then(|| self.origins());
         self.inner
             .write(bytes + count * RECORD_OVERHEAD_BYTES, move |wal| match wal.append(records, origins.as_deref()) {
-                Ok(()) => wal.flush(true, Some(told)),
+                Ok(()) => wal.flush(true, Some(flush_callback)),
                 Err(error) => {
-                    told.refuse(&error);
+                    flush_callback.refuse(&error);
                     Err(error)
                 }
             })
@@ -153,12 +153,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.enabling.purge(log_id.index);
-        let told = self.inner.told(Waiter::Nobody);
+        let flush_callback = self.inner.flush_callback(Waiter::Nobody);
         self.inner
             .write(wal::PURGE_BYTES, move |wal| {
                 wal.log.purge(log_id.into())?;
                 // Only a sync lets raft-log remove the chunks; nobody waits for it.
-                wal.flush(true, Some(told))
+                wal.flush(true, Some(flush_callback))
             })
             .await
     }

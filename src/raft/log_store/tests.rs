@@ -185,7 +185,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();
     let flushes = |store: &LogStore| {
-        let metrics = store.inner.wal.read().log.figures();
+        let metrics = store.inner.wal.read().log.stats();
         (metrics.writes, metrics.syncs)
     };
     let (writes, fsyncs) = flushes(&store);
@@ -221,7 +221,7 @@ async fn a_committed_mark_costs_no_fsync_under_load() {
         pauses += u64::from(marked.elapsed() >= super::COMMITTED_QUIET);
         store.save_committed(Some(id(1, index))).await.unwrap();
     }
-    let fsyncs = store.inner.wal.read().log.figures().syncs;
+    let fsyncs = store.inner.wal.read().log.stats().syncs;
     assert!(fsyncs <= 50 + pauses, "{fsyncs} fsyncs, {pauses} pauses");
 }
 

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
-use super::flush::{FlushContext, Flushed, Waiter};
+use super::flush::{FlushCallback, FlushContext, Waiter};
 use super::journal::Journal;
 use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
@@ -118,13 +118,13 @@ impl Wal {
     }
 
     /// Hands everything that is not yet handed over to the writer.
-    pub(super) fn flush(&mut self, sync: bool, mut told: Option<Flushed>) -> io::Result<()> {
+    pub(super) fn flush(&mut self, sync: bool, mut flush_callback: Option<FlushCallback>) -> io::Result<()> {
         self.marks.written = self.marks.made;
         if sync {
             self.marks.synced = self.marks.made;
-            told = told.map(|told| told.synced_up_to(self.end));
+            flush_callback = flush_callback.map(|flush_callback| flush_callback.synced_up_to(self.end));
         }
-        self.log.flush(sync, told)
+        self.log.flush(sync, flush_callback)
     }
 
     /// Appends entries, and tells `origins` where they stand.
@@ -156,7 +156,7 @@ impl Wal {
     /// Whether the entries from an index on can be read without the disk. The cache holds the newest without a gap; to ask it takes
     /// a look at every chunk.
     fn has_in_memory(&self, from: u64) -> bool {
-        from >= self.open_from || from + self.log.figures().cached_entries >= next_index(self.log.marks().last.as_ref())
+        from >= self.open_from || from + self.log.stats().cached_entries >= next_index(self.log.marks().last.as_ref())
     }
 
     fn read(&self, range: Range<u64>, bytes_max: u64, keyring: Option<&Keyring>) -> io::Result<Vec<Entry>> {
@@ -222,10 +222,10 @@ impl Inner {
         job: impl FnOnce(&mut Wal) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
-        let told = self.told(Waiter::Task(tx));
+        let flush_callback = self.flush_callback(Waiter::Task(tx));
         self.write(bytes, move |wal| {
             job(wal)?;
-            wal.flush(true, Some(told))
+            wal.flush(true, Some(flush_callback))
         })
         .await?;
         rx.await.map_err(|_gone| io::Error::other("the log writer has stopped"))?
@@ -246,13 +246,13 @@ impl Inner {
             .await?;
         if follow {
             #[expect(clippy::disallowed_methods, reason = "holds the log weakly and ends with it")]
-            tokio::spawn(follow_up(Arc::downgrade(self)));
+            tokio::spawn(sync_pending_marks(Arc::downgrade(self)));
         }
         Ok(())
     }
 
-    pub(super) fn told(&self, waiter: Waiter) -> Flushed {
-        Flushed::new(waiter, Arc::clone(&self.context))
+    pub(super) fn flush_callback(&self, waiter: Waiter) -> FlushCallback {
+        FlushCallback::new(waiter, Arc::clone(&self.context))
     }
 
     /// A write that is refused for what it says is openraft's to hear of; one that can't be handed to the writer means
@@ -277,8 +277,8 @@ impl Inner {
         let (made, waiting) = (marks.made, marks.written < marks.made);
         let quiet = COMMITTED_TICK.saturating_mul(quiet_ticks) >= COMMITTED_QUIET;
         if made == seen && (waiting || quiet) {
-            let told = self.told(Waiter::Nobody);
-            wal.flush(quiet, Some(told))?;
+            let flush_callback = self.flush_callback(Waiter::Nobody);
+            wal.flush(quiet, Some(flush_callback))?;
         }
         Ok(Some(made))
     }
@@ -286,7 +286,7 @@ impl Inner {
 
 /// Brings marks to disk that no append takes along. Under load it finds each mark taken along at its next look and only
 /// costs a timer; it ends when all are synced, or with the store.
-async fn follow_up(store: Weak<Inner>) {
+async fn sync_pending_marks(store: Weak<Inner>) {
     let (mut seen, mut quiet_ticks) = (0, 0);
     loop {
         tokio::time::sleep(COMMITTED_TICK).await;

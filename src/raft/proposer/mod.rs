@@ -71,13 +71,13 @@ pub enum ProposeError {
 /// Where a group of commands stands. Moves from queued to proposed by the proposer, or from queued to abandoned by the
 /// waiting caller; whichever comes first decides what the caller may be told.
 #[derive(Debug, Default)]
-struct Stage(AtomicU8);
+struct ProposalStage(AtomicU8);
 
 const QUEUED: u8 = 0;
 const PROPOSED: u8 = 1;
 const ABANDONED: u8 = 2;
 
-impl Stage {
+impl ProposalStage {
     fn propose(&self) -> bool {
         self.0.compare_exchange(QUEUED, PROPOSED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -97,7 +97,7 @@ impl Stage {
 }
 
 /// Commands that are answered together: one of a client here, or many that a follower has merged.
-struct Group {
+struct ProposalGroup {
     commands: Vec<Command>,
     size: WaitingBytes,
     /// What the answers are expected to take, in bytes.
@@ -105,7 +105,7 @@ struct Group {
     /// False for what was forwarded to this node already.
     may_forward: bool,
     deadline: Instant,
-    stage: Arc<Stage>,
+    stage: Arc<ProposalStage>,
     reply: oneshot::Sender<Result<Vec<Outcome>, ProposeError>>,
 }
 
@@ -132,7 +132,7 @@ impl Drop for WaitingBytes {
 /// The way in. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Proposer {
-    queue: mpsc::Sender<Group>,
+    queue: mpsc::Sender<ProposalGroup>,
     /// How many commands are in the queue.
     queued: Arc<AtomicUsize>,
     waiting_bytes: Arc<AtomicUsize>,
@@ -172,11 +172,11 @@ impl Proposer {
             }
         }
         let (reply, answer) = oneshot::channel();
-        let stage = Arc::new(Stage::default());
+        let stage = Arc::new(ProposalStage::default());
         let bytes = commands.iter().map(payload_bytes).sum();
         let size = WaitingBytes::take(bytes, &self.waiting_bytes).ok_or(ProposeError::Overloaded)?;
         let reply_bytes = commands.iter().map(reply_weight).sum();
-        let group = Group { commands, size, reply_bytes, may_forward, deadline, stage: stage.clone(), reply };
+        let group = ProposalGroup { commands, size, reply_bytes, may_forward, deadline, stage: stage.clone(), reply };
         // Counted before it can be taken out.
         let count = group.commands.len();
         self.queued.fetch_add(count, Ordering::Relaxed);
@@ -207,7 +207,7 @@ impl Proposer {
     }
 }
 
-impl Group {
+impl ProposalGroup {
     /// Whether somebody still waits for it.
     fn is_wanted(&self, now: Instant) -> bool {
         !self.reply.is_closed() && self.deadline > now

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::sender::{RoundSender, refuse, refuse_forwarded};
-use super::{Group, ProposeError};
+use super::{ProposalGroup, ProposeError};
 use crate::clock::{self, Instant};
 use crate::raft::batching::let_batch_fill;
 use crate::raft::config::Timers;
@@ -117,7 +117,7 @@ impl LimitTable {
 }
 
 /// A round on its way; ends with the reign in which it began and the groups that surely were not proposed.
-type Round = BoxFuture<'static, (u64, Vec<Group>)>;
+type Round = BoxFuture<'static, (u64, Vec<ProposalGroup>)>;
 
 /// Rounds on their way.
 struct InFlight {
@@ -143,7 +143,7 @@ impl InFlight {
     }
 
     /// Rounds go there from now on.
-    fn turn_to(&mut self, to: Destination) {
+    fn set_destination(&mut self, to: Destination) {
         if self.to != Some(to) {
             (self.to, self.current) = (Some(to), 0);
             self.reign += 1;
@@ -163,7 +163,7 @@ impl InFlight {
     }
 
     /// Whether another round may begin, if so many commands wait for it.
-    fn has_room(&self, waiting: usize) -> bool {
+    fn has_capacity(&self, waiting: usize) -> bool {
         let (limits, least) = self.limits();
         let left = self.rounds.len() - self.current;
         let full = self.current == 0 || waiting >= self.last.max(least);
@@ -172,18 +172,18 @@ impl InFlight {
     }
 
     /// When another round may begin although it is not full; `None` if not before one ends.
-    fn rests_until(&self) -> Option<Instant> {
+    fn paused_until(&self) -> Option<Instant> {
         let pause = self.limits().0.pause.filter(|_| self.awaits_more())?;
         Some(self.last_began + pause)
     }
 
     /// Whether there would be room if more waited.
     fn awaits_more(&self) -> bool {
-        self.has_room(usize::MAX)
+        self.has_capacity(usize::MAX)
     }
 
     /// Begins a round of so many commands.
-    fn begin(&mut self, size: usize, round: impl Future<Output = Vec<Group>> + Send + 'static) {
+    fn begin(&mut self, size: usize, round: impl Future<Output = Vec<ProposalGroup>> + Send + 'static) {
         let reign = self.reign;
         (self.last, self.last_began) = (size, clock::now());
         self.current += 1;
@@ -191,7 +191,7 @@ impl InFlight {
     }
 
     /// The groups of the next round that ends which surely were not proposed; for ever if none is on its way.
-    async fn end(&mut self) -> Vec<Group> {
+    async fn end(&mut self) -> Vec<ProposalGroup> {
         let Some((reign, again)) = self.rounds.next().await else { return std::future::pending().await };
         self.current -= usize::from(reign == self.reign);
         again
@@ -200,15 +200,15 @@ impl InFlight {
 
 /// What was submitted, and what is tried again.
 pub(super) struct Queue {
-    submitted: mpsc::Receiver<Group>,
+    submitted: mpsc::Receiver<ProposalGroup>,
     /// How many commands were submitted and not taken yet.
     count: Arc<AtomicUsize>,
     /// What goes before: groups that are tried again, and at most one that did not fit into the last round.
-    first: VecDeque<Group>,
+    first: VecDeque<ProposalGroup>,
 }
 
 impl Queue {
-    pub(super) fn new(submitted: mpsc::Receiver<Group>, count: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(submitted: mpsc::Receiver<ProposalGroup>, count: Arc<AtomicUsize>) -> Self {
         Self { submitted, count, first: VecDeque::new() }
     }
 
@@ -233,7 +233,7 @@ impl Queue {
         true
     }
 
-    fn pop(&mut self) -> Option<Group> {
+    fn pop(&mut self) -> Option<ProposalGroup> {
         self.first.pop_front().or_else(|| {
             let group = self.submitted.try_recv().ok()?;
             self.count.fetch_sub(group.commands.len(), Ordering::Relaxed);
@@ -242,11 +242,11 @@ impl Queue {
     }
 
     /// Everything that waits and is still wanted, up to the size of an entry.
-    fn take(&mut self) -> Vec<Group> {
+    fn take(&mut self) -> Vec<ProposalGroup> {
         let now = clock::now();
         self.first.retain(|group| group.is_wanted(now));
         let (mut commands, mut bytes, mut reply_bytes) = (0, 0, 0);
-        let mut groups: Vec<Group> = Vec::new();
+        let mut groups: Vec<ProposalGroup> = Vec::new();
         while let Some(group) = self.pop() {
             if !group.is_wanted(now) {
                 continue;
@@ -305,15 +305,15 @@ impl ProposerLoop {
         loop {
             let lost_quorum = *lost.borrow_and_update();
             if lost_quorum {
-                self.turn_away();
+                self.reject_waiting();
             }
             let leader = self.leadership.leader();
             match &leader {
-                Leader::Me => self.in_flight.turn_to(Destination::Own),
-                Leader::Other(id, _) => self.in_flight.turn_to(Destination::Other(*id)),
+                Leader::Me => self.in_flight.set_destination(Destination::Own),
+                Leader::Other(id, _) => self.in_flight.set_destination(Destination::Other(*id)),
                 Leader::None => {}
             }
-            if self.pause.is_none() && self.in_flight.has_room(self.queue.weight()) {
+            if self.pause.is_none() && self.in_flight.has_capacity(self.queue.weight()) {
                 let groups = self.queue.take();
                 if !groups.is_empty() {
                     self.begin(leader, groups);
@@ -321,7 +321,7 @@ impl ProposerLoop {
                 }
             }
             let paused = self.pause.is_some();
-            let rest = self.in_flight.rests_until().filter(|_| !paused && self.queue.commands() > 0);
+            let rest = self.in_flight.paused_until().filter(|_| !paused && self.queue.commands() > 0);
             tokio::select! {
                 biased;
                 again = self.in_flight.end() => {
@@ -346,7 +346,7 @@ impl ProposerLoop {
     }
 
     /// Begins a round with these groups.
-    fn begin(&mut self, leader: Leader, groups: Vec<Group>) {
+    fn begin(&mut self, leader: Leader, groups: Vec<ProposalGroup>) {
         let sender = self.sender.clone();
         let size = groups.iter().map(|group| group.commands.len()).sum();
         match leader {
@@ -360,14 +360,14 @@ impl ProposerLoop {
     }
 
     /// Refuses all that waits: this node leads, but without a quorum nothing would come of it.
-    fn turn_away(&mut self) {
+    fn reject_waiting(&mut self) {
         while let Some(group) = self.queue.pop() {
             refuse(vec![group], |_| true, &ProposeError::NoQuorum);
         }
     }
 
     /// Keeps what surely was not proposed for after a pause.
-    fn try_again(&mut self, groups: Vec<Group>) {
+    fn try_again(&mut self, groups: Vec<ProposalGroup>) {
         if !groups.is_empty() {
             self.queue.first.extend(groups);
             self.pause = Some(clock::now() + RETRY_PAUSE);
@@ -394,29 +394,29 @@ mod tests {
     }
 
     fn begin(rounds: &mut InFlight, groups: usize) {
-        assert!(rounds.has_room(groups));
+        assert!(rounds.has_capacity(groups));
         rounds.begin(groups, std::future::pending());
     }
 
     #[test]
     fn a_further_round_waits_until_it_is_as_full_as_the_last() {
         let mut rounds = near();
-        rounds.turn_to(Destination::Own);
+        rounds.set_destination(Destination::Own);
         begin(&mut rounds, 20);
-        assert!(!rounds.has_room(19) && rounds.awaits_more());
+        assert!(!rounds.has_capacity(19) && rounds.awaits_more());
         begin(&mut rounds, 20);
-        assert!(!rounds.has_room(1_000) && !rounds.awaits_more());
+        assert!(!rounds.has_capacity(1_000) && !rounds.awaits_more());
     }
 
     #[test]
     fn few_commands_wait_for_the_end_of_the_round_before() {
         let mut rounds = near();
-        rounds.turn_to(Destination::Own);
+        rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);
-        assert!(!rounds.has_room(OWN_FURTHER_MIN - 1) && rounds.has_room(OWN_FURTHER_MIN));
-        rounds.turn_to(LEADER);
+        assert!(!rounds.has_capacity(OWN_FURTHER_MIN - 1) && rounds.has_capacity(OWN_FURTHER_MIN));
+        rounds.set_destination(LEADER);
         begin(&mut rounds, 1);
-        assert!(!rounds.has_room(FORWARDED_FURTHER_MIN - 1) && rounds.has_room(FORWARDED_FURTHER_MIN));
+        assert!(!rounds.has_capacity(FORWARDED_FURTHER_MIN - 1) && rounds.has_capacity(FORWARDED_FURTHER_MIN));
     }
 
     #[test]
@@ -425,34 +425,34 @@ mod tests {
         let mut rounds = InFlight::new(Timers::for_rtt(Duration::from_millis(80)), flush.clone());
         for (to, pause, limit) in [(Destination::Own, 5_000, 24), (LEADER, 20_000, 8)] {
             let pause = Duration::from_micros(pause);
-            rounds.turn_to(to);
+            rounds.set_destination(to);
             for count in 0..limit {
                 if count > 0 {
                     rounds.last_began = clock::now() + pause;
-                    assert!(!rounds.has_room(1), "{count} rounds to {to:?}");
-                    assert_eq!(rounds.rests_until(), Some(rounds.last_began + pause));
+                    assert!(!rounds.has_capacity(1), "{count} rounds to {to:?}");
+                    assert_eq!(rounds.paused_until(), Some(rounds.last_began + pause));
                 }
                 // As if the last had begun earlier.
                 rounds.last_began = clock::now() - pause;
                 begin(&mut rounds, 1);
             }
             rounds.last_began = clock::now() - pause;
-            assert!(!rounds.has_room(1_000) && rounds.rests_until().is_none(), "{to:?}");
+            assert!(!rounds.has_capacity(1_000) && rounds.paused_until().is_none(), "{to:?}");
         }
         // A slow disk is given the time for each.
         flush.note(Duration::from_millis(30));
-        rounds.turn_to(Destination::Own);
+        rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);
-        assert_eq!(rounds.rests_until(), Some(rounds.last_began + Duration::from_millis(60)));
+        assert_eq!(rounds.paused_until(), Some(rounds.last_began + Duration::from_millis(60)));
     }
 
     #[tokio::test]
     async fn the_first_round_after_a_pause_waits_for_nobody() {
         let mut rounds = near();
-        rounds.turn_to(LEADER);
+        rounds.set_destination(LEADER);
         rounds.begin(500, std::future::ready(Vec::new()));
         assert!(rounds.end().await.is_empty());
-        assert!(rounds.has_room(1));
+        assert!(rounds.has_capacity(1));
     }
 
     #[tokio::test]
@@ -460,8 +460,8 @@ mod tests {
         let mut rounds = near();
         let ends: Vec<_> = (0..=LEFT_ROUNDS_MAX as u64)
             .map(|leader| {
-                rounds.turn_to(Destination::Other(NodeId::new(leader)));
-                assert!(rounds.has_room(1));
+                rounds.set_destination(Destination::Other(NodeId::new(leader)));
+                assert!(rounds.has_capacity(1));
                 let (end, ended) = tokio::sync::oneshot::channel::<()>();
                 rounds.begin(1, async move {
                     let _ = ended.await;
@@ -470,12 +470,12 @@ mod tests {
                 end
             })
             .collect();
-        rounds.turn_to(Destination::Own);
-        assert!(!rounds.has_room(1) && !rounds.awaits_more());
+        rounds.set_destination(Destination::Own);
+        assert!(!rounds.has_capacity(1) && !rounds.awaits_more());
         // The end of one that was left is not counted as the end of one that goes there now.
         drop(ends);
         rounds.end().await;
-        assert!(rounds.has_room(1));
+        assert!(rounds.has_capacity(1));
         assert_eq!((rounds.current, rounds.rounds.len()), (0, LEFT_ROUNDS_MAX));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft::error::{ClientWriteError, RaftError};
 
-use super::{Group, ProposeError};
+use super::{ProposalGroup, ProposeError};
 use crate::clock;
 use crate::raft::metrics::ProposerMetrics;
 use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
@@ -33,8 +33,8 @@ pub(super) struct RoundSender {
 
 impl RoundSender {
     /// Writes one entry; returns the groups that surely were not proposed.
-    pub(super) async fn propose(self, groups: Vec<Group>) -> Vec<Group> {
-        let mut groups: Vec<Group> = groups.into_iter().filter(|group| group.stage.propose()).collect();
+    pub(super) async fn propose(self, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
+        let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let stamp = self.peers.clocks.stamp();
         let mut commands = Vec::with_capacity(groups.len());
         for group in &mut groups {
@@ -66,8 +66,13 @@ impl RoundSender {
     }
 
     /// Sends the groups to the leader; returns those that surely were not proposed there.
-    pub(super) async fn forward(self, leader: NodeId, member: Member, groups: Vec<Group>) -> Vec<Group> {
-        let groups: Vec<Group> = groups.into_iter().filter(|group| group.stage.propose()).collect();
+    pub(super) async fn forward(
+        self,
+        leader: NodeId,
+        member: Member,
+        groups: Vec<ProposalGroup>,
+    ) -> Vec<ProposalGroup> {
+        let groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
         let commands: Vec<Command> = groups.iter().flat_map(|group| group.commands.iter().cloned()).collect();
         let timeout = deadline.saturating_duration_since(clock::now());
@@ -99,23 +104,23 @@ impl RoundSender {
 }
 
 /// Has the groups tried again: they surely were not proposed.
-fn requeue(groups: Vec<Group>) -> Vec<Group> {
+fn requeue(groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
     groups.iter().for_each(|group| group.stage.requeue());
     groups
 }
 
 /// Refuses what was forwarded to this node already, which does not lead.
-pub(super) fn refuse_forwarded(groups: Vec<Group>, leader: Option<NodeId>) -> Vec<Group> {
+pub(super) fn refuse_forwarded(groups: Vec<ProposalGroup>, leader: Option<NodeId>) -> Vec<ProposalGroup> {
     refuse(groups, |group| !group.may_forward, &ProposeError::NotLeader(leader))
 }
 
 /// No less than the commands of these groups take when encoded.
-fn bytes_of(groups: &[Group]) -> usize {
+fn bytes_of(groups: &[ProposalGroup]) -> usize {
     groups.iter().map(|group| group.size.bytes).sum()
 }
 
 /// Gives each group its share of the outcomes. A group that one is missing for is told so; the others get theirs.
-fn answer(groups: Vec<Group>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
+fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
     let mut outcomes = outcomes.into_iter();
     for group in groups {
         let share: Vec<Outcome> = outcomes.by_ref().take(group.commands.len()).flatten().collect();
@@ -132,8 +137,12 @@ fn answer(groups: Vec<Group>, outcomes: impl IntoIterator<Item = Option<Outcome>
 }
 
 /// Answers the groups that match with an error; returns the others.
-pub(super) fn refuse(groups: Vec<Group>, matches: impl Fn(&Group) -> bool, error: &ProposeError) -> Vec<Group> {
-    let (refused, kept): (Vec<Group>, Vec<Group>) = groups.into_iter().partition(matches);
+pub(super) fn refuse(
+    groups: Vec<ProposalGroup>,
+    matches: impl Fn(&ProposalGroup) -> bool,
+    error: &ProposeError,
+) -> Vec<ProposalGroup> {
+    let (refused, kept): (Vec<ProposalGroup>, Vec<ProposalGroup>) = groups.into_iter().partition(matches);
     for group in refused {
         let _ = group.reply.send(Err(error.clone()));
     }
@@ -159,10 +168,10 @@ mod tests {
     #[test]
     fn a_group_without_all_its_outcomes_leaves_the_others_theirs() {
         let all = Arc::default();
-        let (groups, mut answers): (Vec<Group>, Vec<_>) = (0..3)
+        let (groups, mut answers): (Vec<ProposalGroup>, Vec<_>) = (0..3)
             .map(|_| {
                 let (reply, answer) = oneshot::channel();
-                let group = Group {
+                let group = ProposalGroup {
                     commands: vec![command(Txn::default()); 2],
                     size: WaitingBytes::take(1, &all).unwrap(),
                     reply_bytes: 0,

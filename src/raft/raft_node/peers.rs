@@ -20,7 +20,7 @@ impl RaftNode {
     /// That another member refuses this node's messages, which one, and why; `None` if none did of late.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
-        self.0.server.refusals.lately()
+        self.0.server.refusals.recent()
     }
 
     /// Current members that lost entries which they had acknowledged to this node as leader, since it started.

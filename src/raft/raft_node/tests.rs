@@ -22,12 +22,16 @@ use futures::future::join_all;
 use tempfile::TempDir;
 
 use super::*;
-use crate::raft::config::Timers;
+use crate::raft::config::{RaftConfig, Timers};
 use crate::raft::log_store::LogConfig;
+use crate::raft::replication::address_book::AddressBook;
+use crate::raft::replication::compression::MessageCompressor;
+use crate::raft::replication::network::Peers;
 use crate::state::{Operation, Principal, Txn, TxnOp};
+use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
-use crate::transport::{BoxFuture, Channel};
-use crate::types::{Key, LeaseId, Revision, WallTime};
+use crate::transport::{BoxFuture, Channel, Transport};
+use crate::types::{ClusterId, Key, LeaseId, Revision, WallTime};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 

@@ -49,7 +49,7 @@ const ENGINE_CACHE_BYTES: usize = 64 * 1024 * 1024;
 /// [`RecoverError`]. The source is as it was.
 pub async fn recover(
     survey: &Survey,
-    founder: &InitialMember,
+    initial_member: &InitialMember,
     skipped: u64,
     into: &Path,
     config: LogConfig,
@@ -61,8 +61,8 @@ pub async fn recover(
     let (mut machine, draft) = begin(&source, into).await?;
     source.each_entry(|entry| replay(&mut machine, entry)).await?;
     drop(source);
-    let position = LogPosition { term: survey.term.next(), leader: founder.id, index: survey.last.index.next() };
-    establish(machine, draft, position, founder, RevisionBump::By(skipped), into, config).await
+    let position = LogPosition { term: survey.term.next(), leader: initial_member.id, index: survey.last.index.next() };
+    establish(machine, draft, position, initial_member, RevisionBump::By(skipped), into, config).await
 }
 
 /// Where the engine of a member must be built that is made in the folder `into`: in there. The folder around it is made.
@@ -98,14 +98,14 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 pub async fn create_cluster(
     machine: StateMachine,
     draft: Draft,
-    founder: &InitialMember,
+    initial_member: &InitialMember,
     raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
     let last = machine.applied().position.ok_or(RecoverError::Empty)?;
-    let position = LogPosition { term: last.term.next(), leader: founder.id, index: last.index.next() };
-    establish(machine, draft, position, founder, raise, into, config).await
+    let position = LogPosition { term: last.term.next(), leader: initial_member.id, index: last.index.next() };
+    establish(machine, draft, position, initial_member, raise, into, config).await
 }
 
 /// Makes all of the new member but its identity. The entry at `position` sets the membership.
@@ -113,19 +113,19 @@ async fn establish(
     mut machine: StateMachine,
     draft: Draft,
     position: LogPosition,
-    founder: &InitialMember,
+    initial_member: &InitialMember,
     raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let founder = &with_old_place(founder, &machine);
-    machine.apply_membership(position, encode_membership(&alone(founder, position)?));
+    let initial_member = &with_old_addresses(initial_member, &machine);
+    machine.apply_membership(position, encode_membership(&single_voter(initial_member, position)?));
     let revision_before = machine.applied().revision;
-    let revision = later(revision_before, raise)?;
+    let revision = bumped_revision(revision_before, raise)?;
     machine.skip_to(revision);
     machine.pause_mirrors()?;
     machine.publish();
-    let (folder, cluster) = (into.join(SNAPSHOTS), founder.cluster);
+    let (folder, cluster) = (into.join(SNAPSHOTS), initial_member.cluster);
     let SnapshotSummary { keys, file_bytes, .. } =
         blocking(move || complete(&machine, draft, &folder, cluster)).await?;
     begin_log(&into.join("log"), position, config).await?;
@@ -205,34 +205,34 @@ fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> 
 }
 
 /// Who founds the cluster from a copy of the old one's data stands where the member of its name stood, unless told otherwise.
-fn with_old_place(founder: &InitialMember, machine: &StateMachine) -> InitialMember {
-    let mut founder = founder.clone();
+fn with_old_addresses(initial_member: &InitialMember, machine: &StateMachine) -> InitialMember {
+    let mut initial_member = initial_member.clone();
     // One that can't be read tells nothing, and is replaced anyway.
     let old = decode_membership(&machine.applied().membership).unwrap_or_default();
-    let known = old.nodes().map(|(_, member)| member).find(|member| member.name == founder.member.name);
-    if let Some(known) = known.filter(|_| founder.member.zone.is_empty()) {
-        founder.member.zone.clone_from(&known.zone);
-        founder.member.priority = known.priority;
+    let known = old.nodes().map(|(_, member)| member).find(|member| member.name == initial_member.member.name);
+    if let Some(known) = known.filter(|_| initial_member.member.zone.is_empty()) {
+        initial_member.member.zone.clone_from(&known.zone);
+        initial_member.member.priority = known.priority;
     }
-    founder
+    initial_member
 }
 
 /// The membership of one voter, set by the entry at `position`.
-fn alone(founder: &InitialMember, position: LogPosition) -> Result<StoredMembership, RecoverError> {
-    let nodes = BTreeMap::from([(founder.id, founder.member.clone())]);
-    let membership = Membership::new(vec![BTreeSet::from([founder.id])], nodes)
+fn single_voter(initial_member: &InitialMember, position: LogPosition) -> Result<StoredMembership, RecoverError> {
+    let nodes = BTreeMap::from([(initial_member.id, initial_member.member.clone())]);
+    let membership = Membership::new(vec![BTreeSet::from([initial_member.id])], nodes)
         .map_err(|error| unreadable(position.index.get(), &error))?;
     Ok(StoredMembership::new(Some(position.into()), membership))
 }
 
-fn later(revision: Revision, raise: RevisionBump) -> Result<Revision, RecoverError> {
-    let later = match raise {
+fn bumped_revision(revision: Revision, raise: RevisionBump) -> Result<Revision, RecoverError> {
+    let bumped_revision = match raise {
         RevisionBump::By(skipped) => revision.get().checked_add(skipped),
-        RevisionBump::To(later) => Some(later.max(revision).get()),
+        RevisionBump::To(bumped_revision) => Some(bumped_revision.max(revision).get()),
     };
-    let allowed = later.filter(|later| *later <= JSON_INTEGER_MAX);
+    let allowed = bumped_revision.filter(|bumped_revision| *bumped_revision <= JSON_INTEGER_MAX);
     allowed.map(Revision::new).ok_or_else(|| {
-        let skipped = later.map_or(u64::MAX, |later| later - revision.get());
+        let skipped = bumped_revision.map_or(u64::MAX, |bumped_revision| bumped_revision - revision.get());
         RecoverError::Revision { revision, skipped }
     })
 }

@@ -40,7 +40,7 @@ pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, Rec
         committed = committed.max(log.committed());
         term = term.max(log.voted_in().unwrap_or_default());
     }
-    let mut tally = Tally { committed, ..Tally::default() };
+    let mut tally = EntryCounter { committed, ..EntryCounter::default() };
     opened.each_entry(|entry| tally.add(&entry)).await?;
     let in_snapshot = opened.snapshot.as_ref().map(|file| file.raft_meta().last_membership.membership().clone());
     let members = tally.membership.or(in_snapshot);
@@ -87,7 +87,7 @@ fn listed(membership: &Membership) -> Vec<(NodeId, Member, bool)> {
 
 /// Counts entries as they pass.
 #[derive(Default)]
-struct Tally {
+struct EntryCounter {
     committed: Option<LogPosition>,
     logged: EntryCounts,
     doubtful: EntryCounts,
@@ -95,7 +95,7 @@ struct Tally {
     membership: Option<Membership>,
 }
 
-impl Tally {
+impl EntryCounter {
     fn add(&mut self, entry: &Entry) -> Result<(), RecoverError> {
         let position = LogPosition::from(entry.log_id);
         let mut commands = 0;
@@ -189,25 +189,26 @@ impl OpenSource {
 /// Finds the newest whole snapshot of a member that its log continues.
 fn snapshot_for(dir: &Path, cluster: ClusterId, log: &LogStore) -> Result<Option<SnapshotHandle>, RecoverError> {
     let purged = log.purged();
-    let (mut candidates, mut passed_over) = (Vec::new(), None::<RecoverError>);
-    let mut pass_over = |error| passed_over = passed_over.take().filter(|other| !other.is_damage()).or(Some(error));
+    let (mut candidates, mut warn_unreadable) = (Vec::new(), None::<RecoverError>);
+    let mut mark_if_corrupt =
+        |error| warn_unreadable = warn_unreadable.take().filter(|other| !other.is_damage()).or(Some(error));
     for path in snapshot_files(&dir.join("snapshots"))? {
         match SnapshotHandle::open(path.clone(), cluster) {
             Ok(file) if file.meta().position.is_some() && file.meta().position >= purged => candidates.push(file),
             // Too old, or none of this member's.
             Ok(_) | Err(SnapshotStoreError::OtherCluster { .. }) => {}
             // What can't be read may have another one beside it that can.
-            Err(error) => pass_over(unusable(&path, error)),
+            Err(error) => mark_if_corrupt(unusable(&path, error)),
         }
     }
     candidates.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
     for file in candidates {
         match file.verify_again() {
             Ok(()) => return Ok(Some(file)),
-            Err(error) => pass_over(unusable(file.path(), error.into())),
+            Err(error) => mark_if_corrupt(unusable(file.path(), error.into())),
         }
     }
-    match (purged, passed_over) {
+    match (purged, warn_unreadable) {
         (None, _) => Ok(None),
         // Whole, perhaps, and only not to be read by this program or user: nothing to give this member up for.
         (Some(_), Some(error)) if !error.is_damage() => Err(error),

@@ -63,7 +63,7 @@ impl AddressBook {
 
     /// Whether two members stand in data centres that are named, and not the same. With each stands what is taken for its
     /// data centre as long as it is not known here.
-    pub(in crate::raft) fn are_apart(
+    pub(in crate::raft) fn are_in_different_zones(
         &self,
         (one, one_zone): (NodeId, &str),
         (other, other_zone): (NodeId, &str),

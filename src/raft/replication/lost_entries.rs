@@ -82,7 +82,7 @@ impl AckTracker {
                 if let (Some(prev), Some(known)) = (prev, known)
                     && prev.index <= known.index
                 {
-                    self.has_forgotten(to, vote, prev, known);
+                    self.note_lost_entries(to, vote, prev, known);
                 }
                 return;
             }
@@ -96,7 +96,7 @@ impl AckTracker {
         }
     }
 
-    fn has_forgotten(&self, id: NodeId, vote: Vote, missing: LogId, known: LogId) {
+    fn note_lost_entries(&self, id: NodeId, vote: Vote, missing: LogId, known: LogId) {
         {
             // It begins anew: what is searched for now is no news. Only of the first answer, if several were under way.
             let mut upto = self.upto.lock();

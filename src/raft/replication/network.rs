@@ -95,7 +95,7 @@ impl Peers {
         let bytes = encode_request(envelope, request).map_err(|error| PeerError::Refused(error.to_string()))?;
         // Between data centres a byte costs more than the time to save it.
         if matches!(request, Request::Append(_) | Request::Forward { .. })
-            && self.book.are_apart((self.me, &self.zone), (to, &member.zone))
+            && self.book.are_in_different_zones((self.me, &self.zone), (to, &member.zone))
         {
             return Ok(self.packer.pack(bytes).await);
         }

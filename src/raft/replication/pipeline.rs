@@ -84,7 +84,7 @@ where
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
             }
-            let room = self.sent.len() < APPENDS_MAX && self.bytes_under_way() < BYTES_MAX;
+            let room = self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX;
             let (may_send, due) = (room && !self.input_ended, self.due());
             tokio::select! {
                 biased;
@@ -97,7 +97,7 @@ where
         }
     }
 
-    fn bytes_under_way(&self) -> usize {
+    fn bytes_in_flight(&self) -> usize {
         self.sent.iter().map(|sent| sent.bytes).sum()
     }
 
@@ -121,7 +121,7 @@ where
         let request = self.client.encode(&request).await?;
         let bytes = request.len();
         // All that is before it may have to leave first.
-        pipe.send(request, at + self.timeout + transmission_time(self.bytes_under_way() + bytes)).await?;
+        pipe.send(request, at + self.timeout + transmission_time(self.bytes_in_flight() + bytes)).await?;
         self.pipe = Some(pipe);
         if self.due().is_some_and(|due| due <= clock::now()) {
             // Nobody has listened since, and an end that takes more is alive.

@@ -48,11 +48,11 @@ impl Rejections {
     }
 
     /// The latest refusal, if there was one of late.
-    pub(in crate::raft) fn lately(&self) -> Option<String> {
-        self.lately_at(clock::now())
+    pub(in crate::raft) fn recent(&self) -> Option<String> {
+        self.recent_at(clock::now())
     }
 
-    fn lately_at(&self, now: Instant) -> Option<String> {
+    fn recent_at(&self, now: Instant) -> Option<String> {
         let latest = self.latest.lock();
         let (by, refusal) = latest.iter().max_by_key(|(_, refusal)| refusal.at)?;
         let fresh = now.saturating_duration_since(refusal.at) < PAUSE;
@@ -76,11 +76,11 @@ mod tests {
     #[test]
     fn a_refusal_is_known_for_a_while_and_the_latest_counts() {
         let (refusals, start) = (Rejections::default(), clock::now());
-        assert_eq!(refusals.lately(), None);
+        assert_eq!(refusals.recent(), None);
         refusals.note_at(start, NodeId::new(2), "h2:1", "no");
         refusals.note_at(start + PAUSE / 2, NodeId::new(3), "h3:1", "never");
-        assert_eq!(refusals.lately_at(start + PAUSE).as_deref(), Some("member 3 rejects this node: never"));
-        assert_eq!(refusals.lately_at(start + PAUSE * 3 / 2), None);
+        assert_eq!(refusals.recent_at(start + PAUSE).as_deref(), Some("member 3 rejects this node: never"));
+        assert_eq!(refusals.recent_at(start + PAUSE * 3 / 2), None);
     }
 
     #[test]

@@ -173,14 +173,14 @@ impl PeerServer {
     /// Has the state of the snapshot here when it returns, on the disk: the leader counts on that from then on. Entries that
     /// came through the log meanwhile may be applied before they are flushed.
     async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
-        let response = self.take_over_snapshot(offer).await?;
+        let response = self.adopt_snapshot(offer).await?;
         self.log.sync().await.map_err(io::Error::other)?;
         Ok(Response::SnapshotInstalled(response))
     }
 
     /// Installs the file that was received, unless this node is past it. In a task of its own: were it dropped half way because
     /// the connection broke, the next transfer would write into a file that is being taken over.
-    async fn take_over_snapshot(&self, offer: SnapshotOffer) -> io::Result<SnapshotResponse<TypeConfig>> {
+    async fn adopt_snapshot(&self, offer: SnapshotOffer) -> io::Result<SnapshotResponse<TypeConfig>> {
         // Held all through: a second transfer waits until this one is installed, and then finds it applied.
         let receiver = Arc::clone(&self.receiver).lock_owned().await;
         if self.has_applied(&offer) {

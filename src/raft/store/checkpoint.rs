@@ -57,7 +57,7 @@ struct CheckpointWorker<C> {
 
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     /// Does what there is to do; whether there may be more.
-    fn make(&self, work: Work) -> bool {
+    fn perform(&self, work: Work) -> bool {
         // Without this thread the overlay fills up, and whoever waits for room waits for ever.
         let (what, made) = match work {
             Work::Checkpoint => {
@@ -117,21 +117,21 @@ impl CheckpointThread {
     ) -> io::Result<Self> {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
-        let maker = CheckpointWorker { checkpointer, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
+        let worker = CheckpointWorker { checkpointer, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
         let thread = if host::is_simulated() {
             #[expect(clippy::disallowed_methods, reason = "awaited by `end`; only in a simulation")]
-            WorkerHandle::Task(tokio::spawn(make_without_a_thread(maker)))
+            WorkerHandle::Task(tokio::spawn(run_as_task(worker)))
         } else {
             let work = move || {
                 lower_thread_priority();
-                while let Some(work) = maker.checkpointer.wait_for_work_or_sweep() {
+                while let Some(work) = worker.checkpointer.wait_for_work_or_sweep() {
                     let started = clock::now();
-                    if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
+                    if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
                         return;
                     }
                     // All members compact and sweep at the same time, and as a rule nobody waits for it.
                     if work != Some(Work::Checkpoint) {
-                        let ease_percent = 100_u32.saturating_sub(maker.checkpointer.lateness());
+                        let ease_percent = 100_u32.saturating_sub(worker.checkpointer.lateness());
                         let rest = started.elapsed() * COMPACTION_RESTS * ease_percent / 100;
                         thread::sleep(rest.min(COMPACTION_REST_MAX));
                     }
@@ -160,7 +160,7 @@ impl CheckpointThread {
     }
 
     /// Waits for the next checkpoint to end, or for the failure after which there will be none.
-    pub(in crate::raft) async fn make_room(&self) {
+    pub(in crate::raft) async fn wait_for_checkpoint(&self) {
         let done = self.done.notified();
         tokio::pin!(done);
         // Registered before the request, so that a quick checkpoint is not missed.
@@ -175,9 +175,9 @@ impl CheckpointThread {
 }
 
 /// What the thread does, as a task that never waits for a lock.
-async fn make_without_a_thread(maker: CheckpointWorker<impl Fn(&storage::Error)>) {
-    while let Some(work) = maker.checkpointer.work_now() {
-        if work.is_some_and(|work| !maker.make(work)) || !maker.sweep() {
+async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error)>) {
+    while let Some(work) = worker.checkpointer.work_now() {
+        if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
             return;
         }
         tokio::time::sleep(SIMULATED_LOOK).await;
@@ -236,7 +236,7 @@ mod tests {
         let (metrics, fatal) = (StateMetrics::register(&mut Registry::default()), Fatal::default());
         let thread = CheckpointThread::spawn(machine.checkpointer(), metrics, fatal.clone(), |_| ()).unwrap();
         // Whoever waits for room is woken, rather than left to wait for a thread that is gone.
-        tokio::time::timeout(Duration::from_secs(30), thread.make_room()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(30), thread.wait_for_checkpoint()).await.unwrap();
         let reason = tokio::time::timeout(Duration::from_secs(30), fatal.raised()).await.unwrap();
         assert!(reason.contains("checkpoint") && reason.contains("panicked"), "{reason}");
         assert!(fatal.check().is_err(), "nothing more is applied");

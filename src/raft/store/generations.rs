@@ -17,7 +17,8 @@ use bytes::Bytes;
 
 use crate::encryption;
 use crate::storage::{
-    self, Batch, Chunk, Engine, Linked, Location, Logged, MemoryEngines, Order, Owner, Scan, SledConfig, Values,
+    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SledConfig,
+    ValueOwner, Values,
 };
 
 /// The part of an engine's memory that is for pages which were only read; the rest is for freshly written ones, and a
@@ -128,7 +129,7 @@ impl Generations {
                 let read = self.cache_bytes / READ_PART;
                 let pinned_bytes = ((self.cache_bytes - read) as u64).max(WRITTEN_MIN);
                 let config =
-                    SledConfig { cache_bytes: read, pinned_bytes, on_endless: end_process, ..SledConfig::default() };
+                    SledConfig { cache_bytes: read, pinned_bytes, on_endless: exit_process, ..SledConfig::default() };
                 storage::open(path, &config)
             }
             Engines::Memory(engines) => {
@@ -186,7 +187,7 @@ fn write_corruption_marker(path: &Path, reason: &storage::Error) {
 /// Ends the process at once, its state condemned. The thread that never comes back may be the one that runs everything
 /// else, and may hold locks that an orderly end would wait for. The log has all that matters, as for a kill.
 #[expect(clippy::exit, reason = "see above")]
-fn end_process(path: &Path, reason: &storage::Error) {
+fn exit_process(path: &Path, reason: &storage::Error) {
     write_corruption_marker(path, reason);
     tracing::error!(%reason, "fatal local failure");
     // As the command line ends. Whoever closed standard error does not want to know.
@@ -286,19 +287,19 @@ impl Generation {
 }
 
 impl Values for Generation {
-    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, storage::Error> {
+    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, storage::Error> {
         self.with_values(|files| files.append(values))
     }
 
-    fn link(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, storage::Error> {
+    fn link(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, storage::Error> {
         self.with_values(|files| files.link(chunk, values))
     }
 
-    fn linked(&self) -> Result<BTreeMap<u64, Linked>, storage::Error> {
+    fn linked(&self) -> Result<BTreeMap<u64, LinkedFile>, storage::Error> {
         self.with_values(|files| files.linked())
     }
 
-    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, storage::Error> {
+    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, storage::Error> {
         self.with_values(|files| files.read(owner, at))
     }
 
@@ -310,7 +311,7 @@ impl Values for Generation {
         self.with_values(|files| files.files())
     }
 
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, storage::Error> {
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, storage::Error> {
         self.with_values(|files| files.list(file, from, limit))
     }
 
@@ -366,7 +367,7 @@ mod tests {
     #[test]
     fn a_call_that_never_comes_back_condemns_the_state_and_ends_the_process() {
         if let Some(path) = std::env::var_os(ENDLESS_VARIABLE) {
-            end_process(Path::new(&path), &storage::Error::Damaged("endless".into()));
+            exit_process(Path::new(&path), &storage::Error::Damaged("endless".into()));
         }
         let dir = tempfile::tempdir().unwrap();
         let home = Generations::new(dir.path(), 1024 * 1024);

@@ -349,7 +349,7 @@ impl SnapshotStore {
     /// The file is damaged, of another cluster, or not the one that was announced by this digest.
     pub fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
         let summary = snapshot::verify(incoming)?;
-        self.take_over(incoming, summary.meta, (summary.file_bytes, summary.sha256), sha256)
+        self.adopt_with(incoming, summary.meta, (summary.file_bytes, summary.sha256), sha256)
     }
 
     /// As [`Self::adopt`], for the copy of a file that a member has verified: with the same SHA-256 it is as sound, and its records
@@ -360,10 +360,10 @@ impl SnapshotStore {
         sha256: [u8; 32],
     ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
-        self.take_over(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
+        self.adopt_with(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
     }
 
-    fn take_over(
+    fn adopt_with(
         &self,
         incoming: &Path,
         meta: snapshot::SnapshotMeta,
@@ -397,7 +397,7 @@ impl SnapshotStore {
     }
 
     /// Takes the files that were found damaged out of use; they are left for a person to look at.
-    pub(in crate::raft) fn set_damaged_aside(&self) {
+    pub(in crate::raft) fn quarantine_corrupt(&self) {
         self.files.lock().retain(|file| {
             if file.is_damaged() {
                 let mut aside = file.path().as_os_str().to_owned();

@@ -92,7 +92,7 @@ pub(in crate::raft) async fn open_machine(
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
     };
-    snapshots.set_damaged_aside();
+    snapshots.quarantine_corrupt();
     if let Some(purged) = extent.purged {
         snapshots.forget_before(purged.into());
     }
@@ -114,12 +114,12 @@ async fn open_trusted(
         host::blocking(move || open_newest(&home, config))
     };
     Ok(match tokio::time::timeout(ENGINE_OPEN_TIMEOUT, opening).await {
-        Ok(Ok(Ok(started))) => match distrust(started.machine.applied(), extent, log).await? {
+        Ok(Ok(Ok(started))) => match mismatch_with_log(started.machine.applied(), extent, log).await? {
             None => Ok(started),
             Some(reason) => Err(reason),
         },
         // A state that is rebuilt for that would be lost for nothing, and need more of what is lacking.
-        Ok(Ok(Err(error))) if error.is_shortage() => return Err(StartupError::Shortage(error)),
+        Ok(Ok(Err(error))) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
         Ok(Ok(Err(error))) => Err(error.to_string()),
         Ok(Err(panic)) => Err(format!("opening it panicked: {panic}")),
         Err(_) => Err(format!("opening it took longer than {} s", ENGINE_OPEN_TIMEOUT.as_secs())),
@@ -140,7 +140,7 @@ async fn with_newer_snapshot(
         }
         let (home, config) = (home.clone(), config.clone());
         let loading = host::blocking(move || {
-            load_snapshot(&home, &snapshot, &config).inspect_err(|error| pass_over(&snapshot, error))
+            load_snapshot(&home, &snapshot, &config).inspect_err(|error| mark_if_corrupt(&snapshot, error))
         });
         match loading.await.map_err(|panic| StartupError::Log(panic.into()))? {
             Ok(newer) => return Ok(newer),
@@ -179,7 +179,7 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
 
 /// Has a snapshot that could not be loaded passed over from now on, if the file itself is bad, rather than unreadable at
 /// the moment or from a newer program.
-fn pass_over(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
+fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
     tracing::error!(file = %snapshot.path().display(), %error, "can't load a snapshot");
     if matches!(error, LoadError::Records(error) if error.is_damage()) {
         snapshot.mark_damaged(error);
@@ -196,7 +196,11 @@ fn open_newest(home: &Generations, config: StateConfig) -> Result<StartedMachine
 }
 
 /// Why the state at this marker can't be continued with this log; `None` if it can.
-async fn distrust(applied: &Applied, extent: &LogExtent, log: &mut LogStore) -> Result<Option<String>, StartupError> {
+async fn mismatch_with_log(
+    applied: &Applied,
+    extent: &LogExtent,
+    log: &mut LogStore,
+) -> Result<Option<String>, StartupError> {
     let marker: Option<LogId> = applied.position.map(Into::into);
     if marker < extent.purged {
         return Ok(Some(format!("it ends at {}, but the log starts after {}", show(marker), show(extent.purged))));
@@ -240,7 +244,7 @@ fn rebuild(
             Ok(started) => return Ok(started),
             Err(LoadError::Engine(error)) => return Err(error.into()),
             Err(error) => {
-                pass_over(&snapshot, &error);
+                mark_if_corrupt(&snapshot, &error);
                 if let LoadError::Records(error) = &error
                     && !error.is_damage()
                 {

@@ -62,7 +62,7 @@ pub(in crate::raft) struct StateAccess {
     targets: latest_value::Receiver<Targets>,
     levels: latest_value::Receiver<Level>,
     quotas: latest_value::Receiver<Quotas>,
-    turns: latest_value::Receiver<Turn>,
+    internal_revisions: latest_value::Receiver<Turn>,
     users: latest_value::Receiver<Users>,
     mirrors: latest_value::Receiver<Mirrors>,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
@@ -89,8 +89,8 @@ impl StateAccess {
         self.quotas.clone()
     }
 
-    pub(in crate::raft) fn turns(&self) -> latest_value::Receiver<Turn> {
-        self.turns.clone()
+    pub(in crate::raft) fn internal_revisions(&self) -> latest_value::Receiver<Turn> {
+        self.internal_revisions.clone()
     }
 
     pub(in crate::raft) fn users(&self) -> &latest_value::Receiver<Users> {
@@ -117,7 +117,7 @@ pub(in crate::raft) struct StateStore {
     targets: latest_value::Sender<Targets>,
     levels: latest_value::Sender<Level>,
     quotas: latest_value::Sender<Quotas>,
-    turns: latest_value::Sender<Turn>,
+    internal_revisions: latest_value::Sender<Turn>,
     users: latest_value::Sender<Users>,
     mirrors: latest_value::Sender<Mirrors>,
     snapshots: Arc<SnapshotStore>,
@@ -144,7 +144,7 @@ impl StateStore {
         let (targets, targets_rx) = latest_value::channel(machine.applied().targets.alone());
         let (levels, levels_rx) = latest_value::channel(machine.applied().level);
         let (quotas, quotas_rx) = latest_value::channel(machine.applied().quotas.clone());
-        let (turns, turns_rx) = latest_value::channel(machine.applied().internal.turn);
+        let (internal_revisions, internal_revisions_rx) = latest_value::channel(machine.applied().internal.turn);
         let (users, users_rx) = latest_value::channel(machine.applied().users.clone());
         let (mirrors, mirrors_rx) = latest_value::channel(machine.applied().mirrors.clone());
         let access = StateAccess {
@@ -153,7 +153,7 @@ impl StateStore {
             targets: targets_rx,
             levels: levels_rx,
             quotas: quotas_rx,
-            turns: turns_rx,
+            internal_revisions: internal_revisions_rx,
             users: users_rx,
             mirrors: mirrors_rx,
             snapshots: snapshots.clone(),
@@ -172,7 +172,7 @@ impl StateStore {
                 targets,
                 levels,
                 quotas,
-                turns,
+                internal_revisions,
                 users,
                 mirrors,
                 snapshots,
@@ -242,7 +242,7 @@ impl StateStore {
             while !self.has_room() {
                 // What is applied must be visible before the checkpoint can move it.
                 self.machine.lock().publish();
-                self.checkpoint.make_room().await;
+                self.checkpoint.wait_for_checkpoint().await;
                 self.fatal.check()?;
             }
             let reply = self.apply_entry(entry, &mut spent).await?;
@@ -294,7 +294,7 @@ impl StateStore {
             changed
         });
         let turn = applied.internal.turn;
-        self.turns.send_if_modified(|before| std::mem::replace(before, turn) != turn);
+        self.internal_revisions.send_if_modified(|before| std::mem::replace(before, turn) != turn);
         self.applied.send_replace(applied.into());
     }
 
@@ -323,7 +323,7 @@ impl StateStore {
     /// Moves everything applied to the engine.
     #[cfg(test)]
     pub(in crate::raft) async fn checkpoint_now(&self) {
-        self.checkpoint.make_room().await;
+        self.checkpoint.wait_for_checkpoint().await;
     }
 
     /// The same, and removes all that can go.
@@ -351,7 +351,7 @@ impl StateStore {
     }
 
     /// The newest snapshot that is not known to be damaged; one is made where there was one and it is.
-    async fn sound_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
+    async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
         if newest.is_some() || !self.snapshots.any_damaged() {
             return Ok(newest);
@@ -399,7 +399,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
-        Ok(self.sound_snapshot().await?.map(as_openraft))
+        Ok(self.valid_snapshot().await?.map(as_openraft))
     }
 }
 

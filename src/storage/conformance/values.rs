@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::{Medium, open};
-use crate::storage::{Engine, Error, Location, Owner, Values};
+use crate::storage::{Engine, Error, Location, ValueOwner, Values};
 
-fn owner(number: usize) -> Owner {
-    let mut owner = Owner::default();
+fn owner(number: usize) -> ValueOwner {
+    let mut owner = ValueOwner::default();
     owner[4..].copy_from_slice(&(number as u64).to_be_bytes());
     owner
 }
@@ -17,7 +17,7 @@ fn value(number: usize, len: usize) -> Bytes {
 }
 
 fn append(values: &dyn Values, numbers: std::ops::Range<usize>, len: usize) -> Vec<(usize, usize, Location)> {
-    let batch: Vec<(Owner, Bytes)> = numbers.clone().map(|number| (owner(number), value(number, len))).collect();
+    let batch: Vec<(ValueOwner, Bytes)> = numbers.clone().map(|number| (owner(number), value(number, len))).collect();
     let places = values.append(&batch).expect("append");
     assert_eq!(places.len(), batch.len());
     assert!(places.iter().all(|at| (at.len - values.overhead_bytes()) as usize == len), "quotas count by this");

@@ -29,7 +29,7 @@ use quick_cache::sync::Cache;
 use self::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN, Rows};
 use super::engine::{self, BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 use super::sled::{SledConfig, SledEngine};
-use super::values::{Location, Owner, Values};
+use super::values::{Location, ValueOwner, Values};
 use crate::encryption::{self, Keyring, OVERHEAD_BYTES};
 
 const FENCE: u8 = b'f';
@@ -39,7 +39,7 @@ const PAGE: u8 = b'p';
 const PIECE_BYTES: usize = 960;
 
 /// The part of the memory for reading that holds decrypted pages, as a divisor.
-const CACHE_PART: usize = 2;
+const CACHE_DIVISOR: usize = 2;
 
 /// Opens sled in a folder: encrypted, if that lies in a directory that is.
 ///
@@ -57,7 +57,7 @@ pub struct EncryptedEngine {
     sled: SledEngine,
     keyring: Arc<Keyring>,
     /// Held shared while a page is read, and alone only for a moment: never while sled writes.
-    index: RwLock<Index>,
+    index: RwLock<PageIndex>,
     /// Decrypted pages by number.
     cache: Cache<u64, Bytes>,
     /// The number of the next page. Held over a whole commit and a whole flush.
@@ -65,7 +65,7 @@ pub struct EncryptedEngine {
 }
 
 #[derive(Default)]
-struct Index {
+struct PageIndex {
     /// Numbers by fence.
     pages: BTreeMap<Bytes, u64>,
     /// The pages of the commit that is under way: sled may have half of each.
@@ -84,7 +84,7 @@ struct LoadedPage {
 
 /// What a batch comes to.
 #[derive(Default)]
-struct Plan {
+struct CommitPlan {
     writes: Vec<Write>,
     /// Fence and number of each page that changes, and what it holds unless it goes.
     pages: Vec<(Bytes, u64, Option<Bytes>)>,
@@ -99,7 +99,7 @@ fn pieces_of(plain: &[u8]) -> usize {
 }
 
 /// What a page is encrypted for. No end is empty, so that stands for none.
-fn page_place(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
+fn page_context(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
     [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
 }
 
@@ -111,7 +111,7 @@ impl LoadedPage {
     }
 }
 
-impl Plan {
+impl CommitPlan {
     fn put(&mut self, kind: u8, number: u64, stored: Vec<u8>) {
         let stored = Bytes::from(stored);
         for (piece, begin) in (0..=stored.len()).step_by(PIECE_BYTES).enumerate() {
@@ -131,7 +131,7 @@ impl EncryptedEngine {
     /// # Errors
     /// As [`SledEngine::open`].
     pub fn open(path: &Path, config: &SledConfig, keyring: Arc<Keyring>) -> Result<Self, Error> {
-        let own_bytes = config.cache_bytes / CACHE_PART;
+        let own_bytes = config.cache_bytes / CACHE_DIVISOR;
         let sled =
             SledEngine::open(path, &SledConfig { cache_bytes: config.cache_bytes - own_bytes, ..config.clone() })?;
         let cache = Cache::new((own_bytes / PAGE_BYTES_MAX).max(1));
@@ -164,7 +164,7 @@ impl EncryptedEngine {
         Ok(pages)
     }
 
-    fn decrypted(&self, kind: u8, number: u64, place: &[u8]) -> Result<Bytes, Error> {
+    fn decrypted(&self, kind: u8, number: u64, context: &[u8]) -> Result<Bytes, Error> {
         let mut stored = Vec::with_capacity(PAGE_BYTES_MAX + OVERHEAD_BYTES);
         for piece in 0.. {
             let piece = self.sled.get(&piece_key(kind, number, piece))?.unwrap_or_default();
@@ -173,7 +173,7 @@ impl EncryptedEngine {
                 break;
             }
         }
-        let plain = self.keyring.decrypt(place, &stored);
+        let plain = self.keyring.decrypt(context, &stored);
         plain.map(Bytes::from).map_err(|error| Error::Damaged(format!("page {number} of the store: {error}")))
     }
 
@@ -187,7 +187,7 @@ impl EncryptedEngine {
         let page = match index.unwritten.get(&number).cloned().or_else(|| self.cache.get(&number)) {
             Some(page) => page,
             None => {
-                let page = self.decrypted(PAGE, number, &page_place(number, fence, end))?;
+                let page = self.decrypted(PAGE, number, &page_context(number, fence, end))?;
                 self.cache.insert(number, page.clone());
                 page
             }
@@ -218,8 +218,8 @@ impl EncryptedEngine {
         Ok(changed)
     }
 
-    fn plan(&self, batch: Batch, next: &mut u64) -> Result<Plan, Error> {
-        let (mut changed, mut plan) = (self.changed(batch)?, Plan::default());
+    fn plan(&self, batch: Batch, next: &mut u64) -> Result<CommitPlan, Error> {
+        let (mut changed, mut plan) = (self.changed(batch)?, CommitPlan::default());
         while let Some((found, mut rows)) = changed.pop() {
             let is_small = !found.fence.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
             let Some(number) = found.number.filter(|_| is_small) else {
@@ -240,7 +240,7 @@ impl EncryptedEngine {
     }
 
     /// Puts rows in the place of a page, in as many pages as they take.
-    fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut Plan) {
+    fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
         let (mut pages, mut own) = (page::cut(found.fence.clone(), rows).into_iter().peekable(), found.number);
         while let Some((fence, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
@@ -251,7 +251,7 @@ impl EncryptedEngine {
                 std::mem::replace(next, *next + 1)
             };
             let end = pages.peek().map(|(fence, _)| fence).or(found.end.as_ref());
-            plan.put(PAGE, number, self.keyring.encrypt(&page_place(number, &fence, end), &page));
+            plan.put(PAGE, number, self.keyring.encrypt(&page_context(number, &fence, end), &page));
             plan.pages.push((fence, number, Some(page)));
         }
     }
@@ -320,7 +320,7 @@ impl Engine for EncryptedEngine {
     fn commit(&self, batch: Batch) -> Result<(), Error> {
         engine::check_batch(&batch)?;
         let mut next = self.writer.lock();
-        let Plan { writes, pages } = self.plan(batch, &mut next)?;
+        let CommitPlan { writes, pages } = self.plan(batch, &mut next)?;
         self.publish(pages);
         // A failure breaks sled for good, so that the batches before it are never flushed.
         writes.chunks(BATCH_OPERATIONS_MAX).try_for_each(|writes| self.sled.commit(writes.to_vec()))?;
@@ -342,21 +342,21 @@ impl Engine for EncryptedEngine {
     }
 }
 
-fn value_place(owner: &Owner) -> Vec<u8> {
+fn value_context(owner: &ValueOwner) -> Vec<u8> {
     [b"v", &owner[..]].concat()
 }
 
 impl Values for EncryptedEngine {
-    fn append(&self, values: &[(Owner, Bytes)]) -> Result<Vec<Location>, Error> {
+    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
         let encrypt =
-            |(owner, value): &(Owner, Bytes)| (*owner, self.keyring.encrypt(&value_place(owner), value).into());
+            |(owner, value): &(ValueOwner, Bytes)| (*owner, self.keyring.encrypt(&value_context(owner), value).into());
         self.value_files().append(&values.iter().map(encrypt).collect::<Vec<_>>())
     }
 
-    fn read(&self, owner: &Owner, at: Location) -> Result<Option<Bytes>, Error> {
+    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let Some(stored) = self.value_files().read(owner, at)? else { return Ok(None) };
         let damaged = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));
-        Ok(Some(self.keyring.decrypt(&value_place(owner), &stored).map_err(damaged)?.into()))
+        Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(damaged)?.into()))
     }
 
     fn overhead_bytes(&self) -> u32 {
@@ -367,7 +367,7 @@ impl Values for EncryptedEngine {
         self.value_files().files()
     }
 
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(Owner, Location)>, Error> {
+    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
         self.value_files().list(file, from, limit)
     }
 

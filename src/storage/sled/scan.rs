@@ -18,7 +18,7 @@ use super::{Db, copied};
 use crate::storage::engine::{Order, Scan};
 
 /// Behind so many pairs it is looked whether leaves were loaded: as many as a leaf has that was split in halves.
-const STRETCH_PAIRS: usize = super::LEAF_FANOUT / 2;
+const REPORT_EVERY_PAIRS: usize = super::LEAF_FANOUT / 2;
 
 /// The pairs that a scan wants.
 pub(super) fn page(db: &Db, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> {
@@ -36,27 +36,27 @@ fn take(
     scan: &Scan<'_>,
 ) -> io::Result<Vec<(Bytes, Bytes)>> {
     let (mut page, mut bytes) = (Vec::new(), 0_usize);
-    let mut stretch = Stretch { db, before: uses(db), keys: Vec::with_capacity(STRETCH_PAIRS + 1) };
-    stretch.add_bound(if scan.order == Order::Ascending { scan.start } else { scan.end });
+    let mut scanned = ScannedKeys { db, before: cache_counters(db), keys: Vec::with_capacity(REPORT_EVERY_PAIRS + 1) };
+    scanned.add_bound(if scan.order == Order::Ascending { scan.start } else { scan.end });
     while page.len() < scan.limit && bytes <= scan.bytes_max {
         let Some((key, value)) = pairs.next().transpose()? else {
             if scan.order == Order::Descending {
-                stretch.add_bound(scan.start);
+                scanned.add_bound(scan.start);
             }
             break;
         };
         if is_beyond(&key, scan.end) {
-            stretch.keys.push(key);
+            scanned.keys.push(key);
             break;
         }
         bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
         page.push((copied(&key), copied(&value)));
-        stretch.keys.push(key);
-        if page.len() % STRETCH_PAIRS == 1 {
-            stretch.tell()?;
+        scanned.keys.push(key);
+        if page.len() % REPORT_EVERY_PAIRS == 1 {
+            scanned.report_to_cache()?;
         }
     }
-    stretch.tell()?;
+    scanned.report_to_cache()?;
     Ok(page)
 }
 
@@ -69,19 +69,19 @@ fn is_beyond(key: &[u8], end: Bound<&[u8]>) -> bool {
 }
 
 /// How often any thread has loaded a leaf, and found one in memory.
-fn uses(db: &Db) -> (u64, u64) {
+fn cache_counters(db: &Db) -> (u64, u64) {
     let cache = db.storage_stats().cache;
     (cache.cache_misses, cache.cache_hits)
 }
 
 /// What a scan has passed since the cache was told last.
-struct Stretch<'a> {
+struct ScannedKeys<'a> {
     db: &'a Db,
     before: (u64, u64),
     keys: Vec<InlineArray>,
 }
 
-impl Stretch<'_> {
+impl ScannedKeys<'_> {
     /// The leaf of a bound is loaded even if it has no pair within it.
     fn add_bound(&mut self, bound: Bound<&[u8]>) {
         if let Bound::Included(key) | Bound::Excluded(key) = bound {
@@ -89,9 +89,9 @@ impl Stretch<'_> {
         }
     }
 
-    fn tell(&mut self) -> io::Result<()> {
+    fn report_to_cache(&mut self) -> io::Result<()> {
         let Some(last) = self.keys.len().checked_sub(1) else { return Ok(()) };
-        let (loaded, found) = uses(self.db);
+        let (loaded, found) = cache_counters(self.db);
         // An iterator does not tell where its leaves end. If it went to one alone, it is still there.
         let keys = match (loaded - self.before.0, found - self.before.1) {
             (0, _) => &[],
@@ -99,7 +99,7 @@ impl Stretch<'_> {
             _ => &self.keys[..],
         };
         keys.iter().try_for_each(|key| self.db.get(key).map(drop))?;
-        self.before = if keys.is_empty() { (loaded, found) } else { uses(self.db) };
+        self.before = if keys.is_empty() { (loaded, found) } else { cache_counters(self.db) };
         self.keys.clear();
         Ok(())
     }
@@ -114,7 +114,7 @@ mod tests {
 
     /// Reads all in short scans; tells how many leaves were loaded for it.
     fn loads(engine: &SledEngine, order: Order, limit: usize) -> u64 {
-        let loaded = || engine.call("count in", |db| Ok(uses(db).0)).unwrap();
+        let loaded = || engine.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
         let (before, mut last) = (loaded(), None::<Bytes>);
         loop {
             let behind = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);

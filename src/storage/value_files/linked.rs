@@ -16,22 +16,22 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::{HEAD, Head, ValueFiles, decode_head, head, unless_gone};
+use super::{HEAD, ValueFiles, ValueHead, decode_head, head, none_if_missing};
 use crate::storage::engine::Error;
-use crate::storage::values::{Chunk, HEAD_BYTES, LINKED_BYTES_MIN, Linked, Location, Logged, Owner};
+use crate::storage::values::{HEAD_BYTES, LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LoggedValue, ValueOwner};
 
 const EXTENSION: &str = "heads";
 const PREAMBLE: &[u8] = b"QHED\x01";
 const SLOT_BYTES: usize = HEAD + 8;
 
 /// Fewer bytes are copied: that is quick, and holds no chunk.
-const WORTH_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
+const LINK_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
 
 /// At most this part of a chunk so far may be something else, as a divisor: from a half on its values would be moved out again.
-const OTHER_PART: u64 = 3;
+const GARBAGE_DIVISOR: u64 = 3;
 
 /// The chunk that was linked last: the next checkpoint brings the rest of its values.
-pub(super) struct Link {
+pub(super) struct LinkedChunk {
     pub(super) number: u64,
     chunk: PathBuf,
     /// Where its last value ends.
@@ -54,11 +54,11 @@ pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Resul
 }
 
 /// The values that begin at an offset of the chunk or behind it.
-pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Result<Vec<(Owner, Location)>> {
+pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Result<Vec<(ValueOwner, Location)>> {
     let mut slots = vec![0; heads.metadata()?.len().saturating_sub(slot(from)) as usize];
     heads.read_exact_at(&mut slots, slot(from))?;
     let value = |slot: &[u8]| {
-        let (head, offset): (&Head, _) = slot.split_first_chunk()?;
+        let (head, offset): (&ValueHead, _) = slot.split_first_chunk()?;
         let offset = Some(u64::from_le_bytes(offset.try_into().ok()?)).filter(|offset| *offset >= from)?;
         let (offset, (owner, len)) = (offset.checked_sub(HEAD_BYTES)?, decode_head(head)?);
         Some((owner, Location { file, offset, len }))
@@ -69,32 +69,32 @@ pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Resu
 /// The numbers that have heads, each with its file unless that is gone.
 fn with_heads(directory: &Path) -> io::Result<Vec<(u64, Option<fs::Metadata>)>> {
     let mut found = Vec::new();
-    for entry in unless_gone(fs::read_dir(directory))?.into_iter().flatten() {
+    for entry in none_if_missing(fs::read_dir(directory))?.into_iter().flatten() {
         let path = entry?.path();
         if path == heads_of(&path)
             && let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok())
         {
-            found.push((number, unless_gone(path.with_extension("").metadata())?));
+            found.push((number, none_if_missing(path.with_extension("").metadata())?));
         }
     }
     Ok(found)
 }
 
 /// The linked files of a directory.
-pub(super) fn all(directory: &Path) -> io::Result<BTreeMap<u64, Linked>> {
-    let linked = |file: fs::Metadata| Linked { bytes: file.len(), is_shared: file.nlink() > 1 };
+pub(super) fn all(directory: &Path) -> io::Result<BTreeMap<u64, LinkedFile>> {
+    let linked = |file: fs::Metadata| LinkedFile { bytes: file.len(), is_shared: file.nlink() > 1 };
     Ok(with_heads(directory)?.into_iter().filter_map(|(number, file)| Some((number, linked(file?)))).collect())
 }
 
 /// Removes heads whose file is gone, which a crash may leave: its number may be given again.
-pub(super) fn remove_strays(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_orphaned_heads(directory: &Path) -> io::Result<()> {
     let mut strays = with_heads(directory)?.into_iter().filter(|(_, file)| file.is_none());
     strays.try_for_each(|(number, _)| fs::remove_file(heads_of(&directory.join(number.to_string()))))
 }
 
 impl ValueFiles {
     /// See [`Values::link`](crate::storage::Values::link).
-    pub(super) fn link_chunk(&self, chunk: &Chunk, values: &[Logged<'_>]) -> Result<Vec<Location>, Error> {
+    pub(super) fn link_chunk(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, Error> {
         let mut writing = self.writing.lock();
         let known = writing.link.take_if(|link| link.chunk == chunk.path);
         let (mut end, synced) = (known.as_ref().map_or(HEAD_BYTES, |link| link.end), chunk.synced_bytes());
@@ -111,7 +111,7 @@ impl ValueFiles {
             link.number
         } else {
             let (number, bytes) = (writing.next, values.iter().map(|logged| logged.value.len() as u64).sum::<u64>());
-            let is_worth_it = bytes >= WORTH_BYTES_MIN && end - bytes <= end / OTHER_PART;
+            let is_worth_it = bytes >= LINK_BYTES_MIN && end - bytes <= end / GARBAGE_DIVISOR;
             if !is_worth_it {
                 return Ok(Vec::new());
             }
@@ -123,7 +123,7 @@ impl ValueFiles {
         };
         let written = write_heads(&heads_of(&self.path(number)), number, values);
         let locations = written.map_err(|source| self.error("write the value headers of", number, source))?;
-        writing.link = Some(Link { number, chunk: chunk.path.clone(), end });
+        writing.link = Some(LinkedChunk { number, chunk: chunk.path.clone(), end });
         Ok(locations)
     }
 
@@ -147,10 +147,10 @@ impl ValueFiles {
 }
 
 /// Fills the slots of values, in rising order, durably.
-fn write_heads(path: &Path, file: u64, values: &[Logged<'_>]) -> io::Result<Vec<Location>> {
+fn write_heads(path: &Path, file: u64, values: &[LoggedValue<'_>]) -> io::Result<Vec<Location>> {
     let Some(first) = values.first().map(|first| slot(first.offset)) else { return Ok(Vec::new()) };
     let (mut slots, mut locations) = (Vec::new(), Vec::with_capacity(values.len()));
-    for Logged { owner, value, offset } in values {
+    for LoggedValue { owner, value, offset } in values {
         let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
         slots.resize((slot(*offset) - first) as usize, 0);
         slots.extend(head(owner, len, value));

@@ -349,10 +349,10 @@ async fn every_wait_for_the_other_side_ends() {
 #[tokio::test]
 async fn connections_are_limited_in_total_and_per_address_and_free_again() {
     let limits = ListenerLimits { connections_max: 3, connections_per_ip_max: 2, ..ListenerLimits::default() };
-    for (limits, room) in [(limits, 2), (ListenerLimits { connections_per_ip_max: 9, ..limits }, 3)] {
+    for (limits, memory_limiter) in [(limits, 2), (ListenerLimits { connections_per_ip_max: 9, ..limits }, 3)] {
         let wire = Wire::with_limits(limits).await;
         let mut held = Vec::new();
-        for _ in 0..room {
+        for _ in 0..memory_limiter {
             let mut stream = wire.connect().await;
             stream.write_all(HELLO).await.unwrap();
             stream.read_exact(&mut [0; 8]).await.unwrap();
@@ -362,7 +362,7 @@ async fn connections_are_limited_in_total_and_per_address_and_free_again() {
         let why = format!("can't reach {}: it has reached its connection limit", wire.address);
         assert_eq!(answer.to_string(), why);
         assert_eq!(wire.refused("busy"), 1);
-        assert_eq!(wire.series("peer_listener_connections"), room);
+        assert_eq!(wire.series("peer_listener_connections"), memory_limiter);
 
         let mut gone = held.pop().unwrap();
         gone.shutdown().await.unwrap();
@@ -417,16 +417,16 @@ async fn heartbeats_measure_the_round_trip_and_every_answer_its_time() {
     ask_within(&wire, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
     assert_eq!(transport.rtt(&address), Some(rtt), "a call without an answer has no round trip");
 
-    let lane = format!("{{peer=\"{address}\",channel=\"heartbeat\"}}");
-    assert_eq!(wire.series(&format!("peer_calls_total{lane}")), 10);
-    assert_eq!(wire.series(&format!("peer_sent_bytes_total{lane}")), 40);
-    assert_eq!(wire.series(&format!("peer_call_duration_seconds_count{lane}")), 10);
-    let error = lane.replace('}', ",error=\"no_answer\"}");
+    let pool = format!("{{peer=\"{address}\",channel=\"heartbeat\"}}");
+    assert_eq!(wire.series(&format!("peer_calls_total{pool}")), 10);
+    assert_eq!(wire.series(&format!("peer_sent_bytes_total{pool}")), 40);
+    assert_eq!(wire.series(&format!("peer_call_duration_seconds_count{pool}")), 10);
+    let error = pool.replace('}', ",error=\"no_answer\"}");
     assert_eq!(wire.series(&format!("peer_call_errors_total{error}")), 1);
 
     transport.forget(&address);
     assert_eq!(transport.rtt(&address), None);
-    assert_eq!(wire.series(&format!("peer_calls_total{lane}")), 0);
+    assert_eq!(wire.series(&format!("peer_calls_total{pool}")), 0);
 }
 
 /// To a peer that is far away, opening a connection takes longer than a heartbeat may.

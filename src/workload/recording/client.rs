@@ -12,35 +12,35 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::choice::Memory;
 use super::exchange::{self, refused, unknown};
-use super::{News, Shared};
+use super::generator::ActionGenerator;
+use super::{LastAcknowledged, RecordingContext};
 use crate::clock;
-use crate::workload::connection::{Connection, Lost};
+use crate::workload::connection::{Connection, ExchangeError};
 use crate::workload::history::{Action, Answer, List, Nanos, Operation, Outcome};
 use crate::workload::plan::Endpoint;
 
 /// How much longer than its deadline a client waits for an answer.
-const ANSWER_SLACK: Duration = Duration::from_secs(4);
+const RESPONSE_SLACK: Duration = Duration::from_secs(4);
 
 /// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The rest behind the first of a row of failures; doubles with each.
-const REST_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 /// The rest behind an operation that went well, where no rate is asked for.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// How often a client turns to another node than its own.
-const ELSEWHERE: f64 = 0.2;
+const OTHER_NODE_PROBABILITY: f64 = 0.2;
 
 /// The most pages of one listing.
 const PAGES_MAX: usize = 16;
 
 /// A client with its connections.
 pub(super) struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<RecordingContext>,
     number: u32,
     /// The node it turns to as a rule, also when that is cut off: a stale read would come from there.
     home: usize,
@@ -51,32 +51,32 @@ pub(super) struct Client {
 }
 
 /// An operation that has ended.
-pub(super) struct Ended {
+pub(super) struct FinishedOperation {
     pub(super) outcome: Outcome,
     cursor: Option<String>,
     id: u64,
 }
 
 impl Client {
-    pub(super) fn new(shared: Arc<Shared>, number: u32, home: usize) -> Self {
+    pub(super) fn new(shared: Arc<RecordingContext>, number: u32, home: usize) -> Self {
         let random = SmallRng::seed_from_u64(shared.config.seed.wrapping_add(1 + u64::from(number)));
         Self { shared, number, home, connections: Vec::new(), random, failures: 0 }
     }
 
     /// Works until it is told to stop.
     pub(super) async fn run(mut self, mut stopped: watch::Receiver<bool>) {
-        let mut memory = Memory::new(self.number);
-        let interval = self.shared.config.rate.map(|rate| per_client(self.shared.config.clients, rate));
+        let mut generator = ActionGenerator::new(self.number);
+        let interval = self.shared.config.rate.map(|rate| client_interval(self.shared.config.clients, rate));
         let mut due = clock::now();
         while !*stopped.borrow() {
             let node = self.node();
             let config = &self.shared.config;
-            let action = memory.choose(config.mix, &self.shared.keys, config.value_size, &mut self.random);
-            if !self.work(&mut memory, action, node).await {
+            let action = generator.choose(config.mix, &self.shared.keys, config.value_size, &mut self.random);
+            if !self.work(&mut generator, action, node).await {
                 // Nobody takes note any more.
                 return;
             }
-            let mut rest = self.rest();
+            let mut rest = self.backoff();
             if let Some(interval) = interval {
                 due += interval;
                 rest = rest.max(due.saturating_duration_since(clock::now()));
@@ -87,12 +87,12 @@ impl Client {
     }
 
     /// Does an action, and where it is a listing, reads its further pages.
-    async fn work(&mut self, memory: &mut Memory, mut action: Action, node: usize) -> bool {
+    async fn work(&mut self, generator: &mut ActionGenerator, mut action: Action, node: usize) -> bool {
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let Some(ended) = self.perform(action.clone(), cursor.as_deref(), node).await else { return false };
             if let Outcome::Done(answer) = &ended.outcome {
-                memory.learn(&action, answer);
+                generator.learn(&action, answer);
             }
             let (Action::List(list), Some(next)) = (&action, ended.cursor) else { break };
             let continues = Some(ended.id);
@@ -105,22 +105,31 @@ impl Client {
 
     fn node(&mut self) -> usize {
         let nodes = self.shared.nodes();
-        if self.random.random_bool(ELSEWHERE) { self.random.random_range(0..nodes) } else { self.home % nodes }
+        if self.random.random_bool(OTHER_NODE_PROBABILITY) {
+            self.random.random_range(0..nodes)
+        } else {
+            self.home % nodes
+        }
     }
 
-    fn rest(&mut self) -> Duration {
+    fn backoff(&mut self) -> Duration {
         match self.failures {
             0 if self.shared.config.rate.is_some() => Duration::ZERO,
             0 => PAUSE,
             failures => {
-                let rest = REST_MIN.saturating_mul(1 << failures.min(10)).min(self.shared.config.rest_max);
+                let rest = BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(self.shared.config.rest_max);
                 rest.mul_f64(self.random.random_range(0.5..1.0))
             }
         }
     }
 
     /// Sends one operation and takes note of it; `None` if nobody takes notes any more.
-    pub(super) async fn perform(&mut self, action: Action, cursor: Option<&str>, node: usize) -> Option<Ended> {
+    pub(super) async fn perform(
+        &mut self,
+        action: Action,
+        cursor: Option<&str>,
+        node: usize,
+    ) -> Option<FinishedOperation> {
         let shared = self.shared.clone();
         let id = shared.ids.fetch_add(1, Ordering::Relaxed);
         let (sent, called) = (clock::now(), shared.elapsed());
@@ -136,20 +145,20 @@ impl Client {
             Outcome::Refused(_) | Outcome::Unknown(_) => false,
         };
         if changed {
-            shared.acknowledged(News { acknowledged: 0, sent, answered: clock::now() });
+            shared.acknowledged(LastAcknowledged { acknowledged: 0, sent, answered: clock::now() });
         }
-        shared.tally.lock().count(&action, &outcome);
+        shared.counters.lock().count(&action, &outcome);
         let operation = Operation {
             id,
             client: self.number,
             node: u32::try_from(node).unwrap_or(u32::MAX),
             called,
-            returned: returned_of(&outcome, returned),
+            returned: return_time(&outcome, returned),
             action,
             outcome: outcome.clone(),
         };
         shared.sink.send(operation).await.ok()?;
-        Some(Ended { outcome, cursor, id })
+        Some(FinishedOperation { outcome, cursor, id })
     }
 
     async fn exchange(&mut self, action: &Action, cursor: Option<&str>, node: usize) -> (Outcome, Option<String>) {
@@ -163,11 +172,11 @@ impl Client {
             Ok(connection) => connection,
             Err(code) => return (refused(code), None),
         };
-        let answer = timeout(deadline + ANSWER_SLACK, connection.exchange(request)).await;
+        let answer = timeout(deadline + RESPONSE_SLACK, connection.exchange(request)).await;
         let lost = match answer {
             Ok(Ok(answer)) => return exchange::outcome(action, &answer),
-            Ok(Err(Lost::Unsent)) => refused("connection_closed"),
-            Ok(Err(Lost::Unanswered)) => unknown("connection_lost"),
+            Ok(Err(ExchangeError::Unsent)) => refused("connection_closed"),
+            Ok(Err(ExchangeError::Unanswered)) => unknown("connection_lost"),
             Err(_) => unknown("timeout"),
         };
         self.connections[node] = None;
@@ -179,28 +188,28 @@ impl Client {
         if self.connections.len() <= node {
             self.connections.resize_with(node + 1, || None);
         }
-        let place = &mut self.connections[node];
-        let is_open = match place {
+        let key_group = &mut self.connections[node];
+        let is_open = match key_group {
             Some(connection) => connection.is_open().await,
             None => false,
         };
         if !is_open {
             let opened = timeout(CONNECT_TIMEOUT, Connection::open(endpoint)).await;
-            *place = Some(opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")?);
+            *key_group = Some(opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")?);
         }
-        place.as_mut().ok_or("connect_failed")
+        key_group.as_mut().ok_or("connect_failed")
     }
 
     /// Rests behind a failure, if that was one.
-    pub(super) async fn rest_if_failed(&mut self) {
+    pub(super) async fn back_off_if_failed(&mut self) {
         if self.failures > 0 {
-            sleep(self.rest()).await;
+            sleep(self.backoff()).await;
         }
     }
 }
 
 /// What has an unknown outcome has not returned, whatever the client was told.
-fn returned_of(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
+fn return_time(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
     match outcome {
         Outcome::Done(_) | Outcome::Refused(_) => Some(at),
         Outcome::Unknown(_) => None,
@@ -208,20 +217,20 @@ fn returned_of(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
 }
 
 /// How far apart the operations of one client are, so that all together keep a rate.
-fn per_client(clients: usize, rate: u64) -> Duration {
+fn client_interval(clients: usize, rate: u64) -> Duration {
     #[expect(clippy::cast_precision_loss, reason = "both are far below 2^52")]
     let seconds = clients as f64 / rate as f64;
     Duration::from_secs_f64(seconds)
 }
 
-impl Shared {
+impl RecordingContext {
     /// Takes note of an acknowledged write.
-    fn acknowledged(&self, news: News) {
-        self.tally.lock().acknowledged(news.answered);
-        self.news.send_modify(|known| {
+    fn acknowledged(&self, last_acknowledged: LastAcknowledged) {
+        self.counters.lock().acknowledged(last_acknowledged.answered);
+        self.last_acknowledged.send_modify(|known| {
             known.acknowledged += 1;
-            if news.sent > known.sent {
-                (known.sent, known.answered) = (news.sent, news.answered);
+            if last_acknowledged.sent > known.sent {
+                (known.sent, known.answered) = (last_acknowledged.sent, last_acknowledged.answered);
             }
         });
     }

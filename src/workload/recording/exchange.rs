@@ -85,8 +85,8 @@ fn query(action: &Action, first: char) -> String {
 }
 
 /// What the answer to an operation says, with the cursor of the next page if there is one.
-pub(super) fn outcome(action: &Action, answer: &connection::Answer) -> (Outcome, Option<String>) {
-    let connection::Answer { status, headers, body, .. } = answer;
+pub(super) fn outcome(action: &Action, answer: &connection::HttpResponse) -> (Outcome, Option<String>) {
+    let connection::HttpResponse { status, headers, body, .. } = answer;
     let understood = match action {
         _ if !status.is_success() => failed(action, *status, headers, body),
         Action::Put(_) => put(body).map(|answer| (Outcome::Done(answer), None)),
@@ -239,10 +239,19 @@ fn text(bytes: &Bytes) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn answer(status: StatusCode, headers: &[(&'static str, &'static str)], body: &'static [u8]) -> connection::Answer {
+    fn answer(
+        status: StatusCode,
+        headers: &[(&'static str, &'static str)],
+        body: &'static [u8],
+    ) -> connection::HttpResponse {
         let headers =
             headers.iter().map(|(name, value)| (http::HeaderName::from_static(name), HeaderValue::from_static(value)));
-        connection::Answer { status, headers: headers.collect(), body: Bytes::from_static(body), retry_after: None }
+        connection::HttpResponse {
+            status,
+            headers: headers.collect(),
+            body: Bytes::from_static(body),
+            retry_after: None,
+        }
     }
 
     /// A value that rotted on a disk, or an answer that lost a part of itself, is never one more operation of unknown outcome.
@@ -251,15 +260,15 @@ mod tests {
         const WHOLE: [(&str, &str); 4] =
             [("etag", "\"3\""), ("quorate-create-revision", "2"), ("quorate-version", "2"), ("quorate-revision", "4")];
         let get = Action::Get(Get { key: "k".into(), ..Get::default() });
-        let told = |headers: &[(&'static str, &'static str)], body: &'static [u8]| {
+        let is_read = |headers: &[(&'static str, &'static str)], body: &'static [u8]| {
             outcome(&get, &answer(StatusCode::OK, headers, body)).0
         };
-        assert!(matches!(told(&WHOLE, b"value"), Outcome::Done(Answer::Get(_))));
+        assert!(matches!(is_read(&WHOLE, b"value"), Outcome::Done(Answer::Get(_))));
         let malformed = unknown(MALFORMED_ANSWER);
-        assert_eq!(told(&WHOLE, b"val\xffe"), malformed, "a flipped bit");
+        assert_eq!(is_read(&WHOLE, b"val\xffe"), malformed, "a flipped bit");
         for missing in WHOLE {
             let rest: Vec<_> = WHOLE.into_iter().filter(|one| *one != missing).collect();
-            assert_eq!(told(&rest, b"value"), malformed, "without {}", missing.0);
+            assert_eq!(is_read(&rest, b"value"), malformed, "without {}", missing.0);
         }
         let put = Action::Put(Put { key: "k".into(), value: "v".into(), ..Put::default() });
         assert_eq!(outcome(&put, &answer(StatusCode::OK, &WHOLE, b"{\"mod_rev")).0, malformed);

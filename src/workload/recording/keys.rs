@@ -18,11 +18,11 @@ const OPERATIONS_PER_KEY: u64 = 250;
 #[derive(Debug)]
 pub(super) struct KeySpace {
     prefix: String,
-    groups: Vec<Group>,
+    groups: Vec<GroupState>,
 }
 
 #[derive(Debug)]
-struct Group {
+struct GroupState {
     keys: u64,
     /// Operations so far.
     chosen: AtomicU64,
@@ -30,7 +30,7 @@ struct Group {
 
 /// A group as it is at present.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct KeyGroup {
     /// What its keys begin with.
     pub(super) prefix: String,
     keys: u64,
@@ -41,7 +41,7 @@ impl KeySpace {
     pub(super) fn new(prefix: String, keys: u64) -> Self {
         let groups = (0..keys.div_ceil(GROUP_KEYS)).map(|group| {
             let keys = (keys - group * GROUP_KEYS).min(GROUP_KEYS);
-            Group { keys, chosen: AtomicU64::new(0) }
+            GroupState { keys, chosen: AtomicU64::new(0) }
         });
         Self { prefix, groups: groups.collect() }
     }
@@ -52,11 +52,11 @@ impl KeySpace {
     }
 
     /// A group for the next operation.
-    pub(super) fn choose(&self, random: &mut impl Rng) -> Place {
+    pub(super) fn choose(&self, random: &mut impl Rng) -> KeyGroup {
         let number = random.random_range(0..self.groups.len());
         let group = &self.groups[number];
         let chosen = group.chosen.fetch_add(1, Ordering::Relaxed);
-        self.place(number, chosen / (group.keys * OPERATIONS_PER_KEY))
+        self.key_group(number, chosen / (group.keys * OPERATIONS_PER_KEY))
     }
 
     /// Every key that may have been used.
@@ -65,20 +65,20 @@ impl KeySpace {
         for (number, group) in self.groups.iter().enumerate() {
             let chosen = group.chosen.load(Ordering::Relaxed);
             for generation in 0..chosen.div_ceil(group.keys * OPERATIONS_PER_KEY) {
-                let place = self.place(number, generation);
-                used.extend((0..group.keys).map(|key| place.key(key)));
+                let key_group = self.key_group(number, generation);
+                used.extend((0..group.keys).map(|key| key_group.key(key)));
             }
         }
         used
     }
 
-    fn place(&self, number: usize, generation: u64) -> Place {
+    fn key_group(&self, number: usize, generation: u64) -> KeyGroup {
         let keys = self.groups[number].keys;
-        Place { prefix: format!("{}{number:03}.{generation:05}/", self.prefix), keys }
+        KeyGroup { prefix: format!("{}{number:03}.{generation:05}/", self.prefix), keys }
     }
 }
 
-impl Place {
+impl KeyGroup {
     fn key(&self, number: u64) -> String {
         format!("{}{number}", self.prefix)
     }
@@ -109,10 +109,10 @@ mod tests {
         let mut random = SmallRng::seed_from_u64(1);
         let mut seen = std::collections::BTreeMap::new();
         for _ in 0..20_000 {
-            let place = space.choose(&mut random);
-            *seen.entry(place.one(&mut random)).or_insert(0_u64) += 1;
-            let several = place.several(3, &mut random);
-            assert!(several.iter().all(|key| key.starts_with(&place.prefix)), "{several:?}");
+            let key_group = space.choose(&mut random);
+            *seen.entry(key_group.one(&mut random)).or_insert(0_u64) += 1;
+            let several = key_group.several(3, &mut random);
+            assert!(several.iter().all(|key| key.starts_with(&key_group.prefix)), "{several:?}");
             assert!((2..=3).contains(&several.len()) && several[0] != several[1], "{several:?}");
         }
         assert!(seen.len() > 20, "{}", seen.len());

@@ -6,12 +6,12 @@
 //!
 //! [`crate::workload::history`] checks the result. Faults must be injected externally.
 
-mod choice;
 mod client;
+mod counters;
 mod exchange;
-mod finale;
+mod final_reads;
+mod generator;
 mod keys;
-mod tally;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,17 +21,17 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-pub use tally::Summary;
+pub use counters::Summary;
 
-use super::Access;
+use super::Credentials;
 use super::history::{FORMAT, Head, Nanos, Operation, VERSION};
 use super::plan::{self, Endpoint};
 use super::{CLIENTS_MAX, Error, RATE_MAX};
 use crate::clock::{self, Instant};
 use crate::types::limits::KEY_BYTES_MAX;
 use client::Client;
+use counters::Counters;
 use keys::KeySpace;
-use tally::Tally;
 
 /// The most keys that a recording uses at a time.
 pub const RECORDED_KEYS_MAX: u64 = 100_000;
@@ -105,7 +105,7 @@ impl Default for RecordingConfig {
 
 /// The latest acknowledged write.
 #[derive(Debug, Clone, Copy)]
-pub struct News {
+pub struct LastAcknowledged {
     /// How many there were so far.
     pub acknowledged: u64,
     /// When the one that was sent last of all had been sent.
@@ -117,10 +117,10 @@ pub struct News {
 /// A recording under way. Ends with [`Recording::finish`]; dropped, it just stops.
 #[derive(Debug)]
 pub struct Recording {
-    shared: Arc<Shared>,
+    shared: Arc<RecordingContext>,
     started: String,
     stop: watch::Sender<bool>,
-    news: watch::Receiver<News>,
+    last_acknowledged: watch::Receiver<LastAcknowledged>,
     clients: JoinSet<()>,
     /// The number of the next client.
     next_client: u32,
@@ -128,19 +128,19 @@ pub struct Recording {
 
 /// What all clients share.
 #[derive(Debug)]
-struct Shared {
+struct RecordingContext {
     config: RecordingConfig,
-    access: Access,
+    access: Credentials,
     nodes: RwLock<Vec<(String, Endpoint)>>,
     keys: KeySpace,
     ids: AtomicU64,
     origin: Instant,
     sink: mpsc::Sender<Operation>,
-    news: watch::Sender<News>,
-    tally: Mutex<Tally>,
+    last_acknowledged: watch::Sender<LastAcknowledged>,
+    counters: Mutex<Counters>,
 }
 
-impl Shared {
+impl RecordingContext {
     fn nodes(&self) -> usize {
         self.nodes.read().len()
     }
@@ -156,20 +156,25 @@ impl Recording {
     /// # Errors
     /// [`Error::Usage`] if what is asked for makes no sense.
     pub fn start(config: &RecordingConfig, sink: mpsc::Sender<Operation>) -> Result<Self, Error> {
-        Self::start_with(Access::default(), config, sink)
+        Self::start_with(Credentials::default(), config, sink)
     }
 
     /// As [`Self::start`], with what it takes to be served.
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub fn start_with(access: Access, config: &RecordingConfig, sink: mpsc::Sender<Operation>) -> Result<Self, Error> {
+    pub fn start_with(
+        access: Credentials,
+        config: &RecordingConfig,
+        sink: mpsc::Sender<Operation>,
+    ) -> Result<Self, Error> {
         check(config)?;
         let name = format!("{:016x}", rand::random::<u64>());
         let keys = KeySpace::new(format!("{}{name}/", config.key_prefix), config.keys);
         let now = clock::now();
-        let (news_in, news) = watch::channel(News { acknowledged: 0, sent: now, answered: now });
-        let shared = Arc::new(Shared {
+        let (news_in, last_acknowledged) =
+            watch::channel(LastAcknowledged { acknowledged: 0, sent: now, answered: now });
+        let shared = Arc::new(RecordingContext {
             config: config.clone(),
             access,
             nodes: RwLock::default(),
@@ -177,15 +182,15 @@ impl Recording {
             ids: AtomicU64::new(0),
             origin: now,
             sink,
-            news: news_in,
-            tally: Mutex::new(Tally::new(now)),
+            last_acknowledged: news_in,
+            counters: Mutex::new(Counters::new(now)),
         });
         let since_epoch = Duration::from_millis(clock::wall().get());
         let started = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_epoch).to_string();
         let (stop, _) = watch::channel(false);
-        let mut new = Self { shared, started, stop, news, clients: JoinSet::new(), next_client: 0 };
+        let mut new = Self { shared, started, stop, last_acknowledged, clients: JoinSet::new(), next_client: 0 };
         for endpoint in &config.endpoints {
-            new.know(endpoint)?;
+            new.add_endpoint(endpoint)?;
         }
         for client in 0..config.clients {
             new.add_client(client % config.endpoints.len());
@@ -198,13 +203,13 @@ impl Recording {
     /// # Errors
     /// [`Error::Usage`] if the endpoint is none.
     pub fn join(&mut self, endpoint: &str, clients: usize) -> Result<(), Error> {
-        self.know(endpoint)?;
+        self.add_endpoint(endpoint)?;
         let node = self.shared.nodes() - 1;
         (0..clients).for_each(|_| self.add_client(node));
         Ok(())
     }
 
-    fn know(&mut self, endpoint: &str) -> Result<(), Error> {
+    fn add_endpoint(&mut self, endpoint: &str) -> Result<(), Error> {
         let parsed = plan::endpoint(endpoint, &self.shared.access)?;
         self.shared.nodes.write().push((endpoint.to_owned(), parsed));
         Ok(())
@@ -230,8 +235,15 @@ impl Recording {
 
     /// The latest acknowledged write, to be waited for.
     #[must_use]
-    pub fn news(&self) -> watch::Receiver<News> {
-        self.news.clone()
+    pub fn last_acknowledged(&self) -> watch::Receiver<LastAcknowledged> {
+        self.last_acknowledged.clone()
+    }
+
+    /// Former name of [`Self::last_acknowledged`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn news(&self) -> watch::Receiver<LastAcknowledged> {
+        self.last_acknowledged()
     }
 
     /// How long it has been going on: the clock of its operations.
@@ -243,7 +255,7 @@ impl Recording {
     /// What it has come to so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        self.shared.tally.lock().summary(clock::now())
+        self.shared.counters.lock().summary(clock::now())
     }
 
     /// Ends the clients, each behind its operation, and reads all keys, until it is done or `cut_short` comes, and no longer
@@ -252,8 +264,8 @@ impl Recording {
         self.stop.send_replace(true);
         // A client ends by returning; a panic is shown by the hook of its thread.
         while self.clients.join_next().await.is_some() {}
-        self.shared.tally.lock().load_ended(clock::now());
-        let unread = finale::read_all(&self.shared, self.next_client, cut_short).await;
+        self.shared.counters.lock().load_ended(clock::now());
+        let unread = final_reads::read_all(&self.shared, self.next_client, cut_short).await;
         let mut summary = self.summary();
         summary.keys_without_final_read = unread;
         summary

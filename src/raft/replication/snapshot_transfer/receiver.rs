@@ -66,7 +66,7 @@ pub(in crate::raft) fn is_incoming(name: &str) -> bool {
 }
 
 /// Runs file operations where they may block.
-async fn off_the_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     host::blocking(work).await.map_err(io::Error::from)?
 }
 
@@ -92,7 +92,7 @@ impl Receiver {
         // Tried once: what can't be removed only takes room.
         self.swept = true;
         let dir = self.dir.clone();
-        off_the_runtime(move || remove_others(&dir, "")).await
+        run_blocking(move || remove_others(&dir, "")).await
     }
 
     /// Begins a transfer, or goes on with one that was cut; returns how many bytes are there.
@@ -115,7 +115,7 @@ impl Receiver {
             let received = file.size()?;
             Ok((path, file, received))
         };
-        let (path, file, received) = off_the_runtime(open).await?;
+        let (path, file, received) = run_blocking(open).await?;
         self.current = Some(Incoming { offer, path, file: Arc::new(file), received, synced: 0 });
         Ok(received)
     }
@@ -144,7 +144,7 @@ impl Receiver {
             }
             Ok(sound)
         };
-        match off_the_runtime(keep).await {
+        match run_blocking(keep).await {
             Ok(true) => {}
             Ok(false) => return Err(ReceiveError::Checksum(offset)),
             Err(error) => {
@@ -169,7 +169,7 @@ impl Receiver {
             return Err(ReceiveError::NotAnnounced);
         };
         let file = current.file;
-        off_the_runtime(move || file.sync_all()).await?;
+        run_blocking(move || file.sync_all()).await?;
         Ok(current.path)
     }
 }

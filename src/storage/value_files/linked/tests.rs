@@ -7,12 +7,12 @@ use super::*;
 use crate::storage::Values;
 
 /// Enough values of the least length to be worth a link.
-const MANY: usize = WORTH_BYTES_MIN as usize / LINKED_BYTES_MIN;
+const MANY: usize = LINK_BYTES_MIN as usize / LINKED_BYTES_MIN;
 
 struct Scene {
     dir: tempfile::TempDir,
     files: ValueFiles,
-    chunk: Chunk,
+    chunk: LogChunk,
     /// With their offsets; the owner of each is its index.
     values: Vec<(Vec<u8>, u64)>,
 }
@@ -20,7 +20,7 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let chunk = Chunk { path: dir.path().join("chunk"), start: 1_000, synced: Default::default() };
+        let chunk = LogChunk { path: dir.path().join("chunk"), start: 1_000, synced: Default::default() };
         fs::write(&chunk.path, [1; 38]).unwrap();
         Self { files: ValueFiles::open(dir.path()).unwrap(), dir, chunk, values: Vec::new() }
     }
@@ -40,7 +40,8 @@ impl Scene {
 
     fn link(&self, from: usize) -> Vec<Location> {
         let values = (0..).zip(&self.values).skip(from);
-        let logged = values.map(|(number, (value, offset))| Logged { owner: [number; 12], value, offset: *offset });
+        let logged =
+            values.map(|(number, (value, offset))| LoggedValue { owner: [number; 12], value, offset: *offset });
         self.files.link(&self.chunk, &logged.collect::<Vec<_>>()).unwrap()
     }
 
@@ -57,7 +58,7 @@ fn values_stay_in_a_chunk_that_grows_and_is_purged_and_are_read_listed_and_remov
     all.extend(scene.link(MANY));
     scene.files = ValueFiles::open(scene.dir.path()).unwrap();
     assert_eq!(scene.link(0), [], "a chunk is linked once");
-    let linked = |is_shared| BTreeMap::from([(1, Linked { bytes: all[MANY + 4].end(), is_shared })]);
+    let linked = |is_shared| BTreeMap::from([(1, LinkedFile { bytes: all[MANY + 4].end(), is_shared })]);
     assert_eq!(scene.files.linked().unwrap(), linked(true));
     fs::remove_file(&scene.chunk.path).unwrap();
     assert_eq!(scene.files.linked().unwrap(), linked(false));

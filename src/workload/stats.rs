@@ -26,7 +26,7 @@ const ERROR_KINDS_MAX: usize = 64;
 
 /// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum RequestOutcome {
     /// It was answered with success.
     Done,
     /// It was answered: no.
@@ -38,7 +38,7 @@ pub(super) enum Ending {
 }
 
 /// The counts of one thread. Its lock is taken by others only to show progress.
-pub(super) struct Shard(Mutex<Counts>);
+pub(super) struct ThreadStats(Mutex<Counts>);
 
 #[derive(Clone)]
 struct Counts {
@@ -80,16 +80,16 @@ impl Counts {
     }
 }
 
-impl Shard {
+impl ThreadStats {
     pub(super) fn new() -> Self {
         Self(Mutex::new(Counts::new()))
     }
 
-    pub(super) fn record(&self, effect: Effect, ending: Ending, latency: Duration) {
+    pub(super) fn record(&self, effect: Effect, outcome: RequestOutcome, latency: Duration) {
         let mut counts = self.0.lock();
         let latency = u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MAX_US);
-        let kind = match ending {
-            Ending::Done => {
+        let kind = match outcome {
+            RequestOutcome::Done => {
                 let histogram = match effect {
                     Effect::Read => &mut counts.reads,
                     Effect::Write => &mut counts.writes,
@@ -97,16 +97,16 @@ impl Shard {
                 histogram.saturating_record(latency);
                 return;
             }
-            Ending::Refused(kind) => {
+            RequestOutcome::Refused(kind) => {
                 counts.refusals.saturating_record(latency);
                 counts.refused += 1;
                 kind
             }
-            Ending::Unavailable(kind) => {
+            RequestOutcome::Unavailable(kind) => {
                 counts.unavailable += 1;
                 kind
             }
-            Ending::Unknown(kind) => {
+            RequestOutcome::Unknown(kind) => {
                 counts.unknown += 1;
                 kind
             }
@@ -208,21 +208,21 @@ pub struct Report {
 }
 
 /// Reads the shards of a run.
-pub(super) struct Meter {
-    shards: Vec<Arc<Shard>>,
+pub(super) struct StatsReader {
+    thread_stats: Vec<Arc<ThreadStats>>,
     started: Instant,
     last: (Instant, Histogram<u64>),
 }
 
-impl Meter {
-    pub(super) fn new(shards: Vec<Arc<Shard>>, started: Instant) -> Self {
-        Self { shards, started, last: (started, Counts::new().all()) }
+impl StatsReader {
+    pub(super) fn new(thread_stats: Vec<Arc<ThreadStats>>, started: Instant) -> Self {
+        Self { thread_stats, started, last: (started, Counts::new().all()) }
     }
 
     fn total(&self) -> Counts {
         let mut total = Counts::new();
-        for shard in &self.shards {
-            total.add(&shard.0.lock());
+        for stats in &self.thread_stats {
+            total.add(&stats.0.lock());
         }
         total
     }

@@ -40,7 +40,7 @@ pub struct Summary {
 
 /// The counts of a recording under way.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct Counters {
     counts: Summary,
     started: Instant,
     ended: Option<Instant>,
@@ -49,7 +49,7 @@ pub(super) struct Tally {
     longest_gap: Duration,
 }
 
-impl Tally {
+impl Counters {
     pub(super) fn new(now: Instant) -> Self {
         Self { counts: Summary::default(), started: now, ended: None, acknowledged: now, longest_gap: Duration::ZERO }
     }

@@ -26,7 +26,7 @@ pub(super) struct Versions {
 }
 
 /// What this program speaks.
-pub(super) const OURS: Versions = Versions { oldest: 1, newest: 1 };
+pub(super) const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
 
 impl Versions {
     /// The newest version that both sides speak.
@@ -38,7 +38,7 @@ impl Versions {
 
 /// Why a listener does not take a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum HandshakeRejection {
     /// No version in common.
     Version,
     /// As many connections as it may have, in total or from this address.
@@ -46,11 +46,11 @@ pub(super) enum Refusal {
     /// A channel that it does not know.
     Channel,
     /// A connection in the clear, where all must be encrypted.
-    Clear,
+    Plaintext,
 }
 
-impl Refusal {
-    const ALL: [Self; 4] = [Self::Version, Self::Busy, Self::Channel, Self::Clear];
+impl HandshakeRejection {
+    const ALL: [Self; 4] = [Self::Version, Self::Busy, Self::Channel, Self::Plaintext];
 
     /// The verdict on the wire; 0 is "accepted".
     const fn code(self) -> u8 {
@@ -58,7 +58,7 @@ impl Refusal {
             Self::Version => 1,
             Self::Busy => 2,
             Self::Channel => 3,
-            Self::Clear => 4,
+            Self::Plaintext => 4,
         }
     }
 
@@ -68,7 +68,7 @@ impl Refusal {
             Self::Version => "version",
             Self::Busy => "busy",
             Self::Channel => "channel",
-            Self::Clear => "clear",
+            Self::Plaintext => "clear",
         }
     }
 }
@@ -79,28 +79,28 @@ pub(super) fn is_http(heard: [u8; HELLO_BYTES]) -> bool {
 }
 
 /// The caller's first words.
-pub(super) fn greet(ours: Versions, channel: Channel) -> [u8; HELLO_BYTES] {
+pub(super) fn encode_hello(ours: Versions, channel: Channel) -> [u8; HELLO_BYTES] {
     let [a, b, c, d] = MAGIC;
     [a, b, c, d, ours.oldest, ours.newest, channel.code(), 0]
 }
 
 /// The listener's verdict on a hello: the channel that it opens, or the refusal to send back. `None`: this is no hello,
 /// so the other side would not understand an answer.
-pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Result<(Channel, u8), Refusal>> {
+pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Result<(Channel, u8), HandshakeRejection>> {
     let [a, b, c, d, oldest, newest, channel, _] = hello;
     if [a, b, c, d] != MAGIC {
         return None;
     }
     // The version first: what a channel's number means belongs to the version.
     Some(match (ours.common(Versions { oldest, newest }), Channel::from_code(channel)) {
-        (None, _) => Err(Refusal::Version),
-        (Some(_), None) => Err(Refusal::Channel),
+        (None, _) => Err(HandshakeRejection::Version),
+        (Some(_), None) => Err(HandshakeRejection::Channel),
         (Some(version), Some(channel)) => Ok((channel, version)),
     })
 }
 
 /// The listener's answer.
-pub(super) fn answer(ours: Versions, verdict: Result<u8, Refusal>) -> [u8; ANSWER_BYTES] {
+pub(super) fn answer(ours: Versions, verdict: Result<u8, HandshakeRejection>) -> [u8; ANSWER_BYTES] {
     let [a, b, c, d] = MAGIC;
     let (code, version) = match verdict {
         Ok(version) => (0, version),
@@ -122,21 +122,23 @@ pub(super) fn parse_answer(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result
         let ok = (ours.oldest..=ours.newest).contains(&version);
         return ok.then_some(version).ok_or_else(|| format!("it chose the unknown protocol version {version}"));
     }
-    Err(match Refusal::ALL.into_iter().find(|refusal| refusal.code() == code) {
-        Some(Refusal::Version) => format!(
+    Err(match HandshakeRejection::ALL.into_iter().find(|refusal| refusal.code() == code) {
+        Some(HandshakeRejection::Version) => format!(
             "it speaks peer protocol {}, this member speaks {}: upgrade the older of the two",
-            spoken(Versions { oldest, newest }),
-            spoken(ours)
+            describe_versions(Versions { oldest, newest }),
+            describe_versions(ours)
         ),
-        Some(Refusal::Busy) => "it has reached its connection limit".to_owned(),
-        Some(Refusal::Channel) => "it does not know this channel".to_owned(),
-        Some(Refusal::Clear) => "it accepts only TLS connections; start this node with --tls-cert".to_owned(),
+        Some(HandshakeRejection::Busy) => "it has reached its connection limit".to_owned(),
+        Some(HandshakeRejection::Channel) => "it does not know this channel".to_owned(),
+        Some(HandshakeRejection::Plaintext) => {
+            "it accepts only TLS connections; start this node with --tls-cert".to_owned()
+        }
         None => format!("it refused with the unknown code {code}"),
     })
 }
 
 /// "version 1" or "versions 1 to 3".
-fn spoken(versions: Versions) -> String {
+fn describe_versions(versions: Versions) -> String {
     let Versions { oldest, newest } = versions;
     if oldest == newest { format!("version {newest}") } else { format!("versions {oldest} to {newest}") }
 }
@@ -151,9 +153,9 @@ mod tests {
 
     #[test]
     fn the_layout_is_for_ever() {
-        assert_eq!(&greet(versions(1, 2), Channel::Snapshot), b"QPER\x01\x02\x04\x00");
+        assert_eq!(&encode_hello(versions(1, 2), Channel::Snapshot), b"QPER\x01\x02\x04\x00");
         assert_eq!(&answer(versions(1, 3), Ok(2)), b"QPER\x00\x02\x01\x03");
-        assert_eq!(&answer(versions(1, 3), Err(Refusal::Busy)), b"QPER\x02\x00\x01\x03");
+        assert_eq!(&answer(versions(1, 3), Err(HandshakeRejection::Busy)), b"QPER\x02\x00\x01\x03");
     }
 
     #[test]
@@ -165,7 +167,7 @@ mod tests {
             (versions(1, 1), versions(2, 2), None),
             (versions(4, 5), versions(1, 3), None),
         ] {
-            let verdict = negotiate(listener, greet(caller, Channel::Append)).unwrap();
+            let verdict = negotiate(listener, encode_hello(caller, Channel::Append)).unwrap();
             assert_eq!(verdict.ok().map(|(_, version)| version), agreed, "{caller:?} calls {listener:?}");
             let said = answer(listener, verdict.map(|(_, version)| version));
             assert_eq!(parse_answer(caller, said).ok(), agreed);
@@ -174,9 +176,9 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_hello_stay_as_they_are() {
-        assert_eq!(greet(OURS, Channel::Snapshot), *b"QPER\x01\x01\x04\0");
-        assert_eq!(answer(OURS, Ok(1)), *b"QPER\0\x01\x01\x01");
-        let refusals = Refusal::ALL.map(|refusal| answer(OURS, Err(refusal)));
+        assert_eq!(encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\x01\x01\x04\0");
+        assert_eq!(answer(SUPPORTED_VERSIONS, Ok(1)), *b"QPER\0\x01\x01\x01");
+        let refusals = HandshakeRejection::ALL.map(|refusal| answer(SUPPORTED_VERSIONS, Err(refusal)));
         assert_eq!(
             refusals,
             [*b"QPER\x01\0\x01\x01", *b"QPER\x02\0\x01\x01", *b"QPER\x03\0\x01\x01", *b"QPER\x04\0\x01\x01"]
@@ -189,24 +191,27 @@ mod tests {
         let said = |verdict| parse_answer(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
         let version =
             "it speaks peer protocol versions 2 to 3, this member speaks version 1: upgrade the older of the two";
-        assert_eq!(said(Refusal::Version), version);
-        assert_eq!(said(Refusal::Busy), "it has reached its connection limit");
-        assert_eq!(said(Refusal::Channel), "it does not know this channel");
+        assert_eq!(said(HandshakeRejection::Version), version);
+        assert_eq!(said(HandshakeRejection::Busy), "it has reached its connection limit");
+        assert_eq!(said(HandshakeRejection::Channel), "it does not know this channel");
         assert!(parse_answer(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("not the peer port of a member"));
     }
 
     #[test]
     fn what_is_no_hello_gets_no_answer() {
-        assert_eq!(negotiate(OURS, *b"GET / HT"), None);
-        assert_eq!(negotiate(OURS, *b"QPER\x01\x01\x63\x00"), Some(Err(Refusal::Channel)));
+        assert_eq!(negotiate(SUPPORTED_VERSIONS, *b"GET / HT"), None);
+        assert_eq!(negotiate(SUPPORTED_VERSIONS, *b"QPER\x01\x01\x63\x00"), Some(Err(HandshakeRejection::Channel)));
     }
 
     #[test]
     fn fuzzed_hellos_are_judged() {
-        crate::test_support::fuzz::run([greet(OURS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"], |bytes| {
-            bytes
-                .first_chunk()
-                .is_some_and(|heard| negotiate(OURS, *heard).is_some() | parse_answer(OURS, *heard).is_ok())
-        });
+        crate::test_support::fuzz::run(
+            [encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"],
+            |bytes| {
+                bytes.first_chunk().is_some_and(|heard| {
+                    negotiate(SUPPORTED_VERSIONS, *heard).is_some() | parse_answer(SUPPORTED_VERSIONS, *heard).is_ok()
+                })
+            },
+        );
     }
 }

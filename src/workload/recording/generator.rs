@@ -9,7 +9,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::Mix;
-use super::keys::{KeySpace, Place};
+use super::keys::{KeyGroup, KeySpace};
 use crate::workload::history::{
     Action, Answer, Compare, Comparison, Consistency, Delete, Get, List, Operand, Put, Target, Txn, TxnOp, TxnResponse,
 };
@@ -57,7 +57,7 @@ const REGISTERS: &[(Kind, u32)] = &[(Kind::Put, 1), (Kind::Get, 1)];
 
 /// What one client has been told.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct ActionGenerator {
     client: u32,
     /// Values written so far: each gets a number of its own.
     values: u64,
@@ -68,7 +68,7 @@ pub(super) struct Memory {
     newest: u64,
 }
 
-impl Memory {
+impl ActionGenerator {
     pub(super) fn new(client: u32) -> Self {
         Self { client, ..Self::default() }
     }
@@ -79,50 +79,52 @@ impl Memory {
             Mix::Default => DEFAULT,
             Mix::Registers => REGISTERS,
         };
-        let place = keys.choose(random);
+        let key_group = keys.choose(random);
         let kind = table.choose_weighted(random, |(_, weight)| *weight).map_or(Kind::Get, |(kind, _)| *kind);
         let get = |key| Get { key, ..Get::default() };
         match kind {
-            Kind::Put => Action::Put(Put { key: place.one(random), value: self.value(value_size), ..Put::default() }),
+            Kind::Put => {
+                Action::Put(Put { key: key_group.one(random), value: self.value(value_size), ..Put::default() })
+            }
             Kind::PutIfAbsent => {
                 let value = self.value(value_size);
-                Action::Put(Put { key: place.one(random), value, if_absent: true, if_revision: None })
+                Action::Put(Put { key: key_group.one(random), value, if_absent: true, if_revision: None })
             }
             Kind::PutIfRevision => {
-                let (key, at) = self.remembered(&place, random);
+                let (key, at) = self.remembered(&key_group, random);
                 let value = self.value(value_size);
                 Action::Put(Put { key, value, if_absent: false, if_revision: Some(at) })
             }
-            Kind::Delete => Action::Delete(Delete { key: place.one(random), if_revision: None }),
+            Kind::Delete => Action::Delete(Delete { key: key_group.one(random), if_revision: None }),
             Kind::DeleteIfRevision => {
-                let (key, at) = self.remembered(&place, random);
+                let (key, at) = self.remembered(&key_group, random);
                 Action::Delete(Delete { key, if_revision: Some(at) })
             }
-            Kind::Txn => Action::Txn(self.txn(&place, value_size, random)),
-            Kind::Get => Action::Get(get(place.one(random))),
+            Kind::Txn => Action::Txn(self.txn(&key_group, value_size, random)),
+            Kind::Get => Action::Get(get(key_group.one(random))),
             Kind::Bounded => {
                 let max_staleness_ms = BOUNDS_MS.choose(random).copied();
-                Action::Get(Get { consistency: Consistency::Bounded, max_staleness_ms, ..get(place.one(random)) })
+                Action::Get(Get { consistency: Consistency::Bounded, max_staleness_ms, ..get(key_group.one(random)) })
             }
             Kind::Stale => {
                 // The promise that is worth most with a stale read: never to go back.
                 let min_revision = random.random_bool(0.5).then_some(self.newest);
-                Action::Get(Get { consistency: Consistency::Stale, min_revision, ..get(place.one(random)) })
+                Action::Get(Get { consistency: Consistency::Stale, min_revision, ..get(key_group.one(random)) })
             }
             Kind::Past => {
                 let at =
                     self.revisions.iter().copied().nth(random.random_range(0..REMEMBERED_MAX)).filter(|at| *at > 0);
-                Action::Get(Get { at_revision: at, min_revision: at, ..get(place.one(random)) })
+                Action::Get(Get { at_revision: at, min_revision: at, ..get(key_group.one(random)) })
             }
             Kind::List => {
                 let consistency = if random.random_bool(0.5) { Consistency::Stale } else { Consistency::Linearizable };
-                Action::List(List { prefix: place.prefix, limit: PAGE_RECORDS, consistency, ..List::default() })
+                Action::List(List { prefix: key_group.prefix, limit: PAGE_RECORDS, consistency, ..List::default() })
             }
         }
     }
 
-    fn txn(&mut self, place: &Place, value_size: usize, random: &mut impl Rng) -> Txn {
-        let keys = place.several(3, random);
+    fn txn(&mut self, key_group: &KeyGroup, value_size: usize, random: &mut impl Rng) -> Txn {
+        let keys = key_group.several(3, random);
         let put = |key: &String, value| TxnOp::Put { key: key.clone(), value };
         let gets: Vec<TxnOp> = keys.iter().map(|key| TxnOp::Get { key: key.clone() }).collect();
         let (first, last) = (&keys[0], &keys[keys.len() - 1]);
@@ -132,7 +134,7 @@ impl Memory {
         match random.random_range(0..5) {
             // Two keys that change together, or not.
             0 => {
-                let (key, at) = self.remembered(place, random);
+                let (key, at) = self.remembered(key_group, random);
                 let success = keys.iter().map(|key| put(key, self.value(value_size))).collect();
                 Txn { compare: compare(&key, Target::ModRevision, at), success, failure: gets }
             }
@@ -163,9 +165,9 @@ impl Memory {
     }
 
     /// A key with a revision that it had, of this group if possible.
-    fn remembered(&self, place: &Place, random: &mut impl Rng) -> (String, u64) {
-        let of_group = |record: &&(String, u64)| record.0.starts_with(&place.prefix);
-        self.records.iter().rev().find(of_group).cloned().unwrap_or_else(|| (place.one(random), self.newest.max(1)))
+    fn remembered(&self, key_group: &KeyGroup, random: &mut impl Rng) -> (String, u64) {
+        let of_group = |record: &&(String, u64)| record.0.starts_with(&key_group.prefix);
+        self.records.iter().rev().find(of_group).cloned().unwrap_or_else(|| (key_group.one(random), self.newest.max(1)))
     }
 
     /// Takes note of what an operation was told.
@@ -173,28 +175,28 @@ impl Memory {
         let Some(revision) = answer.revision() else { return };
         self.newest = self.newest.max(revision);
         remember(&mut self.revisions, revision);
-        let mut know = |key: &str, at: Option<u64>| {
+        let mut add_endpoint = |key: &str, at: Option<u64>| {
             if let Some(at) = at {
                 remember(&mut self.records, (key.to_owned(), at));
             }
         };
         match (action, answer) {
-            (Action::Put(put), Answer::Put(_)) => know(&put.key, Some(revision)),
+            (Action::Put(put), Answer::Put(_)) => add_endpoint(&put.key, Some(revision)),
             (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Answer::Failed(failed)) => {
-                know(key, failed.mod_revision);
+                add_endpoint(key, failed.mod_revision);
             }
             (Action::Get(get), Answer::Get(found)) if get.at_revision.is_none() => {
-                know(&get.key, found.record.as_ref().and_then(|record| record.mod_revision));
+                add_endpoint(&get.key, found.record.as_ref().and_then(|record| record.mod_revision));
             }
             (Action::List(_), Answer::List(page)) => {
-                page.records.iter().for_each(|record| know(&record.key, Some(record.mod_revision)));
+                page.records.iter().for_each(|record| add_endpoint(&record.key, Some(record.mod_revision)));
             }
             (Action::Txn(txn), Answer::Txn(done)) => {
                 let branch = if done.succeeded { &txn.success } else { &txn.failure };
                 for (op, response) in branch.iter().zip(&done.responses) {
                     match response {
-                        TxnResponse::Put { .. } => know(op.key(), Some(revision)),
-                        TxnResponse::Get { record: Some(record) } => know(op.key(), record.mod_revision),
+                        TxnResponse::Put { .. } => add_endpoint(op.key(), Some(revision)),
+                        TxnResponse::Get { record: Some(record) } => add_endpoint(op.key(), record.mod_revision),
                         TxnResponse::Get { record: None } | TxnResponse::Delete { .. } => {}
                     }
                 }
@@ -204,11 +206,11 @@ impl Memory {
     }
 }
 
-fn remember<T>(memory: &mut VecDeque<T>, new: T) {
-    if memory.len() == REMEMBERED_MAX {
-        memory.pop_front();
+fn remember<T>(generator: &mut VecDeque<T>, new: T) {
+    if generator.len() == REMEMBERED_MAX {
+        generator.pop_front();
     }
-    memory.push_back(new);
+    generator.push_back(new);
 }
 
 #[cfg(test)]
@@ -218,8 +220,8 @@ mod tests {
 
     #[test]
     fn values_have_their_least_size_up_to_the_greatest_that_is_allowed() {
-        let mut memory = Memory::new(7);
-        assert_eq!([memory.value(0), memory.value(5)], ["7.1", "7.2.."]);
-        assert_eq!(memory.value(RECORDED_VALUE_BYTES_MAX).len(), RECORDED_VALUE_BYTES_MAX);
+        let mut generator = ActionGenerator::new(7);
+        assert_eq!([generator.value(0), generator.value(5)], ["7.1", "7.2.."]);
+        assert_eq!(generator.value(RECORDED_VALUE_BYTES_MAX).len(), RECORDED_VALUE_BYTES_MAX);
     }
 }

@@ -1,0 +1,276 @@
+//! Starts a [`RaftNode`]: opens the log, the snapshots and the state, replays the log, and spawns the background tasks.
+//!
+//! Opening fails with a reason rather than serve doubtful data.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::{Inner, RaftNode};
+use crate::host;
+use crate::raft::collector::RaftCollector;
+use crate::raft::config::{RaftConfig, Timers};
+use crate::raft::fatal::Fatal;
+use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
+use crate::raft::leadership::Leadership;
+use crate::raft::log_store::{LogError, LogStore};
+use crate::raft::maintenance::{Maintenance, watch_leadership};
+use crate::raft::metrics::{ProposerMetrics, StateMetrics};
+use crate::raft::proposer::Proposer;
+use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
+use crate::raft::replication::address_book::AddressBook;
+use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
+use crate::raft::replication::lost_entries::AckTracker;
+use crate::raft::replication::network::{NetworkFactory, Peers, Quorum};
+use crate::raft::replication::server::PeerServer;
+use crate::raft::replication::snapshot_transfer::{
+    LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
+};
+use crate::raft::store::generations::Generations;
+use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
+use crate::raft::store::startup::{StartupError, open_machine};
+use crate::raft::store::state_store::{StateAccess, StateStore};
+use crate::raft::types::TypeConfig;
+use crate::telemetry::Metrics;
+use crate::transport::Transport;
+use crate::types::{ClusterId, NodeId};
+
+/// Why consensus can't start.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The log can't be opened.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// The snapshot directory can't be opened.
+    #[error(transparent)]
+    Snapshots(#[from] SnapshotStoreError),
+    /// The state can't be opened or rebuilt.
+    #[error(transparent)]
+    State(#[from] StartupError),
+    /// Something else of the operating system.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// openraft refused what it found.
+    #[error("Raft can't start: {0}")]
+    Raft(String),
+}
+
+impl OpenError {
+    /// Whether data is damaged, or this machine failed, rather than the way it is used being wrong.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Log(error) => error.is_damage(),
+            Self::Snapshots(SnapshotStoreError::OtherCluster { .. }) => false,
+            Self::State(StartupError::Shortage(_) | StartupError::Unread { .. }) => false,
+            Self::State(StartupError::Storage(error)) => !error.is_resource_error(),
+            Self::Snapshots(_) | Self::State(_) | Self::Raft(_) => true,
+            Self::Io(_) => false,
+        }
+    }
+
+    /// Whether what this node had acknowledged can't be had from its disk any more, however often it is started.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        match self {
+            Self::Log(error) => error.is_damage(),
+            Self::State(error) => matches!(error, StartupError::Unrecoverable { .. }),
+            Self::Snapshots(_) | Self::Raft(_) | Self::Io(_) => false,
+        }
+    }
+}
+
+/// Who this node is and how it reaches others.
+pub struct RaftIdentity {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// This node.
+    pub me: NodeId,
+    /// The data centre it stands in, until the membership tells; empty if none was named.
+    pub zone: String,
+    /// The way to other members.
+    pub transport: Arc<dyn Transport>,
+}
+
+impl RaftNode {
+    /// Opens log, snapshots and state, replays what is committed, and starts. The log must have been created before
+    /// ([`LogStore::open`]): one that is not there held votes that are lost.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub async fn open(
+        config: &RaftConfig,
+        identity: RaftIdentity,
+        metrics: &Metrics,
+        fatal: Fatal,
+    ) -> Result<Self, OpenError> {
+        let (cluster, me, timers, mut log) = (identity.cluster, identity.me, config.timers, open_log(config).await?);
+        let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
+
+        let (holds, transfer_metrics) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
+        let network = network(config, identity, &state, &holds, &transfer_metrics, metrics);
+        let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
+        let acknowledged = network.acknowledged.clone();
+        let raft = start_openraft(config, network, log.clone(), store).await?;
+
+        let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let leadership = Leadership::new(me, raft.server_metrics());
+        let (timing, proposer_metrics) =
+            ((timers, log.metrics().flush_time.clone()), metrics.register(ProposerMetrics::register));
+        let (proposer, proposer_loop) =
+            Proposer::new(raft.clone(), peers.clone(), leadership.clone(), timing, proposer_metrics, shutdown.clone());
+        let source =
+            ReadIndexSource { raft: raft.clone(), peers: peers.clone(), leadership: leadership.clone(), timers };
+        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), shutdown.clone());
+        let server = Arc::new(PeerServer {
+            cluster,
+            me,
+            raft: raft.clone(),
+            proposer: proposer.clone(),
+            read_index: source,
+            state: state.clone(),
+            log: log.clone(),
+            receiver: receiver(&state, &log, transfer_metrics),
+            tasks: tasks.clone(),
+            shutdown: shutdown.clone(),
+            leadership: leadership.clone(),
+            forwarded: forwarded(),
+            refusals,
+            unpacker: MessageDecompressor::default(),
+        });
+        register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
+        let maintenance = Maintenance {
+            raft: raft.clone(),
+            log: log.clone(),
+            state: state.clone(),
+            barrier: barrier.clone(),
+            me,
+            snapshot_log_bytes: config.snapshot_log_bytes,
+            holds,
+            receiver: server.receiver.clone(),
+            fatal: fatal.clone(),
+        };
+        tasks.spawn(proposer_loop.run());
+        tasks.spawn(barrier_loop.run());
+        maintenance.spawn(&tasks, &shutdown);
+        watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
+        tasks.close();
+        Ok(Self(Arc::new(Inner {
+            leader_transfer: LeaderTransfer::new(
+                raft.clone(),
+                leadership.clone(),
+                metrics.register(TransferMetrics::register),
+            ),
+            raft,
+            me,
+            log,
+            state,
+            proposer,
+            barrier,
+            leadership,
+            server,
+            acknowledged,
+            fatal,
+            shutdown,
+            tasks,
+        })))
+    }
+}
+
+/// Opens the log, which must have been created before.
+async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
+    let (dir, log_config) = (config.data_dir.join("log"), config.log.clone());
+    let opening = host::blocking(move || LogStore::open_existing(&dir, log_config));
+    let log = opening.await.map_err(io::Error::other)??;
+    log.mark_end();
+    log.find_enabling_entries().await?;
+    Ok(log)
+}
+
+/// Opens the state, or rebuilds it from the newest snapshot and the log.
+async fn open_state(
+    config: &RaftConfig,
+    cluster: ClusterId,
+    log: &mut LogStore,
+    metrics: &Metrics,
+    fatal: &Fatal,
+) -> Result<(StateStore, StateAccess), OpenError> {
+    let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
+    let home = Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
+    let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
+    let state_metrics = metrics.register(StateMetrics::register);
+    Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
+}
+
+/// Has the figures of the log told, and those that are looked up when somebody asks. Behind all that may find data to be lost: the
+/// node is opened once more then.
+fn register_collectors(
+    raft: &openraft::Raft<TypeConfig, StateStore>,
+    state: &StateAccess,
+    log: &LogStore,
+    (leadership, timers): (&Leadership, Timers),
+    metrics: &Metrics,
+) {
+    let collector = RaftCollector {
+        metrics: raft.metrics(),
+        leadership: leadership.clone(),
+        silence: timers.leader_silence(),
+        state: state.clone(),
+        log: log.clone(),
+    };
+    metrics.register(|registry| {
+        log.register_metrics(registry);
+        registry.register_collector(Box::new(collector));
+    });
+}
+
+/// The ways to other members, snapshots included.
+fn network(
+    config: &RaftConfig,
+    identity: RaftIdentity,
+    state: &StateAccess,
+    holds: &LogHolds,
+    transfer_metrics: &SnapshotTransferMetrics,
+    metrics: &Metrics,
+) -> NetworkFactory {
+    let RaftIdentity { cluster, me, zone, transport } = identity;
+    let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
+    let outgoing =
+        Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfer_metrics.clone()));
+    let pipelined = config.timers.far() && transport.has_pipes();
+    let quorum = Quorum::new(config.timers.election_max);
+    let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
+    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
+    let acknowledged = Arc::new(metrics.register(AckTracker::register));
+    NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged }
+}
+
+async fn start_openraft(
+    config: &RaftConfig,
+    network: NetworkFactory,
+    log: LogStore,
+    store: StateStore,
+) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
+    let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
+    let quorum = network.quorum.clone();
+    let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);
+    let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
+    quorum.watch(raft.metrics());
+    Ok(raft)
+}
+
+/// Takes snapshots from the leader; behind the last entry that is here already this node follows the log.
+fn receiver(state: &StateAccess, log: &LogStore, transfer_metrics: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
+    let found = log.last().max(state.applied().borrow().position);
+    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfer_metrics)))
+}
+
+/// Counts what other members have forwarded. Closed, which only means that it can be waited for whenever it is empty.
+fn forwarded() -> TaskTracker {
+    let forwarded = TaskTracker::new();
+    forwarded.close();
+    forwarded
+}

@@ -1,0 +1,100 @@
+//! [`RaftStatus`]: the role, term, log positions and replication progress of a member at one moment.
+
+use std::time::Duration;
+
+use openraft::{Instant as _, RaftMetrics, ServerState};
+
+use crate::raft::types::TypeConfig;
+use crate::types::{LogPosition, Member, NodeId, Term};
+
+/// Raft's state at one moment.
+#[derive(Debug, Clone)]
+pub struct RaftStatus {
+    /// openraft's own figures.
+    pub(super) metrics: RaftMetrics<TypeConfig>,
+}
+
+/// The part a member plays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RaftRole {
+    /// Orders the writes.
+    Leader,
+    /// Follows and votes.
+    Follower,
+    /// Asks for votes.
+    Candidate,
+    /// Follows without a vote.
+    Learner,
+    /// Stopped.
+    Shutdown,
+}
+
+impl RaftStatus {
+    /// The part this node plays.
+    #[must_use]
+    pub fn role(&self) -> RaftRole {
+        match self.metrics.state {
+            ServerState::Leader => RaftRole::Leader,
+            ServerState::Follower => RaftRole::Follower,
+            ServerState::Candidate => RaftRole::Candidate,
+            ServerState::Learner => RaftRole::Learner,
+            ServerState::Shutdown => RaftRole::Shutdown,
+        }
+    }
+
+    /// The current term.
+    #[must_use]
+    pub fn term(&self) -> Term {
+        self.metrics.current_term
+    }
+
+    /// The leader this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.metrics.current_leader
+    }
+
+    /// Index of the last log entry.
+    #[must_use]
+    pub fn last_log_index(&self) -> Option<u64> {
+        self.metrics.last_log_index
+    }
+
+    /// The last entry known to be committed.
+    #[must_use]
+    pub fn committed(&self) -> Option<LogPosition> {
+        self.metrics.local_committed.map(Into::into)
+    }
+
+    /// The last entry covered by a snapshot.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<LogPosition> {
+        self.metrics.snapshot.map(Into::into)
+    }
+
+    /// The last entry removed from the log.
+    #[must_use]
+    pub fn purged(&self) -> Option<LogPosition> {
+        self.metrics.purged.map(Into::into)
+    }
+
+    /// Every member: id, what is known of it, whether it votes.
+    #[must_use]
+    pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
+        let membership = self.metrics.membership_config.membership();
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
+    }
+
+    /// How far the log of a member is known to reach; known to the leader alone.
+    #[must_use]
+    pub fn matched(&self, id: NodeId) -> Option<LogPosition> {
+        self.metrics.replication.as_ref()?.get(&id)?.map(Into::into)
+    }
+
+    /// Time since this leader last heard from a member; `None` where it does not lead or never did.
+    #[must_use]
+    pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
+        self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())
+    }
+}

@@ -89,7 +89,7 @@ impl EncodeLabelValue for LabelText {
 /// How log lines look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// For people: time, level, place, message, fields. Coloured on a terminal.
+    /// For people: time, level, module, message, fields. Coloured on a terminal.
     #[default]
     Text,
     /// For machines: a JSON object a line, the event's fields beside the message.
@@ -190,8 +190,8 @@ impl Metrics {
         Self { registries: Arc::new(Mutex::new(Registries { ours, process })) }
     }
 
-    /// Lets a room register its series; their names get the prefix `quorate_`. What the closure returns is handed on, so
-    /// that a room's own `register(&mut Registry) -> Self` fits: `metrics.register(TransportMetrics::register)`.
+    /// Lets a module register its series, whose names get the prefix `quorate_`. Returns the closure's result, so that
+    /// a module's own `register(&mut Registry) -> Self` fits: `metrics.register(TransportMetrics::register)`.
     pub fn register<T>(&self, register: impl FnOnce(&mut Registry) -> T) -> T {
         register(&mut self.registries.lock().ours)
     }

@@ -5,10 +5,10 @@
 
 use super::record::Record;
 
-/// What is wrong with a line.
+/// Why a line fails verification.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
-    /// It is not what was written.
+    /// The line does not match its hash.
     #[error("this record was changed")]
     Changed,
     /// Records are missing before it.
@@ -16,17 +16,17 @@ pub enum ChainError {
     Missing {
         /// How many.
         count: u64,
-        /// The number of the first.
+        /// The number of the first missing record.
         first: u64,
-        /// The number of the last.
+        /// The number of the last missing record.
         last: u64,
     },
-    /// It is in itself right, but does not belong there.
+    /// The line matches its own hash, but does not follow the previous record.
     #[error("this record does not belong here, or the previous record was replaced")]
     Foreign,
 }
 
-/// Where a log stands that is read line by line.
+/// Verifies an audit log line by line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChainVerifier {
     last: Option<(u64, String)>,
@@ -35,7 +35,7 @@ pub struct ChainVerifier {
 }
 
 impl ChainVerifier {
-    /// Reads the next line. Behind a fault it goes on from there.
+    /// Verifies and decodes the next line. After an error, verification continues from this line.
     ///
     /// # Errors
     /// [`ChainError`].

@@ -6,10 +6,10 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// The end of the names of files.
+/// The extension of audit log files.
 const EXTENSION: &str = ".jsonl";
 
-/// A file: it is named after its first record, and after the log that it belongs to.
+/// One file of an audit log. It is named after its first record and the id of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogFile {
     pub(super) first: u64,
@@ -23,7 +23,7 @@ impl LogFile {
         folder.join(format!("{:020}-{:016x}{EXTENSION}", self.first, self.log))
     }
 
-    /// That of this name; `None` for other files.
+    /// Parses a file name; `None` for other files.
     fn named(name: &str, bytes: u64) -> Option<Self> {
         let (first, log) = name.strip_suffix(EXTENSION)?.split_once('-')?;
         let part = Self { first: first.parse().ok()?, log: u64::from_str_radix(log, 16).ok()?, bytes };
@@ -31,7 +31,7 @@ impl LogFile {
     }
 }
 
-/// Whether a file has the name of one of an audit log.
+/// Whether a path is named like a file of an audit log.
 #[must_use]
 pub fn is_log(path: &Path) -> bool {
     path.file_name().and_then(|name| name.to_str()).is_some_and(|name| LogFile::named(name, 0).is_some())
@@ -48,14 +48,14 @@ pub(super) fn list(folder: &Path) -> io::Result<Vec<LogFile>> {
     Ok(parts)
 }
 
-/// Where reading goes on: behind so many bytes of a file.
+/// A position in an audit log: a file and a byte offset in it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReadPosition {
     first: u64,
     offset: u64,
 }
 
-/// Where the record behind this one begins; the oldest where that is gone.
+/// The position of the record after `seq`, or of the oldest record if that one was removed.
 pub(super) fn position_after(folder: &Path, parts: &[LogFile], seq: u64) -> io::Result<ReadPosition> {
     let Some(part) = parts.iter().rev().find(|part| part.first <= seq.saturating_add(1)) else {
         return Ok(ReadPosition { first: parts.first().map_or(0, |part| part.first), offset: 0 });
@@ -68,7 +68,8 @@ pub(super) fn position_after(folder: &Path, parts: &[LogFile], seq: u64) -> io::
     Ok(ReadPosition { first: part.first, offset })
 }
 
-/// The next whole lines, about `bytes_max` of them if there are as many and no line is longer, and where they end; none at the end.
+/// The next complete lines, about `bytes_max` unless one line is longer, and the position after them. Empty at the end
+/// of the log.
 pub(super) fn page(
     folder: &Path,
     parts: &[LogFile],

@@ -29,38 +29,39 @@ pub const FOLDER: &str = "audit";
 /// Records that may wait to be written.
 const WAITING_MAX: usize = 4_096;
 
-/// What nobody waits for comes to disk within this time.
+/// Records that no caller waits for are fsynced within this time.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// After so long it is tried again whether a disk that failed takes something.
+/// After a failure, writing is retried at this interval.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// How often an idle writer checks that its files are still there.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// A new file begins once one takes this part of what all may take, or so many bytes: files are read whole.
+/// A new file starts once the current one reaches the log's size limit divided by `FILES`, or `FILE_BYTES_MAX`. Files
+/// are read whole.
 const FILES: u64 = 8;
 const FILE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The bytes of a page that is read.
 const PAGE_BYTES: usize = 256 * 1024;
 
-/// What the writer is to do.
+/// A request to the writer thread.
 struct WriteRequest {
-    /// What it writes; without it all before is brought to disk.
+    /// The record to write. `None` only fsyncs the earlier ones.
     record: Option<Box<Record>>,
-    /// Who waits until it is on disk.
+    /// Notified once the record is on disk.
     done: Option<oneshot::Sender<()>>,
-    /// Its place in the queue.
+    /// Its slot in the queue.
     _slot: OwnedSemaphorePermit,
 }
 
-/// What others see of the writer.
+/// The part of the writer's state that other threads read.
 #[derive(Debug, Default)]
 struct WriterStatus {
     parts: Mutex<Vec<LogFile>>,
     write_failure: Mutex<Option<(WallTime, String)>>,
-    /// Records for which there was no place.
+    /// Records that were dropped because the queue was full.
     missed: AtomicU64,
 }
 
@@ -68,7 +69,7 @@ struct WriterStatus {
 #[derive(Debug, Clone)]
 pub struct AuditLog {
     folder: Arc<Path>,
-    /// Tells logs apart: another begins where the directory of the node was lost.
+    /// Identifies the log. A node that lost its directory starts a new one.
     id: u64,
     writer_status: Arc<WriterStatus>,
     slots: Arc<Semaphore>,
@@ -86,7 +87,7 @@ struct Writer {
     next: u64,
     after: String,
     left_out: u64,
-    /// Since when something is written that may not be on disk.
+    /// The time of the oldest write that is not fsynced yet.
     unsynced: Option<Instant>,
     /// Whether the newest file was removed or changed, so that the next record starts a new one.
     needs_new_file: bool,
@@ -102,10 +103,10 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 impl AuditLog {
-    /// Goes on with the log in a node's directory, or begins one; all its files together take about `bytes_max`.
+    /// Continues the log in a node's directory, or starts one. All its files together take about `bytes_max`.
     ///
     /// # Errors
-    /// What the system says, with the path.
+    /// The I/O error, with its path.
     pub fn open(data_dir: &Path, node: &str, bytes_max: u64) -> Result<Self, (PathBuf, io::Error)> {
         let folder = data_dir.join(FOLDER);
         Self::resume(&folder, node, bytes_max).map_err(|error| (folder, error))
@@ -161,7 +162,7 @@ impl AuditLog {
         Ok(log)
     }
 
-    /// Records something, or counts it as left out where too much waits already.
+    /// Queues a record without waiting. If the queue is full, the record is dropped and counted.
     pub fn try_append(&self, record: Record) {
         let place = Arc::clone(&self.slots).try_acquire_owned().ok();
         let order = place.map(|place| WriteRequest { record: Some(Box::new(record)), done: None, _slot: place });
@@ -170,7 +171,8 @@ impl AuditLog {
         }
     }
 
-    /// Records something, in its turn. With `durable` it is on disk on return, unless that fails.
+    /// Queues a record, and waits for a free slot if necessary. With `durable`, it is on disk on return unless writing
+    /// fails.
     pub async fn append(&self, record: Record, durable: bool) {
         let (done, written) = oneshot::channel();
         if self.enqueue(Some(Box::new(record)), durable.then_some(done)).await && durable {
@@ -178,33 +180,33 @@ impl AuditLog {
         }
     }
 
-    /// Records that the node stops, and brings everything to disk.
+    /// Records that the node is stopping, and fsyncs the log.
     pub async fn close(&self) {
         self.append(Record { request: "stopped".to_owned(), ..Record::default() }, true).await;
     }
 
-    /// Waits for a place in the queue, which has as many as there are.
+    /// Waits for a free slot, then queues a request.
     async fn enqueue(&self, record: Option<Box<Record>>, done: Option<oneshot::Sender<()>>) -> bool {
         let Ok(place) = Arc::clone(&self.slots).acquire_owned().await else { return false };
         self.requests.try_send(WriteRequest { record, done, _slot: place }).is_ok()
     }
 
-    /// Since when nothing can be written, and why.
+    /// Since when writing has been failing, and why.
     #[must_use]
     pub fn write_failure(&self) -> Option<(WallTime, String)> {
         self.writer_status.write_failure.lock().clone()
     }
 
-    /// Tells this log from others of nodes of the same name.
+    /// Distinguishes this log from those of other nodes with the same name.
     #[must_use]
     pub const fn id(&self) -> u64 {
         self.id
     }
 
-    /// Where the record behind this one stands; the oldest where that is gone.
+    /// The position of the record after `seq`, or of the oldest record if that one was removed.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
         let (done, written) = oneshot::channel();
         if self.enqueue(None, Some(done)).await {
@@ -214,10 +216,10 @@ impl AuditLog {
         host::blocking(move || files::position_after(&folder, &parts, seq)).await.map_err(io::Error::other)?
     }
 
-    /// The next whole lines, and where to go on; none at the end.
+    /// The next complete lines, and the position after them. Empty at the end of the log.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub async fn page(&self, from: ReadPosition) -> io::Result<(Bytes, ReadPosition)> {
         let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
         let read = host::blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
@@ -272,7 +274,7 @@ impl Writer {
         }
     }
 
-    /// Takes note of how the disk does.
+    /// Records whether the last disk operation succeeded.
     fn note_result(&self, outcome: io::Result<()>) {
         let mut write_failure = self.writer_status.write_failure.lock();
         let since = write_failure.take().map(|(since, _)| since);

@@ -11,11 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// What stands before the hash at the end of a line, and behind it.
+/// The text before and after the hash at the end of a line.
 const HASH_BEGINS: &str = ",\"hash\":\"";
 const HASH_ENDS: &str = "\"}";
 
-/// What somebody did, or what became of the log itself.
+/// A client request, or an event of the log itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
@@ -23,38 +23,38 @@ pub struct Record {
     pub seq: u64,
     /// When it was written, in UTC.
     pub time: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: String,
-    /// Who asked. Where that was refused with 401, only who it was said to be.
+    /// The caller. If the request got status 401, this is only the name that was claimed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// The id of the token by which they are known.
+    /// The id of the token that authenticated the caller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     /// The address that the request came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<IpAddr>,
-    /// Method and path; of the log itself, what became of it.
+    /// The method and path, or a description of an event of the log itself.
     pub request: String,
-    /// What stands in `X-Request-Id`.
+    /// The value of `X-Request-Id`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The body of an order that was not refused, without secrets.
+    /// The body of an admin request that was not rejected, without secrets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<serde_json::Value>,
-    /// What it does with keys, of what is to be recorded.
+    /// The request's accesses to audited keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<KeyAccess>,
-    /// The status of the answer.
+    /// The HTTP status of the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// The code of the problem in the answer.
+    /// The error code in the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// The revision of the answer.
+    /// The revision in the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// So many records before this one were left out: more refusals than are recorded, or no room on the disk.
+    /// How many records were dropped before this one, because rejections were rate-limited or the disk was full.
     #[serde(skip_serializing_if = "is_zero")]
     pub left_out: u64,
     /// The hash of the record before; empty for the first.
@@ -66,12 +66,11 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Something that is done with keys: with one, or with all from `start` to before `end`. As everywhere in JSON, bytes that are no
-/// UTF-8 stand in base64.
+/// An access to one key, or to the keys from `start` to before `end`. Bytes that are not UTF-8 are encoded in base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyAccess {
-    /// What: `read`, `write`, `watch` or `lock`.
+    /// The permission used: `read`, `write`, `watch` or `lock`.
     pub right: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -87,7 +86,7 @@ pub struct KeyAccess {
     end_base64: Option<String>,
 }
 
-/// Bytes under the name that suits them: plain, or in base64.
+/// Encodes bytes for the plain field if they are UTF-8, and otherwise for the base64 field.
 fn named(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
@@ -100,14 +99,14 @@ fn bytes(plain: Option<&String>, base64: Option<&String>) -> Option<Vec<u8>> {
 }
 
 impl KeyAccess {
-    /// To one key.
+    /// An access to one key.
     #[must_use]
     pub fn key(right: &str, key: &[u8]) -> Self {
         let (key, key_base64) = named(key);
         Self { right: right.to_owned(), key, key_base64, ..Self::default() }
     }
 
-    /// To all keys from one to before another; to the last without that.
+    /// An access to a range. Without `end`, the range includes all later keys.
     #[must_use]
     pub fn range(right: &str, start: &[u8], end: Option<&[u8]>) -> Self {
         let (start, start_base64) = named(start);
@@ -115,7 +114,7 @@ impl KeyAccess {
         Self { right: right.to_owned(), start, start_base64, end, end_base64, ..Self::default() }
     }
 
-    /// Whether this key is, or could be, among them.
+    /// Whether the access includes this key.
     #[must_use]
     pub fn contains(&self, wanted: &[u8]) -> bool {
         if let Some(key) = bytes(self.key.as_ref(), self.key_base64.as_ref()) {
@@ -131,7 +130,7 @@ fn hash(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
-/// The number of the first record in some lines.
+/// The sequence number of the first record in `lines`.
 #[must_use]
 pub fn first_seq(lines: &[u8]) -> Option<u64> {
     let line = lines.split(|byte| *byte == b'\n').next()?;
@@ -139,7 +138,7 @@ pub fn first_seq(lines: &[u8]) -> Option<u64> {
 }
 
 impl Record {
-    /// The record as a line without its end, and the hash that the next one names.
+    /// Encodes the record as a line without a line ending, and returns it with its hash.
     pub(super) fn line(&self) -> (String, String) {
         // Text, numbers and a value that was JSON before: writing them can't fail.
         let mut line = serde_json::to_string(self).unwrap_or_default();
@@ -151,7 +150,7 @@ impl Record {
         (line, hash)
     }
 
-    /// Reads a line, and its hash; `None` if it is not as it was written.
+    /// Decodes a line and returns its hash; `None` if the line does not match the hash.
     pub(super) fn open(line: &str) -> Option<(Self, &str)> {
         let (text, found) = line.strip_suffix(HASH_ENDS)?.rsplit_once(HASH_BEGINS)?;
         let record = serde_json::from_str(line).ok()?;

@@ -24,7 +24,7 @@ pub enum FrameError {
         /// What stood there.
         found: [u8; 4],
     },
-    /// Damaged.
+    /// The data is corrupt.
     #[error("corrupt: the checksum does not match")]
     Checksum,
     /// Written by a newer program.

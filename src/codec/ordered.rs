@@ -27,7 +27,7 @@ pub fn put_bytes_open(out: &mut Vec<u8>, bytes: &[u8]) {
     out.truncate(out.len() - 2);
 }
 
-/// Reads one byte string; returns it and what stands behind it.
+/// Reads one byte string; returns it and the remaining input.
 ///
 /// # Errors
 /// [`Malformed`] if the terminator is missing or an escape is unknown.
@@ -50,7 +50,7 @@ pub fn take_bytes(input: &[u8]) -> Result<(Vec<u8>, &[u8]), Malformed> {
     }
 }
 
-/// Reads a big-endian `u64`; returns it and what stands behind it.
+/// Reads a big-endian `u64`; returns it and the remaining input.
 ///
 /// # Errors
 /// [`Malformed`] if fewer than eight bytes are left.
@@ -59,7 +59,7 @@ pub fn take_u64(input: &[u8]) -> Result<(u64, &[u8]), Malformed> {
     Ok((u64::from_be_bytes(*head), rest))
 }
 
-/// Reads a big-endian `u32`; returns it and what stands behind it.
+/// Reads a big-endian `u32`; returns it and the remaining input.
 ///
 /// # Errors
 /// [`Malformed`] if fewer than four bytes are left.

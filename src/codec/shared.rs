@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 /// Shorter sources may be parts of larger buffers, and are quick to copy.
 const SOURCE_BYTES_MIN: usize = 128 * 1024;
 
-/// What stands around a run that is shared is at most this part of it.
+/// A slice is shared only if the rest of the source is at most the slice's length divided by this.
 const AROUND_PART: usize = 16;
 
 /// A run of bytes that was decoded, and its offset in the source.
@@ -20,7 +20,7 @@ pub(crate) type LocatedBytes = (Bytes, usize);
 
 struct Source {
     bytes: Bytes,
-    /// From which length on runs are told.
+    /// The shortest slice whose offset is reported.
     min_len: usize,
     found: Vec<LocatedBytes>,
 }
@@ -29,7 +29,7 @@ thread_local! {
     static SOURCE: RefCell<Option<Source>> = const { RefCell::new(None) };
 }
 
-/// Lets go of the source, also behind a panic.
+/// Releases the source, also after a panic.
 struct SourceGuard;
 
 impl Drop for SourceGuard {
@@ -43,7 +43,7 @@ pub(crate) fn from<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
     finding(source, usize::MAX, decode).0
 }
 
-/// As [`from`], and tells the runs of at least so many bytes.
+/// Like [`from`], and returns the decoded slices of at least `min_len` bytes.
 pub(crate) fn finding<T>(source: &Bytes, min_len: usize, decode: impl FnOnce() -> T) -> (T, Vec<LocatedBytes>) {
     let is_long = source.len() >= SOURCE_BYTES_MIN.min(min_len);
     SOURCE.set(is_long.then(|| Source { bytes: source.clone(), min_len, found: Vec::new() }));

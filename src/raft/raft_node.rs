@@ -66,13 +66,13 @@ struct Inner {
 }
 
 impl RaftNode {
-    /// Answers other members' calls.
+    /// The handler for RPCs from other members.
     #[must_use]
     pub fn handler(&self) -> Arc<dyn PeerHandler> {
         self.0.server.clone()
     }
 
-    /// Whether this node has ever been part of a formed cluster: its log or its vote is not empty.
+    /// Whether this node has ever been part of a bootstrapped cluster: its log or its vote is not empty.
     ///
     /// # Errors
     /// Raft has stopped.
@@ -138,13 +138,13 @@ impl RaftNode {
         self.0.state.reader()
     }
 
-    /// News of what is applied here.
+    /// Notifies of applied entries.
     #[must_use]
     pub fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.0.state.applied()
     }
 
-    /// News of the places for backups that are declared, as of what is applied here.
+    /// Notifies of changes to the backup targets.
     #[must_use]
     pub fn targets(&self) -> latest_value::Receiver<Targets> {
         self.0.state.targets()
@@ -162,25 +162,25 @@ impl RaftNode {
         self.0.state.quotas()
     }
 
-    /// Who there is and what they may, as of when that was last changed.
+    /// Notifies of changes to users, roles and tokens.
     #[must_use]
     pub fn users(&self) -> &latest_value::Receiver<Users> {
         self.0.state.users()
     }
 
-    /// What is kept as it is in other clusters, as of what is applied here.
+    /// Notifies of changes to mirrors and feeds.
     #[must_use]
     pub fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
         self.0.state.mirrors()
     }
 
-    /// News of internal records, such as leases, as of what is applied here.
+    /// Notifies of changes to internal records, such as leases.
     #[must_use]
     pub fn internal_revisions(&self) -> latest_value::Receiver<Turn> {
         self.0.state.internal_revisions()
     }
 
-    /// Who leads, as this node knows it.
+    /// The leader, as far as this node knows.
     #[must_use]
     pub fn leader(&self) -> Leader {
         self.0.leadership.leader()
@@ -205,9 +205,9 @@ impl RaftNode {
         self.0.leadership.leads()
     }
 
-    /// Has the voter `to` take over from this node, which leads, and waits until a leader is elected, no longer than to
-    /// `deadline`. Returns who it is: another one, if `to` could not win. Meanwhile nothing is written, so find out
-    /// before that `to` is there and has the log.
+    /// Transfers leadership from this node to the voter `to`, and waits until a leader is elected or `deadline` passes.
+    /// Returns the new leader, which is another member if `to` could not win. Writes wait meanwhile, so first check
+    /// that `to` is reachable and caught up.
     ///
     /// # Errors
     /// [`LeaderTransferError`]; only [`LeaderTransferError::Unknown`] leaves open who leads.
@@ -215,13 +215,13 @@ impl RaftNode {
         self.0.leader_transfer.transfer(to, deadline).await
     }
 
-    /// The members, as the newest entry has them that this node has.
+    /// The newest membership in this node's log.
     #[must_use]
     pub fn roster(&self) -> Roster {
         self.0.leadership.roster()
     }
 
-    /// The members, as the newest entry has them that this node knows to be committed.
+    /// The newest membership that this node knows to be committed.
     #[must_use]
     pub fn committed_roster(&self) -> Roster {
         self.0.leadership.committed_roster()
@@ -279,7 +279,7 @@ impl RaftNode {
         self.0.log.size_on_disk()
     }
 
-    /// How many times the log was brought to disk in this life, and how long that took together.
+    /// The number of the log's fsyncs since startup, and their total duration.
     #[must_use]
     pub fn fsync_totals(&self) -> (u64, Duration) {
         self.0.log.syncs()
@@ -328,7 +328,7 @@ impl RaftNode {
         }
     }
 
-    /// The failure after which this process must end.
+    /// The fatal error, after which this process must exit.
     #[must_use]
     pub fn fatal(&self) -> &Fatal {
         &self.0.fatal

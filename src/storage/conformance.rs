@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
 
-/// Something an engine can be opened on, again and again.
+/// Storage on which an engine can be opened repeatedly.
 pub trait Medium {
     /// The engine under test.
     type Engine: Engine;
@@ -160,7 +160,7 @@ fn is_inside(key: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     above && below
 }
 
-/// `bytes_max` ends a scan behind the pair that takes the sum over it, and never before the first pair.
+/// `bytes_max` ends a scan after the pair that exceeds it, and never before the first pair.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -200,7 +200,8 @@ pub fn a_closed_engine_reopens_with_every_batch<M: Medium>(medium: &M) {
     assert_eq!(keys_of(engine.scan(everything(Order::Ascending)).expect("scan")), expected);
 }
 
-/// Deleting everything, from both ends, leaves nothing to scan, also after reopening, and the room can be used again.
+/// Deleting everything, from both ends, leaves nothing to scan, also after reopening. The range can then be filled
+/// again.
 ///
 /// # Panics
 /// If the engine breaks the contract.

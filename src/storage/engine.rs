@@ -8,13 +8,13 @@ use rustix::io::Errno;
 use super::spill::Spill;
 use super::values::Values;
 
-/// The most writes in one batch: an engine may hold locks for the length of a batch, and readers wait behind them.
+/// The most writes in one batch. An engine may hold locks for the duration of a batch, which blocks readers.
 pub const BATCH_OPERATIONS_MAX: usize = 512;
 
 /// A local disk or engine failure. Always fatal to the node that sees it: it is never part of a replicated result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// An I/O error.
     #[error("{action}: {source}")]
     Io {
         /// What was tried, as a verb with its object.
@@ -37,7 +37,7 @@ pub enum Error {
     },
 }
 
-/// What a machine may be short of, or refuse, whatever is in the files.
+/// Errors that come from the machine's resources or permissions, not from the contents of the files.
 const RESOURCE_ERRORS: [Errno; 9] = [
     Errno::MFILE,
     Errno::NFILE,
@@ -51,8 +51,8 @@ const RESOURCE_ERRORS: [Errno; 9] = [
 ];
 
 impl Error {
-    /// Whether this machine lacks something: file handles, memory, room, rights. Then nothing is known of the data, and
-    /// there is nothing to mend in it.
+    /// Whether the machine lacks file descriptors, memory, disk space or permissions. Such an error says nothing about
+    /// the data, so nothing needs repair.
     #[must_use]
     pub fn is_resource_error(&self) -> bool {
         let Self::Io { source, .. } = self else { return false };
@@ -101,7 +101,7 @@ pub struct Scan<'a> {
     pub order: Order,
     /// The most pairs returned. Fewer are returned only at the end of the range or once `bytes_max` is passed.
     pub limit: usize,
-    /// The scan stops behind the pair that takes the sum of key and value bytes over this.
+    /// The scan stops after the pair that takes the total size of keys and values over this.
     pub bytes_max: usize,
 }
 
@@ -130,7 +130,7 @@ pub trait Engine: Send + Sync {
     /// Returns once every batch committed and every long value appended before the call is on stable storage.
     ///
     /// # Errors
-    /// [`Error`], local and fatal: after a failed flush nothing in memory may be believed.
+    /// [`Error`], local and fatal. After a failed flush, the engine's memory can't be trusted.
     fn flush(&self) -> Result<(), Error>;
 
     /// Bytes this engine takes on disk.
@@ -144,7 +144,8 @@ pub trait Engine: Send + Sync {
         None
     }
 
-    /// A new cache of so many bytes on this engine's disk; `None` if it has none, or nothing may stand there in the clear.
+    /// Creates a cache of `bytes` on this engine's disk; `None` if it has no disk, or plaintext must not be stored
+    /// there.
     fn spill(&self, _bytes: u64) -> Option<Spill> {
         None
     }

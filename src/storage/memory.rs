@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use super::engine::{self, Batch, Engine, Error, Order, Scan, Write};
 use super::values::{Location, PREAMBLE_BYTES, ValueOwner, Values};
 
-/// A file of long values that has so many bytes takes no further one. Tests have many files.
+/// A value file of this size takes no more values. Tests use many small files.
 const FILE_BYTES: u64 = if cfg!(test) { 500 } else { 64 * 1024 };
 
 /// A call that can be made to fail.
@@ -80,11 +80,12 @@ struct EngineState {
     rows_read: AtomicU64,
 }
 
-/// Long values by file and offset. A file that is removed is gone at once: the worst that a disk may do to who removes it early.
+/// Long values by file and offset. A removal takes effect at once, which is the worst case for a caller that removes a
+/// file too early.
 #[derive(Debug, Default)]
 struct LongValues {
     files: BTreeMap<u64, BTreeMap<u64, (ValueOwner, Bytes)>>,
-    /// The file that takes the next value; none that there ever was comes again.
+    /// The file for the next value. File numbers are never reused.
     current: u64,
     /// What was appended since the last flush, each with the number of unflushed batches before it.
     unflushed: Vec<(usize, Location)>,
@@ -96,7 +97,7 @@ impl LongValues {
         last.map_or(PREAMBLE_BYTES, |(offset, (_, value))| location(file, *offset, value).end())
     }
 
-    /// Those before a batch that is kept are whole; of those behind it the first half is there.
+    /// Values appended before a surviving batch stay whole. Later ones keep only their first half.
     fn crash(&mut self, kept: usize) {
         let unflushed = std::mem::take(&mut self.unflushed);
         let behind = unflushed.partition_point(|(before, _)| *before < kept);
@@ -175,7 +176,7 @@ impl MemoryEngine {
     }
 }
 
-/// Engines in memory by the path at which files would lie: what a simulation has in the place of a disk. Clones share it.
+/// In-memory engines by path, which replace the disk in a simulation. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryEngines(Arc<Mutex<BTreeMap<PathBuf, MemoryEngine>>>);
 
@@ -186,7 +187,7 @@ impl MemoryEngines {
         self.0.lock().entry(path.to_owned()).or_default().clone()
     }
 
-    /// There is none at this path any more.
+    /// Removes the engine at a path.
     pub fn remove(&self, path: &Path) {
         self.0.lock().remove(path);
     }
@@ -209,7 +210,7 @@ impl EngineState {
         }
     }
 
-    /// Counts a write-side call; a struck one breaks the engine.
+    /// Counts a commit or a flush. An injected fault breaks the engine.
     fn count_write(&mut self, point: FaultPoint, action: &'static str) -> Result<(), Error> {
         self.usable()?;
         if self.faults.should_fail(point) {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::engine::{Batch, Engine, Error, Scan, Write};
 
-/// See the module. `E` leads to the whole engine.
+/// The keys of an engine that have one prefix. `E` dereferences to the whole engine.
 #[derive(Debug, Clone)]
 pub struct Section<E> {
     whole: E,
@@ -17,7 +17,7 @@ pub struct Section<E> {
 }
 
 impl<E> Section<E> {
-    /// The part whose keys begin so; the last byte is below 255.
+    /// The section with this prefix, whose last byte must be below 255.
     pub const fn new(whole: E, prefix: &'static [u8]) -> Self {
         Self { whole, prefix }
     }
@@ -26,7 +26,7 @@ impl<E> Section<E> {
         [self.prefix, key].concat()
     }
 
-    /// The first key behind the part.
+    /// The first key after the section.
     fn end(&self) -> Vec<u8> {
         let mut end = self.prefix.to_vec();
         if let Some(last) = end.last_mut() {
@@ -78,7 +78,7 @@ impl<E: Deref<Target: Engine> + Send + Sync> Engine for Section<E> {
         self.whole.flush()
     }
 
-    /// That of the whole engine: nobody knows the part's.
+    /// The size of the whole engine, because that of the section is unknown.
     fn size_on_disk(&self) -> Result<u64, Error> {
         self.whole.size_on_disk()
     }

@@ -85,7 +85,7 @@ const ZSTD_LEVEL: i32 = -3;
 /// Memory that a leaf takes besides its keys and values: its fixed array of pairs and the index around it, in bytes.
 const LEAF_FIXED_BYTES: u64 = 16 * LEAF_FANOUT as u64 + 512;
 
-/// How many bytes of keys and values in memory stand behind one compressed byte on disk at least, as an estimate.
+/// A low estimate of the bytes of keys and values in memory per compressed byte on disk.
 const EXPANSION: u64 = 3;
 
 /// The timed flush in milliseconds: so long that it never comes (see above). About 292 million years.
@@ -94,7 +94,8 @@ const FLUSH_EVERY_MS_NEVER: usize = i64::MAX as usize;
 /// The pause between two tries for a directory that a dying process still holds.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The size of the slots in which sled may cut a leaf (see above), the length at which it does, and where a slot has it.
+/// The size of the slots in which sled may truncate a leaf (see above), the affected length, and the offset of the
+/// length in a slot.
 const CUT_SLOT_BYTES: u64 = 65_536;
 const CUT_LENGTH: u32 = 65_529;
 const CUT_LENGTH_AT: u64 = CUT_SLOT_BYTES - 8;
@@ -112,25 +113,25 @@ pub struct SledConfig {
     /// Memory for leaves that were written since the store was opened, in bytes, by estimate. sled never lets go of them,
     /// so a flush that finds more closes the store and opens it again.
     pub pinned_bytes: u64,
-    /// Whether opening reads every record once (about 0.6 µs each), within `open_timeout`. sled reads leaves as they are
-    /// needed, and on some damage it then spins for ever, where no time limit helps: worth it after an unclean stop.
+    /// Whether opening reads every record once (about 0.6 µs each), within `open_timeout`. sled reads leaves on demand,
+    /// and some corruption then makes it spin forever, where no timeout applies. Worthwhile after an unclean stop.
     pub verify: bool,
-    /// How long opening may take before the directory counts as damaged. What is stuck then goes on on its thread until
-    /// the process ends.
+    /// How long opening may take before the directory counts as corrupt. The stuck thread runs until the process exits.
     pub open_timeout: Duration,
     /// How long to wait for a directory that another process holds: the system releases the lock of a killed process
     /// late.
     pub lock_timeout: Duration,
-    /// A read or a commit that has taken so much processor time never ends: the engine is broken then, and `on_endless` is told.
+    /// A read or a commit that has used this much CPU time counts as stuck. The engine is then broken, and `on_endless`
+    /// is called.
     pub endless_after: Duration,
-    /// Hears of a call that never ends, with the directory and the damage, on a thread of its own. Whoever waits for that
-    /// call, or for a lock that it holds, waits for ever: a process that serves has to end here.
+    /// Called on a separate thread for a stuck call, with the directory and the error. Everything that waits for that
+    /// call or its locks waits forever, so a server must exit here.
     pub on_endless: fn(&Path, &Error),
 }
 
 impl Default for SledConfig {
-    /// 128 MiB of cache, 512 MiB of pinned leaves, unverified, a minute to open, five seconds for the lock; an
-    /// endless call is known after ten seconds of processor time, and told to nobody but the next ones.
+    /// 128 MiB of cache, 512 MiB of pinned leaves, no verification, a minute to open and five seconds for the lock. A
+    /// call is stuck after ten seconds of CPU time, which only later calls report.
     fn default() -> Self {
         Self {
             cache_bytes: 128 * 1024 * 1024,
@@ -183,10 +184,11 @@ impl FlushTotals {
     }
 }
 
-/// The first failure of an engine. A full disk stays a full disk when it is told again: only damage is to be rebuilt.
+/// The first failure of an engine. Later calls report the same kind of error, because only corruption calls for a
+/// rebuild and a full disk does not.
 #[derive(Debug)]
 struct FirstFailure {
-    /// The system's kind of error; `None` for damage.
+    /// The kind of I/O error; `None` for corruption.
     kind: Option<io::ErrorKind>,
     text: String,
 }
@@ -201,7 +203,7 @@ impl FirstFailure {
         Self { kind, text: error.to_string() }
     }
 
-    /// The error of every call behind the failure.
+    /// The error for every call after the failure.
     fn again(&self) -> Error {
         let action = format!("use the store after a failure ({})", self.text);
         match self.kind {
@@ -217,7 +219,7 @@ impl FirstFailure {
 
 /// An [`Engine`] on a directory of sled.
 pub struct SledEngine {
-    /// Absent only while the store is reopened, and behind a failure to do so. Calls hold it shared, reopening alone.
+    /// `None` only while the store is reopened, or after that failed. Calls lock it shared, and reopening exclusively.
     handles: RwLock<Option<Handles>>,
     /// Held over a whole commit and a whole flush; the order of commits is the order of this lock.
     writer: Mutex<FlushTotals>,
@@ -225,7 +227,7 @@ pub struct SledEngine {
     broken: Arc<OnceLock<FirstFailure>>,
     /// The reads and commits that are under way.
     calls: Watchdog,
-    /// Synced before each flush: what sled makes durable may lead to them.
+    /// Synced before each flush, because the flushed rows may refer to them.
     values: ValueFiles,
     path: PathBuf,
     config: SledConfig,
@@ -242,9 +244,10 @@ impl SledEngine {
     /// Opens the directory, creating it if it is missing. Blocks for up to `lock_timeout` and `open_timeout` together.
     ///
     /// # Errors
-    /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`; [`Error::Damaged`] if sled
-    /// finds damage, panics or does not come back within `open_timeout`; [`Error::Io`] for what the system refuses.
-    /// Damage that cuts off sled's own log can also open as an *older* store: compare the applied marker with the log.
+    /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
+    /// sled finds corruption, panics or does not return within `open_timeout`. [`Error::Io`] for an I/O error.
+    /// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
+    /// the log.
     pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         let db = open_with_retry(path, config)?;
         let broken = Arc::new(OnceLock::new());
@@ -278,7 +281,7 @@ impl SledEngine {
         Ok(())
     }
 
-    /// Runs one call into sled. A panic or an error breaks the engine: sled's state behind either is unknown.
+    /// Runs one call into sled. A panic or an error breaks the engine, because sled's state is unknown afterwards.
     fn call<T>(&self, action: &str, work: impl FnOnce(&Db) -> io::Result<T>) -> Result<T, Error> {
         let handles = self.handles.read();
         let handles = match (self.broken.get(), handles.as_ref()) {
@@ -298,7 +301,7 @@ impl SledEngine {
         self.call(action, work)
     }
 
-    /// Notes in one way or another what the files are, unless they can't be believed any more.
+    /// Records the file stamps with `how`, unless the engine is broken.
     fn stamp(&self, how: fn(&Path) -> io::Result<()>) -> Result<(), Error> {
         if let Some(failure) = self.broken.get() {
             return Err(failure.again());
@@ -312,7 +315,7 @@ impl SledEngine {
         self.values.sync().map_err(|source| self.mark_broken(classify(&self.path, "sync the values of", source)))
     }
 
-    /// Remembers why the engine may not be used any more. The first failure is the one worth telling later.
+    /// Marks the engine as broken. Later calls report the first failure.
     fn mark_broken(&self, error: Error) -> Error {
         let _ = self.broken.set(FirstFailure::of(&error));
         error
@@ -370,8 +373,8 @@ fn repair_metadata(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Looks whether the files are those that were left, and mends the metadata, under the lock of the store, unless another
-/// process holds it.
+/// Checks the file stamps and repairs the metadata, under the store's lock. Does nothing if another process holds the
+/// lock.
 fn prepare(path: &Path) -> Result<(), Error> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -386,7 +389,7 @@ fn prepare(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Notices calls that never come back: the engine is broken then.
+/// Starts the watchdog, which marks the engine as broken if a call is stuck.
 fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>) -> Result<Watchdog, Error> {
     let (path, limit, tell, broken) = (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
     let found = move || {
@@ -413,7 +416,7 @@ fn open_with_retry(path: &Path, config: &SledConfig) -> Result<Db, Error> {
     }
 }
 
-/// One try at opening, on its own thread: sled may panic, or spin on damage.
+/// One attempt at opening, on its own thread, because sled may panic or spin on corrupt files.
 fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
     let (result_in, result_out) = mpsc::sync_channel(1);
     let settings = ::sled::Config::new()
@@ -447,7 +450,7 @@ fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
     }
 }
 
-/// What sled says is wrong with the bytes is damage; the rest is the system's.
+/// Classifies an error of sled as corruption or as an I/O error.
 fn classify(path: &Path, action: &str, source: io::Error) -> Error {
     match source.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::Unsupported => {
@@ -461,7 +464,7 @@ fn classify(path: &Path, action: &str, source: io::Error) -> Error {
     }
 }
 
-/// Behind a panic the bytes are under suspicion, unless sled gave up because the machine lacks something.
+/// A panic counts as corruption, unless its cause was a lack of resources.
 fn panicked(path: &Path, action: &str, text: &str) -> Error {
     let os_error =
         parse_os_error(text).map(|source| Error::Io { action: format!("{action} {}", path.display()), source });
@@ -469,7 +472,7 @@ fn panicked(path: &Path, action: &str, text: &str) -> Error {
     os_error.filter(Error::is_resource_error).unwrap_or_else(damage)
 }
 
-/// The error of the system that a text tells, in either of the forms in which the standard library shows one.
+/// Extracts an OS error from a message, in either of the standard library's formats.
 fn parse_os_error(text: &str) -> Option<io::Error> {
     ["(os error ", "Os { code: "].iter().find_map(|before| {
         let rest = &text[text.find(before)? + before.len()..];
@@ -491,7 +494,8 @@ fn copied(array: &::sled::InlineArray) -> Bytes {
     Bytes::copy_from_slice(array)
 }
 
-/// Puts in one sled batch, deletes one by one behind it, so that emptied leaves are merged (see the top of the file).
+/// Applies the puts in one sled batch, then the deletes one by one, so that empty leaves are merged (see the top of the
+/// file).
 fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
     if let Some(puts) = as_sorted_puts(batch) {
         db.check_error()?;
@@ -522,7 +526,7 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
     Ok(())
 }
 
-/// The batch, if it is what checkpoints write nearly always: puts alone, each of another key, in order.
+/// The batch for sled, if it has only puts of distinct keys in order, as checkpoints nearly always write.
 fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
     let (mut puts, mut last) = (::sled::Batch::default(), None);
     // From the end: the batch is a tree whose nodes are searched from the left, so that the least key finds its place at once.
@@ -543,7 +547,7 @@ fn flush(db: &Db) -> io::Result<::sled::FlushStats> {
     Ok(stats)
 }
 
-/// Whether sled has cut a leaf in a store (see the top of the file). Reads four bytes for each slot of one size.
+/// Whether sled has truncated a leaf (see the top of the file). Reads four bytes of each slot of the affected size.
 fn has_truncated_leaf(path: &Path) -> io::Result<bool> {
     let slots = match File::open(path.join("slabs").join(CUT_SLOT_BYTES.to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

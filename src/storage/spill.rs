@@ -23,36 +23,37 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Places and lengths of entries are multiples of so many bytes.
+/// Positions and lengths of entries are multiples of this many bytes.
 const UNIT: usize = 16;
 
-/// What stands before the key, in bytes.
+/// The bytes before the key.
 const HEAD_BYTES: usize = 12;
 
-/// The longest entry, in bytes. Longer values stand in files of their own already.
+/// The longest entry, in bytes. Longer values are already in value files.
 const ENTRY_BYTES_MAX: usize = 1024;
 
 /// So many bytes are written at once. No entry lies in two blocks.
 const BLOCK_BYTES: usize = 64 * 1024;
 
-/// While so many bytes wait for the disk, no entry is taken.
+/// No entries are accepted while this many bytes wait to be written.
 const WAITING_BYTES_MAX: usize = 64 * BLOCK_BYTES;
 
-/// The slots in which a key may stand, and the bytes of capacity for which there is one.
+/// The number of slots that a key can use, and the bytes of capacity per slot.
 const WAYS: usize = 16;
 const BYTES_PER_SLOT: u64 = 256;
 
-/// The largest capacity, in bytes, and the first place that a slot can't tell.
+/// The largest capacity in bytes, and the first position that a slot can't encode.
 const CAPACITY_MAX: u64 = 64 << 30;
 const POSITION_END: u64 = (UNIT as u64) << 40;
 
-/// A file of which less than such a part counts is given up, so that room comes back when keys are deleted.
+/// The file is discarded if its live bytes fall below its size divided by this, so that deleting keys frees disk space.
 const LIVE_DIVISOR: u64 = 8;
 
-/// Such a part of the disk must be free beside the capacity: a cache must not be what fills it.
+/// The disk's size divided by this must stay free in addition to the capacity, so that the cache never fills the disk.
 const FREE_DIVISOR: u64 = 5;
 
-/// From the top: place (40 bits) and length (8) in units, and a part of the key's hash (16). So the oldest is the least; zero is free.
+/// From the high bits: position (40 bits) and length (8) in units, and part of the key's hash (16). The oldest entry
+/// thus has the smallest value. Zero is a free slot.
 #[derive(Clone, Copy)]
 struct Slot(u64);
 
@@ -74,18 +75,18 @@ impl Slot {
     }
 }
 
-/// Places count all bytes that ever came; in the file they go round.
+/// A ring buffer. Positions count all bytes ever written, and wrap around in the file.
 #[derive(Default)]
 struct Ring {
     /// Of [`Slot`]s; among those of a hash at most one fits it.
     table: Vec<u64>,
     file: Option<Arc<File>>,
-    /// The place at which `waiting` begins.
+    /// The position at which `waiting` starts.
     written: u64,
     waiting: Vec<u8>,
     /// Bytes of the entries that the table leads to.
     live: u64,
-    /// Nothing is taken until it is tended.
+    /// No entries are accepted until [`Spill::maintain`] runs.
     is_stopped: bool,
 }
 
@@ -104,7 +105,7 @@ impl Ring {
     }
 }
 
-/// See the module.
+/// A cache of small entries in an anonymous file.
 pub struct Spill {
     folder: PathBuf,
     capacity: u64,
@@ -122,7 +123,7 @@ impl fmt::Debug for Spill {
 }
 
 impl Spill {
-    /// One of at most so many bytes on the disk of a folder; `None` if that is too little.
+    /// A cache of at most `bytes` on the disk of `folder`; `None` if that is too small.
     #[must_use]
     pub fn new(folder: &Path, bytes: u64) -> Option<Self> {
         let capacity = bytes.min(CAPACITY_MAX) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
@@ -153,7 +154,8 @@ impl Spill {
         is_sound.then(|| Bytes::from(entry).slice(at..at + len))
     }
 
-    /// Sets the value of a key, given in pieces. Only in memory, so that it may be called under locks: [`Self::write`] is to follow.
+    /// Sets the value of a key, given in pieces. It only changes memory, so it may be called under locks. Call
+    /// [`Self::write`] afterwards.
     pub fn put(&self, key: &[u8], value: &[&[u8]]) {
         let value_len: usize = value.iter().map(|piece| piece.len()).sum();
         let (hash, len) = (xxh3_64(key), (HEAD_BYTES + key.len() + value_len).next_multiple_of(UNIT));
@@ -187,7 +189,7 @@ impl Spill {
         self.ring.lock().forget(xxh3_64(key));
     }
 
-    /// Hands the blocks that are full to the system, unless somebody else is at the file.
+    /// Writes the full blocks to the file, unless another thread is using it.
     pub fn write(&self) {
         let Some(_writing) = self.writing.try_lock() else { return };
         if let Err(error) = self.write_blocks() {
@@ -223,8 +225,8 @@ impl Spill {
         })
     }
 
-    /// Begins anew if little in the file counts, or the disk has failed or is getting full. To be called now and then; blocks on the
-    /// disk.
+    /// Starts a new file if little of it is live, or the disk has failed or is nearly full. Call it periodically.
+    /// Blocks on the disk.
     pub fn maintain(&self) {
         let file = self.ring.lock().file.clone();
         // Not to keep it: sled syncs all file systems when it is opened again, and reads wait for that.
@@ -247,7 +249,7 @@ impl Spill {
         self.maintain();
     }
 
-    /// The same whatever room the disk has.
+    /// Ignores the free disk space.
     #[cfg(test)]
     pub(crate) fn without_reserve(self) -> Self {
         Self { reserve: |_| 0, ..self }

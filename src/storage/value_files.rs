@@ -36,7 +36,7 @@ const PREAMBLE: [u8; PREAMBLE_BYTES as usize] = *b"QVAL\x01\0\0\0";
 /// A file that has so many bytes takes no further value.
 const FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// So many bytes are written at a time, and synced before more follow: the log shares the disk, and its syncs wait behind these.
+/// Values are written and fsynced in steps of this size, because the log's fsyncs on the same disk wait for them.
 const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
 
 const HEAD: usize = HEAD_BYTES as usize;
@@ -54,7 +54,7 @@ pub(super) struct ValueFiles {
 struct OpenFile {
     number: u64,
     file: File,
-    /// Where it is linked.
+    /// The file of value heads, for a linked chunk.
     heads: Option<File>,
 }
 
@@ -73,7 +73,7 @@ struct WriterState {
     link: Option<linked::LinkedChunk>,
     /// What was written to since the last sync.
     unsynced: Vec<Arc<File>>,
-    /// Why a sync on the way has failed: the system tells that only once.
+    /// The error of an intermediate fsync, which the system reports only once.
     failed: Option<io::ErrorKind>,
 }
 
@@ -82,7 +82,7 @@ struct CurrentFile {
     number: u64,
     file: Arc<File>,
     end: u64,
-    /// From which end on it is synced before it takes more.
+    /// The length at which the file is fsynced before it takes more.
     sync_at: u64,
 }
 
@@ -199,7 +199,7 @@ fn head(owner: &ValueOwner, len: u32, value: &[u8]) -> ValueHead {
     head
 }
 
-/// Owner and length that a head tells; `None` if it is none.
+/// The owner and length in a head; `None` if it is invalid.
 fn decode_head(head: &ValueHead) -> Option<(ValueOwner, u32)> {
     let (told, sum) = head.split_last_chunk::<4>()?;
     let (len, rest) = told.split_first_chunk::<4>()?;

@@ -14,19 +14,20 @@ use serde::{Deserialize, Serialize};
 
 use super::engine::Error;
 
-/// What stands before each value, in bytes.
+/// The bytes before each value.
 pub(super) const HEAD_BYTES: u64 = 24;
 
 /// What a file begins with, in bytes.
 pub(super) const PREAMBLE_BYTES: u64 = 8;
 
-/// The shortest value that may stay where the log has it, in bytes. Part of the stored format.
+/// The shortest value that may be linked in the log instead of copied. Part of the stored format.
 pub const LINKED_BYTES_MIN: usize = 2048;
 
-/// Whose value it is, in bytes of the caller's choice: stored beside it, and compared when it is read.
+/// A tag of the caller's choice that identifies a value's owner. It is stored with the value, and compared when the
+/// value is read.
 pub type ValueOwner = [u8; 12];
 
-/// Where a value stands.
+/// The location of a value in a value file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// The number of the file. Numbers rise with time.
@@ -51,14 +52,14 @@ impl Location {
     }
 }
 
-/// A file of the log. What is synced of it never changes.
+/// A file of the Raft log. Its fsynced part never changes.
 #[derive(Debug)]
 pub struct LogChunk {
-    /// Its name, until it is purged.
+    /// Its path, until it is purged.
     pub path: PathBuf,
     /// Where it begins in the stream of all chunks.
     pub start: u64,
-    /// Up to where that stream is on the disk.
+    /// The offset in that stream up to which the log is fsynced.
     pub synced: Arc<AtomicU64>,
 }
 
@@ -68,7 +69,7 @@ impl LogChunk {
     }
 }
 
-/// Where bytes stand in the log.
+/// The location of some bytes in the Raft log.
 #[derive(Debug, Clone)]
 pub struct LogOrigin {
     /// The file.
@@ -77,14 +78,14 @@ pub struct LogOrigin {
     pub offset: u64,
 }
 
-/// A value that stands in a chunk.
+/// A value that is stored in a chunk of the log.
 #[derive(Debug, Clone, Copy)]
 pub struct LoggedValue<'a> {
-    /// Whose it is.
+    /// Its owner.
     pub owner: ValueOwner,
-    /// The same bytes.
+    /// Its bytes.
     pub value: &'a [u8],
-    /// Where it begins there.
+    /// Its offset in the chunk.
     pub offset: u64,
 }
 
@@ -94,12 +95,12 @@ impl LoggedValue<'_> {
     }
 }
 
-/// How a file stands that the log has written.
+/// The status of a value file that is a chunk of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkedFile {
-    /// Its length; a crash may take what the log has not synced of that.
+    /// Its length. A crash may remove the part that the log has not fsynced.
     pub bytes: u64,
-    /// Whether it has another name still, so that to remove it frees nothing.
+    /// Whether the log still links to it, so that removing it frees nothing.
     pub is_shared: bool,
 }
 
@@ -112,8 +113,9 @@ pub trait Values: Send + Sync {
     /// [`Error`], local and fatal.
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error>;
 
-    /// As [`Self::append`] without writing them again: the chunk becomes a file of values, which grows for as long as the log writes to
-    /// it. They come by rising offset. Takes the first so many, or none; the others are to be appended.
+    /// Like [`Self::append`], without writing the values again: the chunk becomes a value file, which grows while the
+    /// log writes to it. The values must be sorted by offset. It links a prefix of them, possibly empty, and the caller
+    /// appends the rest.
     ///
     /// # Errors
     /// [`Error`], local and fatal.
@@ -146,14 +148,14 @@ pub trait Values: Send + Sync {
     /// [`Error`], local and fatal.
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error>;
 
-    /// What stands in a file from an offset on (0 is its beginning), in order: at most `limit`, and none behind the place where
-    /// a crash cut it off. Nothing is appended to this file any more.
+    /// Up to `limit` values of a file from an offset on, in order. Stops where a crash truncated the file. Nothing is
+    /// appended to this file afterwards.
     ///
     /// # Errors
     /// [`Error`], local and fatal.
     fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error>;
 
-    /// Removes a file, at once and for good: nothing that is durable may lead there.
+    /// Removes a file at once and permanently. No durable record may refer to it.
     ///
     /// # Errors
     /// [`Error`], local and fatal.

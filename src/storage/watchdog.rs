@@ -19,10 +19,10 @@ use thread_local::ThreadLocal;
 
 use crate::clock;
 
-/// How often the thread looks, unless the limit is shorter.
+/// The interval between checks, unless the limit is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What no thread has, to the system.
+/// A thread id that the system never assigns.
 const UNKNOWN: u32 = 0;
 
 thread_local! {
@@ -33,15 +33,15 @@ fn own() -> u32 {
     OWN.with(|own| *own.get_or_init(|| clock::own_thread().unwrap_or(UNKNOWN)))
 }
 
-/// What a thread is at. A note outlives its thread and is taken over by another one.
+/// The calls of one thread. The entry outlives its thread and is reused by another.
 #[derive(Debug, Default)]
 struct ThreadActivity {
-    /// Calls begun and calls ended together: odd within a call.
+    /// The number of call starts plus call ends, which is odd during a call.
     call_edges: AtomicU64,
     thread: AtomicU32,
 }
 
-/// The calls of all threads. Watched as long as it lives.
+/// Watches the calls of all threads until it is dropped.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     threads: Arc<ThreadLocal<ThreadActivity>>,
@@ -85,8 +85,8 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// `running`: the calls that were under way at the last look, by their thread, with the time that it had taken when the
-/// call was first seen.
+/// `running` holds, by thread, the calls that were running at the last check, with the thread's CPU time when each was
+/// first seen.
 fn any_stuck(
     threads: &ThreadLocal<ThreadActivity>,
     running: &mut HashMap<u32, (u64, Duration)>,

@@ -50,7 +50,7 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// What `/proc/self/stat` tells.
+/// The fields used from `/proc/self/stat`.
 #[derive(Debug, PartialEq)]
 struct Stat {
     cpu_seconds: f64,
@@ -74,7 +74,7 @@ fn read(path: &str) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
-/// The number behind a name at the start of a line.
+/// The number after a name at the start of a line.
 fn line_value(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse().ok()
 }

@@ -29,22 +29,23 @@ const HEADER_BYTES: usize = 4;
 /// What is allocated for a frame before as much of it has come. A frame up to this size is read without a copy.
 const FIRST_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Further room is this many times what has come: each step copies it, and one is enough for a full entry of the log.
+/// The buffer grows by this multiple of the bytes received. Each step copies them, and one step is enough for a full
+/// log entry.
 const GROWTH: usize = 4;
 
-/// With less room than this left in the buffer, a new frame begins in a new one.
+/// With less free space than this in the buffer, a new frame starts a new buffer.
 const READ_BYTES_MIN: usize = 1024;
 
 /// The largest buffer that a connection keeps between two frames; a snapshot part's is given back.
 const KEPT_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// A connection that carried nothing for so long is probed by the system, this often, and closed after so many probes
-/// without an answer: a member that lost its power does not say goodbye.
+/// TCP keepalive: the idle time before probing, the probe interval, and the unanswered probes before closing. It
+/// detects a member that lost power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// How much of what still comes is dropped when a connection is parted, in reads of 1 KiB, and for how long.
+/// How much incoming data is discarded while closing, in reads of 1 KiB, and for how long.
 const CLOSING_READS_MAX: usize = 64;
 const CLOSING_TIME: Duration = Duration::from_millis(200);
 
@@ -56,15 +57,15 @@ pub(super) struct WriteError {
     pub(super) source: io::Error,
 }
 
-/// One connection and what was read of the next frame.
+/// A connection that carries frames, with the received part of the next one.
 #[derive(Debug)]
 pub(super) struct FramedConnection {
     stream: Stream,
     inbox: BytesMut,
-    /// Memory for the large frames of many connections together, in bytes, if they are counted. Small frames go without, so that
-    /// a heartbeat or a vote never waits for it.
+    /// Limits the memory for large frames across connections. Small frames are exempt, so that a heartbeat or a vote
+    /// never waits.
     memory_limiter: Option<Limiter>,
-    /// What this connection has of it.
+    /// This connection's share of that memory.
     held: Vec<Permit>,
 }
 
@@ -84,7 +85,7 @@ impl FramedConnection {
         Ok(Self { stream, inbox: BytesMut::new(), memory_limiter: None, held: Vec::new() })
     }
 
-    /// Counts what large frames take from now on; it is given back when the next frame is waited for.
+    /// Counts large frames against a memory limit. The memory is released when the connection waits for the next frame.
     pub(super) fn with_memory_limit(mut self, memory_limiter: Limiter) -> Self {
         self.memory_limiter = Some(memory_limiter);
         self
@@ -95,14 +96,14 @@ impl FramedConnection {
         self.stream.socket().peer_addr()
     }
 
-    /// Sends bytes outside of any frame: a hello.
+    /// Sends bytes outside any frame, for the handshake.
     pub(super) async fn write_bare(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
     }
 
-    /// Ends this side, and drops what still comes for a moment: closing with bytes unread would be a reset, in which what
-    /// was sent last is lost.
+    /// Shuts down writing, and briefly discards incoming data. Closing with unread bytes would reset the connection and
+    /// lose the last bytes sent.
     pub(super) async fn close_gracefully(&mut self) {
         let drop_rest = async {
             self.stream.shutdown().await?;
@@ -163,7 +164,7 @@ impl FramedConnection {
         }
     }
 
-    /// The frame at the head of what was read, if all of it is there; otherwise makes room for more of it.
+    /// Takes the next frame from the buffer, if it is complete.
     fn take_frame(&mut self) -> io::Result<Option<Bytes>> {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(*header) as usize;
@@ -182,7 +183,7 @@ impl FramedConnection {
         Ok(Some(frame))
     }
 
-    /// Makes room for more of a frame that has begun.
+    /// Grows the buffer for a partly received frame.
     async fn grow_buffer(&mut self) -> io::Result<()> {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(()) };
         let length = u32::from_be_bytes(*header) as usize;
@@ -218,8 +219,8 @@ impl FramedConnection {
         !self.inbox.is_empty()
     }
 
-    /// Whether an idle connection still stands: nothing has come, no end and no reset either. Asks the system, since the
-    /// runtime may not have looked yet.
+    /// Whether an idle connection is still usable: no data, close or reset has arrived. Asks the system, because the
+    /// runtime may not have polled yet.
     pub(super) fn is_alive(&mut self) -> bool {
         let mut byte = [MaybeUninit::uninit()];
         let peeked = SockRef::from(self.stream.socket()).peek(&mut byte);

@@ -36,16 +36,16 @@ impl Versions {
     }
 }
 
-/// Why a listener does not take a connection.
+/// Why a listener rejects a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HandshakeRejection {
     /// No version in common.
     Version,
-    /// As many connections as it may have, in total or from this address.
+    /// The connection limit is reached, in total or for this address.
     Busy,
     /// A channel that it does not know.
     Channel,
-    /// A connection in the clear, where all must be encrypted.
+    /// A plaintext connection, where TLS is required.
     Plaintext,
 }
 
@@ -78,14 +78,14 @@ pub(super) fn is_http(heard: [u8; HELLO_BYTES]) -> bool {
     [&b"GET /"[..], b"PUT /", b"HEAD /", b"POST /", b"DELETE /"].iter().any(|start| heard.starts_with(start))
 }
 
-/// The caller's first words.
+/// Encodes the caller's half of the handshake.
 pub(super) fn encode_hello(ours: Versions, channel: Channel) -> [u8; HELLO_BYTES] {
     let [a, b, c, d] = MAGIC;
     [a, b, c, d, ours.oldest, ours.newest, channel.code(), 0]
 }
 
-/// The listener's verdict on a hello: the channel that it opens, or the refusal to send back. `None`: this is no hello,
-/// so the other side would not understand an answer.
+/// The listener's decision on a hello: the channel and version, or the rejection to send back. `None` if the bytes are
+/// not a hello, so the other side would not understand a response.
 pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Result<(Channel, u8), HandshakeRejection>> {
     let [a, b, c, d, oldest, newest, channel, _] = hello;
     if [a, b, c, d] != MAGIC {
@@ -99,7 +99,7 @@ pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Resu
     })
 }
 
-/// The listener's answer.
+/// Encodes the listener's half of the handshake.
 pub(super) fn answer(ours: Versions, verdict: Result<u8, HandshakeRejection>) -> [u8; ANSWER_BYTES] {
     let [a, b, c, d] = MAGIC;
     let (code, version) = match verdict {
@@ -109,10 +109,10 @@ pub(super) fn answer(ours: Versions, verdict: Result<u8, HandshakeRejection>) ->
     [a, b, c, d, code, version, ours.oldest, ours.newest]
 }
 
-/// What the caller makes of an answer: the version to speak.
+/// Decodes the listener's half of the handshake, and returns the protocol version.
 ///
 /// # Errors
-/// Why there is no connection, for people.
+/// Why the handshake failed, as a message.
 pub(super) fn parse_answer(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result<u8, String> {
     let [a, b, c, d, code, version, oldest, newest] = answer;
     if [a, b, c, d] != MAGIC {

@@ -27,10 +27,10 @@ use crate::host::files::Guest;
 use crate::net::{self, ConnectionSlots, Limiter};
 use crate::tls::NodeTls;
 
-/// What a request that is under way at shutdown gets to end and to have its answer sent.
+/// The time that a running request has at shutdown to finish and send its response.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// What a client of the HTTP API is told that has come to the wrong port.
+/// The response to an HTTP client that has connected to the peer port.
 pub(super) const HTTP_ANSWER: &str = "HTTP/1.1 421 Misdirected Request\r\ncontent-type: text/plain; charset=utf-8\r\n\
     content-length: 100\r\nconnection: close\r\n\r\n\
     this is the port for members of the cluster; clients are served on the client port, 7480 by default\n";
@@ -103,7 +103,7 @@ pub fn serve_with(
     });
 }
 
-/// What all connections of a listener share.
+/// The state that all connections of a listener share.
 struct ListenerContext {
     tls: Option<NodeTls>,
     handler: Arc<dyn PeerHandler>,
@@ -115,7 +115,7 @@ struct ListenerContext {
 }
 
 impl ListenerContext {
-    /// Gives a connection a task if there is room for it.
+    /// Spawns a task for a connection, if a slot is free.
     fn admit(self: &Arc<Self>, stream: TcpStream, from: SocketAddr, tracker: &TaskTracker) {
         let Ok(place) = self.slots.take(from.ip()) else {
             self.metrics.connection_refused(HandshakeRejection::Busy.name());
@@ -137,7 +137,7 @@ impl ListenerContext {
         });
     }
 
-    /// One connection from hello to end.
+    /// Serves one connection from its handshake to its end.
     async fn serve_connection(&self, stream: TcpStream) -> Result<(), CloseReason> {
         // One future each for the whole connection: a request costs a poll of them, not a registration.
         let mut stopping = pin!(self.shutdown.cancelled());
@@ -182,7 +182,7 @@ impl ListenerContext {
         }
     }
 
-    /// Finds out who calls, if that can be known, then hears the hello and answers it.
+    /// Authenticates the peer if it uses TLS, then reads the hello and responds.
     async fn accept_handshake(
         &self,
         stream: TcpStream,
@@ -260,7 +260,7 @@ enum CloseReason {
 }
 
 impl CloseReason {
-    /// The `reason` label for what the other side is to blame for.
+    /// The `reason` label, if the peer caused the close.
     fn counted_as(&self) -> Option<&'static str> {
         match self {
             Self::NoHello => Some("no_hello"),

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, PeerHandler, Transport};
 use crate::clock::{self, Instant};
 
-/// The switchboard. Clones are the same one.
+/// An in-process network. Clones share its state.
 #[derive(Clone, Default)]
 pub struct Network {
     state: Arc<Mutex<NetworkState>>,
@@ -26,7 +26,7 @@ pub struct Network {
 #[derive(Default)]
 struct NetworkState {
     served: BTreeMap<String, Endpoint>,
-    /// By caller and called; a link that is not here is whole.
+    /// By sender and receiver. A link that is not listed has no faults.
     links: BTreeMap<(String, String), Link>,
 }
 
@@ -36,7 +36,7 @@ struct Endpoint {
     stopped: CancellationToken,
 }
 
-/// What is wrong with the way from one address to another.
+/// The faults of the link from one address to another.
 #[derive(Debug, Clone, Copy, Default)]
 struct Link {
     cut: bool,
@@ -45,7 +45,7 @@ struct Link {
 }
 
 impl Network {
-    /// A switchboard without members; every link is whole and immediate.
+    /// A network without members, faults or delays.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -57,32 +57,32 @@ impl Network {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
     }
 
-    /// Has calls to `address` answered by `handler`, in the place of whoever answered them before.
+    /// Serves calls to `address` with `handler`, replacing any earlier handler.
     pub fn serve(&self, address: &str, handler: Arc<dyn PeerHandler>) {
         self.stop(address);
         let served = Endpoint { handler, stopped: CancellationToken::new() };
         self.state.lock().served.insert(address.to_owned(), served);
     }
 
-    /// The member at `address` is gone: what it was answering ends where it stands, and calls to it find nobody.
+    /// Stops the member at `address`. Its running requests are cancelled, and new calls fail as unreachable.
     pub fn stop(&self, address: &str) {
         if let Some(served) = self.state.lock().served.remove(address) {
             served.stopped.cancel();
         }
     }
 
-    /// Cuts the way from `from` to `to`: requests that way find nobody, and answers that way are lost without a word, so
-    /// that their calls end by the deadline.
+    /// Cuts the link from `from` to `to`. Requests in that direction fail as unreachable. Responses in that direction
+    /// are lost silently, so their calls time out.
     pub fn cut(&self, from: &str, to: &str) {
         self.link(from, to, |link| link.cut = true);
     }
 
-    /// Mends the way from `from` to `to`.
+    /// Restores the link from `from` to `to`.
     pub fn heal(&self, from: &str, to: &str) {
         self.link(from, to, |link| link.cut = false);
     }
 
-    /// Cuts every way between two groups.
+    /// Cuts all links between two groups.
     pub fn partition(&self, left: &[&str], right: &[&str]) {
         for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (one, other))) {
             self.cut(one, other);
@@ -90,7 +90,7 @@ impl Network {
         }
     }
 
-    /// Makes every link whole and immediate.
+    /// Removes all faults and delays.
     pub fn heal_all(&self) {
         self.state.lock().links.clear();
     }
@@ -109,7 +109,7 @@ impl Network {
         change(self.state.lock().links.entry((from.to_owned(), to.to_owned())).or_default());
     }
 
-    /// Spends the delay of a link, then says whether it is whole.
+    /// Waits for the delay of a link, then returns whether it is intact.
     async fn pass(&self, from: &str, to: &str) -> bool {
         let delay = self.link_state(from, to).delay;
         if !delay.is_zero() {

@@ -31,7 +31,7 @@ use crate::clock::Instant;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Channel {
-    /// Heartbeats, questions before reads, echoes: small, urgent. Their round trips are measured.
+    /// Heartbeats, ReadIndex requests and echoes: small and urgent. Their round trips are measured.
     Heartbeat = 1,
     /// Log replication.
     Append = 2,
@@ -59,7 +59,7 @@ impl Channel {
         }
     }
 
-    /// The number that stands for it on the wire.
+    /// Its number on the wire.
     #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
@@ -71,7 +71,7 @@ impl Channel {
         Self::ALL.into_iter().find(|channel| channel.code() == code)
     }
 
-    /// Its place in [`Channel::ALL`].
+    /// Its index in [`Channel::ALL`].
     const fn index(self) -> usize {
         self as usize - 1
     }
@@ -82,7 +82,7 @@ pub const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const _: () = assert!(FRAME_BYTES_MAX >= 2 * crate::types::limits::TXN_BYTES_MAX);
 
-/// Why a call brought no answer.
+/// Why a call got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No connection could be made, so nothing was sent: the peer did not see the call.
@@ -114,8 +114,8 @@ pub enum CallError {
 /// A boxed future, so that the traits here can be used as objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Requests on one connection, one behind the other without waiting for answers, which come in the order of the requests.
-/// Dropped with requests that are not answered, it closes the connection.
+/// Sends requests on one connection without waiting for responses, which arrive in request order. Dropping it with
+/// requests in flight closes the connection.
 pub trait Pipe: Send {
     /// Hands a request to the system, within `deadline`. An error ends the pipe: what was sent before has no answers then.
     fn send<'a>(&'a mut self, request: Bytes, deadline: Instant) -> BoxFuture<'a, Result<(), CallError>>;
@@ -136,7 +136,7 @@ pub trait Transport: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
 
-    /// As [`Self::call`], for a question to whoever is there, also where [`Self::expect`] has somebody.
+    /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one.
     fn ask_anybody<'a>(
         &'a self,
         peer: &'a str,
@@ -147,7 +147,7 @@ pub trait Transport: Send + Sync + 'static {
         self.call(peer, channel, request, deadline)
     }
 
-    /// Whether members are told by the names in their certificates.
+    /// Whether members are identified by the names in their certificates.
     fn knows_names(&self) -> bool {
         false
     }
@@ -173,13 +173,13 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// When a peer last answered; `None` if it never did or nobody takes note.
+    /// When a peer last responded; `None` if it never did or this is not tracked.
     fn last_ok(&self, _peer: &str) -> Option<Instant> {
         None
     }
 
-    /// From now on only these members are believed at these addresses, where members have certificates: names by address. At others
-    /// any member is.
+    /// Sets the member name that is expected at each address, if members have certificates. At other addresses, any
+    /// member is accepted.
     fn expect(&self, _members: HashMap<String, String>) {}
 }
 

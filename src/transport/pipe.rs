@@ -23,7 +23,7 @@ struct InFlightRequest {
     bytes: usize,
 }
 
-/// One connection that is used in this way.
+/// A TCP connection that is used for pipelining.
 pub(super) struct TcpPipe {
     peer: Arc<Peer>,
     channel: Channel,
@@ -48,7 +48,7 @@ impl TcpPipe {
         Self { peer, channel, address: address.to_owned(), frames, sent: VecDeque::new(), epoch, _slot: slot }
     }
 
-    /// Ends the pipe: with what it has sent before, nobody can tell any more which answer is whose.
+    /// Closes the pipe after an error, because responses can no longer be matched to requests.
     fn fail(&mut self, reason: impl ToString) -> CallError {
         self.frames = None;
         self.sent.clear();

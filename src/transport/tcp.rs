@@ -37,7 +37,7 @@ use crate::tls::{NodeTls, Stream};
 /// Connections to one peer for one channel, in use and idle. A call beyond them waits for one to come free.
 pub const CONNECTIONS_PER_CHANNEL_MAX: usize = 8;
 
-/// Peers whose connections and figures are kept. Beyond it the one that was silent longest is forgotten.
+/// The most peers whose connections and metrics are kept. Beyond that, the one that was silent longest is dropped.
 pub const PEERS_MAX: usize = 256;
 
 /// A connection that idled for longer is not used again. Well below the listener's own limit, so that it is this side
@@ -78,14 +78,14 @@ pub(super) struct Peer {
     round_trip: Gauge<f64, AtomicU64>,
 }
 
-/// The connections to one peer for one channel. Idle ones of a peer that is never called again stay until it is forgotten;
-/// the peer's listener closes its side of them.
+/// The connections to one peer for one channel. Idle ones stay until the peer is dropped; the peer's listener closes
+/// its side of them.
 pub(super) struct ChannelPool {
     channel: Channel,
     slots: Arc<Semaphore>,
     /// The most recently used at the end.
     idle: Mutex<Vec<IdleConnection>>,
-    /// A connection that a call began to open and had no time to wait for.
+    /// A connection attempt that outlasted the call which started it.
     pending: Mutex<Option<PendingConnection>>,
     pub(super) metrics: ChannelMetrics,
 }
@@ -96,13 +96,13 @@ impl fmt::Debug for ChannelPool {
     }
 }
 
-/// A connection that is being opened.
+/// A connection attempt in progress.
 struct PendingConnection {
     opened: BoxFuture<'static, Result<FramedConnection, String>>,
     since: Instant,
 }
 
-/// One that a call waits for; left to the next call if this one is given up.
+/// A connection attempt that a call waits for. If the call is cancelled, the next call continues it.
 struct PendingConnectionGuard<'a> {
     pool: &'a ChannelPool,
     opening: Option<PendingConnection>,
@@ -142,7 +142,7 @@ impl TcpTransport {
         }
     }
 
-    /// Encrypts all connections, where there is something to do it with.
+    /// Encrypts all connections, if `tls` is set.
     #[must_use]
     pub fn with_tls(mut self, tls: Option<NodeTls>) -> Self {
         self.tls = tls;
@@ -176,7 +176,7 @@ impl TcpTransport {
         (nanos > 0).then(|| self.epoch + Duration::from_nanos(nanos))
     }
 
-    /// Closes the idle connections to a peer and drops its figures: it is no member any more.
+    /// Closes the idle connections to a former member and drops its metrics.
     pub fn forget(&self, peer: &str) {
         self.peers.write().remove(peer);
         self.metrics.forget(peer);
@@ -209,7 +209,7 @@ impl TcpTransport {
         peer
     }
 
-    /// One call with its figures.
+    /// Makes one call and records its metrics.
     async fn measured_call(
         &self,
         address: &str,
@@ -300,7 +300,7 @@ impl TcpTransport {
         }
     }
 
-    /// Opens a connection for a lane, within the connect timeout, or goes on with the opening that an earlier call began.
+    /// Opens a connection for a pool within the connect timeout, or continues an earlier call's attempt.
     async fn connect(&self, pool: &ChannelPool, address: &str) -> Result<FramedConnection, String> {
         let (limit, now) = (self.connect_timeout(), clock::now());
         let pending = pool.pending.lock().take().filter(|pending| now.saturating_duration_since(pending.since) < limit);
@@ -317,7 +317,7 @@ impl TcpTransport {
         opened
     }
 
-    /// Asks whoever is at an address, in a connection of its own.
+    /// Calls any member at an address, on a separate connection.
     async fn ask_once(
         &self,
         tls: NodeTls,
@@ -339,7 +339,7 @@ impl TcpTransport {
         answer.map_err(|reason| ExchangeError::Sent(reason).of(address))
     }
 
-    /// A connection for requests one behind the other.
+    /// Opens a connection for pipelining.
     async fn open_pipe(&self, address: &str, channel: Channel, deadline: Instant) -> Result<TcpPipe, CallError> {
         let peer = self.peer(address);
         let pool = peer.pool(channel);
@@ -363,7 +363,7 @@ impl TcpTransport {
 }
 
 impl ExchangeError {
-    /// What the caller is told.
+    /// The error that the caller gets.
     fn of(self, address: &str) -> CallError {
         let peer = address.to_owned();
         match self {
@@ -373,7 +373,7 @@ impl ExchangeError {
     }
 }
 
-/// With what a connection is encrypted, and who must be at its other end, if that is known.
+/// The TLS settings of a connection, and the member expected at its other end, if known.
 type PeerTls = (NodeTls, Option<String>);
 
 /// Opens a connection, hello included.
@@ -401,8 +401,8 @@ async fn open(
     opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {limit:?}")))
 }
 
-/// Encrypts a fresh connection and looks who is there. Where connections in the clear are allowed, a member that speaks no TLS yet
-/// gets another one of that kind.
+/// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
+/// reconnects without TLS.
 async fn secure(stream: TcpStream, address: &str, limit: Duration, (tls, expected): PeerTls) -> Result<Stream, String> {
     match tls.call_member(stream).await {
         Ok((_, name)) if expected.as_ref().is_some_and(|expected| *expected != name) => {
@@ -474,7 +474,7 @@ impl Peer {
 }
 
 impl ChannelPool {
-    /// The most recently used idle connection that still stands. Those that don't are closed.
+    /// The most recently used idle connection that is still usable. Closes the dead ones.
     fn take_idle(&self) -> Option<FramedConnection> {
         let now = clock::now();
         let mut idle = self.idle.lock();

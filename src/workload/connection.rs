@@ -33,7 +33,7 @@ pub(super) struct Connection {
     authorization: Option<HeaderValue>,
 }
 
-/// What a client makes of an answer.
+/// A complete HTTP response.
 pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
     /// When to try again, if the server says so.
@@ -42,12 +42,12 @@ pub(super) struct HttpResponse {
     pub(super) body: Bytes,
 }
 
-/// How a request can be lost.
+/// Why a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExchangeError {
-    /// It never left.
+    /// It was not sent.
     Unsent,
-    /// It may have arrived.
+    /// It may have reached the server.
     Unanswered,
 }
 
@@ -93,7 +93,7 @@ impl Connection {
         .await
     }
 
-    /// Sends a request and hands over its answer piece by piece, as long as it goes on.
+    /// Sends a request and passes each piece of its response to `piece`, until the response ends.
     pub(super) async fn stream_response(
         &mut self,
         mut request: Request<Full<Bytes>>,
@@ -133,8 +133,8 @@ impl Connection {
     }
 }
 
-/// Moves what can be moved. A driver that is done is dropped, and with it a request that it has not begun: that would wait for
-/// ever.
+/// Polls the connection. A finished driver is dropped, and with it any unsent request, which would otherwise wait
+/// forever.
 fn drive(driver: &mut Option<Pin<Box<Driver>>>, context: &mut Context<'_>) {
     if driver.as_mut().is_some_and(|driver| driver.as_mut().poll(context).is_ready()) {
         *driver = None;

@@ -46,13 +46,13 @@ pub const KEYS_MAX: u64 = 100_000_000;
 /// The most requests a second that can be asked for.
 pub const RATE_MAX: u64 = 10_000_000;
 
-/// How often progress is told.
+/// The interval between progress reports.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the keys to read may take to be written.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What is done over and over.
+/// The workload of a load run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Writes a value.
@@ -68,8 +68,7 @@ pub enum Kind {
     },
     /// A comparison, a write and a read in one transaction; counted as a write.
     Txn,
-    /// Writes values that others watch: each change that one is told of is counted as a read, and took as long as since its write
-    /// began.
+    /// Puts with watchers. Each delivered event counts as a read, with the time since its put started as its latency.
     Watch {
         /// How many watch all keys.
         watchers: usize,
@@ -117,7 +116,7 @@ pub struct LoadConfig {
     pub key_prefix: String,
     /// Determines keys and values.
     pub seed: u64,
-    /// Whether a client that was turned away stays away for as long as it was told.
+    /// Whether a rejected client waits for the time in `Retry-After`.
     pub heed_retry_after: bool,
     /// How long one request may take.
     pub timeout: Duration,
@@ -166,12 +165,13 @@ pub enum Error {
     },
 }
 
-/// What it takes to be served by a cluster that does not serve everybody.
+/// The TLS settings and the token for a secured cluster.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// Whom to trust at `https://` endpoints, and with which certificate; without it the authorities of the system, and none.
+    /// The CAs to trust at `https://` endpoints, and the client certificate. `None` uses the system's CAs and no
+    /// certificate.
     pub tls: Option<ClientTls>,
-    /// The token that says who asks.
+    /// The bearer token.
     pub token: Option<String>,
 }
 
@@ -190,7 +190,7 @@ pub fn run(config: &LoadConfig, progress: &mut dyn FnMut(&Progress)) -> Result<R
     run_with(&Credentials::default(), config, progress)
 }
 
-/// As [`run`], with what it takes to be served.
+/// Like [`run`], with credentials.
 ///
 /// # Errors
 /// As [`run`].

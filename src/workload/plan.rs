@@ -17,7 +17,7 @@ pub(super) const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').r
 /// that the pages of a store, which are compressed, hardly ever hold two that overlap.
 const VALUE_POOL_BYTES: usize = 8 * 1024 * 1024;
 
-/// Digits that a key has behind its prefix.
+/// The digits of a key after its prefix.
 const KEY_DIGITS: usize = 9;
 
 /// Where a client connects.
@@ -27,9 +27,9 @@ pub(super) struct Endpoint {
     pub(super) port: u16,
     /// What the `Host` header says.
     pub(super) authority: HeaderValue,
-    /// Whom to trust there, if it is encrypted.
+    /// The TLS settings, for an `https://` endpoint.
     pub(super) tls: Option<ClientTls>,
-    /// Who asks, if that is said.
+    /// The `Authorization` header, if any.
     pub(super) authorization: Option<HeaderValue>,
 }
 
@@ -43,25 +43,34 @@ pub(super) struct Plan {
     pool: Bytes,
 }
 
+/// Rejects a setting outside its allowed range.
+pub(super) fn check_range(what: &str, value: u64, least: u64, most: u64) -> Result<(), Error> {
+    if (least..=most).contains(&value) {
+        return Ok(());
+    }
+    Err(Error::Usage(format!("{what} is {value}; it must be {least} to {most}")))
+}
+
+/// Checks the settings that load runs and recordings share.
+pub(super) fn check_clients(endpoints: &[String], clients: usize, rate: Option<u64>) -> Result<(), Error> {
+    if endpoints.is_empty() {
+        return Err(Error::Usage("no endpoint is given; give one like http://10.0.0.1:7480".to_owned()));
+    }
+    check_range("the number of clients", clients as u64, 1, CLIENTS_MAX as u64)?;
+    check_range("the rate", rate.unwrap_or(1), 1, RATE_MAX)
+}
+
 impl Plan {
     pub(super) fn new(config: &LoadConfig, access: &Credentials) -> Result<Self, Error> {
-        let within = |what: &str, value: u64, least: u64, most: u64| match (least..=most).contains(&value) {
-            true => Ok(()),
-            false => Err(Error::Usage(format!("{what} is {value}; it must be {least} to {most}"))),
-        };
-        within("the number of clients", config.clients as u64, 1, CLIENTS_MAX as u64)?;
-        within("the number of keys", config.keys, 1, KEYS_MAX)?;
-        within("the size of a value", config.value_size as u64, 0, VALUE_BYTES_MAX as u64)?;
-        within("the rate", config.rate.unwrap_or(1), 1, RATE_MAX)?;
+        check_clients(&config.endpoints, config.clients, config.rate)?;
+        check_range("the number of keys", config.keys, 1, KEYS_MAX)?;
+        check_range("the size of a value", config.value_size as u64, 0, VALUE_BYTES_MAX as u64)?;
         if config.duration.is_zero() {
             return Err(Error::Usage("the duration is zero; it must be longer".to_owned()));
         }
         let key_bytes = config.key_prefix.len() + KEY_DIGITS;
         if key_bytes > KEY_BYTES_MAX {
-            return Err(Error::Usage(format!("keys would have {key_bytes} bytes; they may have {KEY_BYTES_MAX}")));
-        }
-        if config.endpoints.is_empty() {
-            return Err(Error::Usage("no endpoint is given; give one like http://10.0.0.1:7480".to_owned()));
+            return Err(Error::Usage(format!("keys would have {key_bytes} bytes; the limit is {KEY_BYTES_MAX}")));
         }
         let endpoints = config.endpoints.iter().map(|text| endpoint(text, access)).collect::<Result<_, _>>()?;
         let mut random = SmallRng::seed_from_u64(config.seed);
@@ -90,7 +99,7 @@ impl Plan {
     }
 }
 
-/// Splits a URL like `http://10.0.0.1:7480`. Where it is encrypted and nobody is named to be trusted, those are whom the system trusts.
+/// Parses a URL like `http://10.0.0.1:7480`. An `https://` endpoint without TLS settings trusts the system's CAs.
 pub(super) fn endpoint(text: &str, access: &Credentials) -> Result<Endpoint, Error> {
     let usage = |why: &str| Error::Usage(format!("the endpoint '{text}' {why}; it must be like http://10.0.0.1:7480"));
     let url = url::Url::parse(text).map_err(|error| usage(&format!("is not a URL ({error})")))?;

@@ -41,7 +41,7 @@ pub(super) enum Operation {
     Get,
     Stale,
     Txn,
-    /// A put that tells when it began.
+    /// A put whose value starts with its start time.
     TimestampedPut,
 }
 

@@ -24,20 +24,20 @@ const LATENCY_DIGITS: u8 = 3;
 /// The most kinds of errors that are told apart.
 const ERROR_KINDS_MAX: usize = 64;
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RequestOutcome {
     /// It was answered with success.
     Done,
-    /// It was answered: no.
+    /// It was rejected.
     Refused(String),
-    /// It surely had no effect: nobody took it.
+    /// It certainly had no effect, because no node accepted it.
     Unavailable(String),
-    /// It may have had its effect.
+    /// It may have been applied.
     Unknown(String),
 }
 
-/// The counts of one thread. Its lock is taken by others only to show progress.
+/// The statistics of one thread. Other threads lock them only to report progress.
 pub(super) struct ThreadStats(Mutex<Counts>);
 
 #[derive(Clone)]
@@ -116,7 +116,7 @@ impl ThreadStats {
     }
 }
 
-/// How a run goes, since the last time it was asked.
+/// The progress of a run. Rates and latencies cover the time since the last report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Progress {
     /// Time since the start.
@@ -163,7 +163,7 @@ impl Latency {
     }
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
     /// What was done.
@@ -207,7 +207,7 @@ pub struct Report {
     pub histogram: Histogram<u64>,
 }
 
-/// Reads the shards of a run.
+/// Sums the statistics of all threads of a run.
 pub(super) struct StatsReader {
     thread_stats: Vec<Arc<ThreadStats>>,
     started: Instant,

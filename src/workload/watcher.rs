@@ -15,7 +15,7 @@ use super::requests::{Effect, Protocol};
 use super::stats::{RequestOutcome, ThreadStats};
 use crate::clock::{self, Instant};
 
-/// Digits of the moment, in microseconds since the start of the run.
+/// The digits of a timestamp, in microseconds since the start of the run.
 pub(super) const TIMESTAMP_DIGITS: usize = 16;
 
 /// What stands before a value in either protocol.
@@ -57,7 +57,7 @@ async fn watch(plan: &Plan, stats: &ThreadStats, index: usize, started: Instant)
         .await;
 }
 
-/// When the puts began whose values stand in a message.
+/// The start times of the puts whose values are in a message.
 fn timestamps(line: &[u8], protocol: Protocol) -> impl Iterator<Item = Duration> + '_ {
     let starts = line.windows(VALUE.len()).enumerate().filter(|(_, window)| *window == VALUE);
     starts.filter_map(move |(at, _)| {

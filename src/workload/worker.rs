@@ -65,7 +65,7 @@ pub(super) async fn run(
 struct Client {
     plan: Arc<Plan>,
     index: usize,
-    /// Which endpoint it talks to; counts on when a connection is lost.
+    /// The endpoint that it uses. It advances when a connection is lost.
     endpoint_index: usize,
     connection: Option<Connection>,
     random: SmallRng,
@@ -111,7 +111,7 @@ impl Client {
         })
     }
 
-    /// Sends one request; tells how it ended and, if it failed, how long to pause.
+    /// Sends one request. Returns its outcome and, after a failure, how long to pause.
     async fn perform(&mut self, operation: Operation) -> (RequestOutcome, Option<Duration>) {
         let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
         let request = match self.plan.request(operation, endpoint, self.moment, &mut self.random) {
@@ -128,7 +128,7 @@ impl Client {
         }
     }
 
-    /// How long to leave the server alone. No two clients come back at the same time.
+    /// The pause after a failure, with jitter, so that clients do not return at the same time.
     fn pause_after(&mut self, answer: &HttpResponse) -> Duration {
         let asked = answer.retry_after.filter(|_| self.plan.config.heed_retry_after);
         asked.map_or(ERROR_PAUSE, |asked| asked.mul_f64(self.random.random_range(1.0..1.5)))

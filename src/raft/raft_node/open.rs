@@ -50,7 +50,7 @@ pub enum OpenError {
     /// The state can't be opened or rebuilt.
     #[error(transparent)]
     State(#[from] StartupError),
-    /// Something else of the operating system.
+    /// Another I/O error.
     #[error("{0}")]
     Io(#[from] io::Error),
     /// openraft refused what it found.
@@ -59,7 +59,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Whether data is damaged, or this machine failed, rather than the way it is used being wrong.
+    /// Whether the cause is corrupt data or a failed machine, as opposed to a usage error.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -72,7 +72,7 @@ impl OpenError {
         }
     }
 
-    /// Whether what this node had acknowledged can't be had from its disk any more, however often it is started.
+    /// Whether data that this node had acknowledged is permanently lost from its disk.
     #[must_use]
     pub fn is_loss(&self) -> bool {
         match self {
@@ -89,9 +89,9 @@ pub struct RaftIdentity {
     pub cluster: ClusterId,
     /// This node.
     pub me: NodeId,
-    /// The data centre it stands in, until the membership tells; empty if none was named.
+    /// Its zone, until the membership provides one; empty if none is configured.
     pub zone: String,
-    /// The way to other members.
+    /// The transport to other members.
     pub transport: Arc<dyn Transport>,
 }
 
@@ -205,8 +205,8 @@ async fn open_state(
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
 }
 
-/// Has the figures of the log told, and those that are looked up when somebody asks. Behind all that may find data to be lost: the
-/// node is opened once more then.
+/// Registers the log's metrics and those collected at each scrape. Call it after every step that may find lost data,
+/// because the node is then opened again.
 fn register_collectors(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     state: &StateAccess,
@@ -227,7 +227,7 @@ fn register_collectors(
     });
 }
 
-/// The ways to other members, snapshots included.
+/// openraft's network: RPCs and snapshot transfers to other members.
 fn network(
     config: &RaftConfig,
     identity: RaftIdentity,
@@ -262,7 +262,7 @@ async fn start_openraft(
     Ok(raft)
 }
 
-/// Takes snapshots from the leader; behind the last entry that is here already this node follows the log.
+/// The receiver of snapshots from the leader, which knows the last entry that this node already has.
 fn receiver(state: &StateAccess, log: &LogStore, transfer_metrics: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
     let found = log.last().max(state.applied().borrow().position);
     Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfer_metrics)))

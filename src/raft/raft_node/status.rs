@@ -10,11 +10,11 @@ use crate::types::{LogPosition, Member, NodeId, Term};
 /// Raft's state at one moment.
 #[derive(Debug, Clone)]
 pub struct RaftStatus {
-    /// openraft's own figures.
+    /// openraft's metrics.
     pub(super) metrics: RaftMetrics<TypeConfig>,
 }
 
-/// The part a member plays.
+/// The Raft role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
     /// Orders the writes.
@@ -30,7 +30,7 @@ pub enum RaftRole {
 }
 
 impl RaftStatus {
-    /// The part this node plays.
+    /// This node's role.
     #[must_use]
     pub fn role(&self) -> RaftRole {
         match self.metrics.state {

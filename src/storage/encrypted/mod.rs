@@ -35,13 +35,13 @@ use crate::encryption::{self, Keyring, OVERHEAD_BYTES};
 const FENCE: u8 = b'f';
 const PAGE: u8 = b'p';
 
-/// So that no leaf of sled has the size at which it is cut (see there).
+/// Keeps sled's leaves below the size at which it truncates them (see `storage::sled`).
 const PIECE_BYTES: usize = 960;
 
-/// The part of the memory for reading that holds decrypted pages, as a divisor.
+/// The cache of decrypted pages gets the memory for reading divided by this.
 const CACHE_DIVISOR: usize = 2;
 
-/// Opens sled in a folder: encrypted, if that lies in a directory that is.
+/// Opens sled in a directory. The store is encrypted if it is inside an encrypted data directory.
 ///
 /// # Errors
 /// As [`SledEngine::open`].
@@ -52,11 +52,11 @@ pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> 
     })
 }
 
-/// See the module.
+/// An [`Engine`] that stores encrypted pages in sled.
 pub struct EncryptedEngine {
     sled: SledEngine,
     keyring: Arc<Keyring>,
-    /// Held shared while a page is read, and alone only for a moment: never while sled writes.
+    /// Locked shared while a page is read. Locked exclusively only briefly, and never while sled writes.
     index: RwLock<PageIndex>,
     /// Decrypted pages by number.
     cache: Cache<u64, Bytes>,
@@ -72,7 +72,7 @@ struct PageIndex {
     unwritten: BTreeMap<u64, Bytes>,
 }
 
-/// A page as it was found. In a store that was never written to, one without a number stands for all keys.
+/// A decrypted page. In a store that was never written to, a page without a number covers all keys.
 #[derive(Default)]
 struct LoadedPage {
     number: Option<u64>,
@@ -82,11 +82,11 @@ struct LoadedPage {
     page: Bytes,
 }
 
-/// What a batch comes to.
+/// The sled writes and page changes of one batch.
 #[derive(Default)]
 struct CommitPlan {
     writes: Vec<Write>,
-    /// Fence and number of each page that changes, and what it holds unless it goes.
+    /// The fence and number of each changed page, and its contents unless it is deleted.
     pages: Vec<(Bytes, u64, Option<Bytes>)>,
 }
 
@@ -98,7 +98,7 @@ fn pieces_of(plain: &[u8]) -> usize {
     (plain.len() + OVERHEAD_BYTES) / PIECE_BYTES + 1
 }
 
-/// What a page is encrypted for. No end is empty, so that stands for none.
+/// The authenticated data of a page. No end is empty, so an empty one means that there is none.
 fn page_context(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
     [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
 }
@@ -195,7 +195,7 @@ impl EncryptedEngine {
         Ok(LoadedPage { number: Some(number), fence: fence.clone(), end: end.cloned(), page })
     }
 
-    /// The pages that a batch changes, in order, with their rows behind it.
+    /// The pages that a batch changes, in order, with their new rows.
     fn changed(&self, batch: Batch) -> Result<Vec<(LoadedPage, Rows)>, Error> {
         let last = batch.into_iter().map(|write| match write {
             Write::Put(key, value) => (key, Some(value)),
@@ -239,7 +239,7 @@ impl EncryptedEngine {
         Ok(plan)
     }
 
-    /// Puts rows in the place of a page, in as many pages as they take.
+    /// Replaces a page with as many pages as `rows` need.
     fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
         let (mut pages, mut own) = (page::cut(found.fence.clone(), rows).into_iter().peekable(), found.number);
         while let Some((fence, page)) = pages.next() {
@@ -256,7 +256,7 @@ impl EncryptedEngine {
         }
     }
 
-    /// Has readers see the pages of a commit, all at once.
+    /// Makes the pages of a commit visible to readers, all at once.
     fn publish(&self, pages: Vec<(Bytes, u64, Option<Bytes>)>) {
         let mut index = self.index.write();
         for (fence, number, page) in pages {

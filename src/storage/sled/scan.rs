@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::{Db, copied};
 use crate::storage::engine::{Order, Scan};
 
-/// Behind so many pairs it is looked whether leaves were loaded: as many as a leaf has that was split in halves.
+/// A scan checks for newly loaded leaves after this many pairs, which is the size of a leaf after a split.
 const REPORT_EVERY_PAIRS: usize = super::LEAF_FANOUT / 2;
 
 /// The pairs that a scan wants.
@@ -74,7 +74,7 @@ fn cache_counters(db: &Db) -> (u64, u64) {
     (cache.cache_misses, cache.cache_hits)
 }
 
-/// What a scan has passed since the cache was told last.
+/// The keys that a scan has passed since its last report to the cache.
 struct ScannedKeys<'a> {
     db: &'a Db,
     before: (u64, u64),

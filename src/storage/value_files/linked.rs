@@ -24,10 +24,11 @@ const EXTENSION: &str = "heads";
 const PREAMBLE: &[u8] = b"QHED\x01";
 const SLOT_BYTES: usize = HEAD + 8;
 
-/// Fewer bytes are copied: that is quick, and holds no chunk.
+/// Values with a smaller total size are copied, which is fast and does not keep a chunk alive.
 const LINK_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
 
-/// At most this part of a chunk so far may be something else, as a divisor: from a half on its values would be moved out again.
+/// A chunk is linked only if its other bytes are at most its size divided by this. From a half on, its values would be
+/// moved out again.
 const GARBAGE_DIVISOR: u64 = 3;
 
 /// The chunk that was linked last: the next checkpoint brings the rest of its values.
@@ -53,7 +54,7 @@ pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Resul
     heads.read_exact_at(into, slot(offset))
 }
 
-/// The values that begin at an offset of the chunk or behind it.
+/// The values that start at or after an offset of the chunk.
 pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Result<Vec<(ValueOwner, Location)>> {
     let mut slots = vec![0; heads.metadata()?.len().saturating_sub(slot(from)) as usize];
     heads.read_exact_at(&mut slots, slot(from))?;
@@ -127,7 +128,8 @@ impl ValueFiles {
         Ok(locations)
     }
 
-    /// Gives a chunk a name that is durable on return; `false` where it is purged by now, on another file system, or on one without links.
+    /// Hard-links a chunk durably. Returns `false` if the chunk was purged, is on another file system, or links are not
+    /// supported.
     fn begin_link(&self, chunk: &Path, number: u64) -> io::Result<bool> {
         // Two names here, one of them from before a restart, would each wait for the other to go.
         if chunk.metadata().is_ok_and(|chunk| chunk.nlink() > 1) {

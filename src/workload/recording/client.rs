@@ -20,19 +20,19 @@ use crate::workload::connection::{Connection, ExchangeError};
 use crate::workload::history::{Action, Answer, List, Nanos, Operation, Outcome};
 use crate::workload::plan::Endpoint;
 
-/// How much longer than its deadline a client waits for an answer.
+/// How long after its deadline a client still waits for a response.
 const RESPONSE_SLACK: Duration = Duration::from_secs(4);
 
 /// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The rest behind the first of a row of failures; doubles with each.
+/// The backoff after the first failure. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
-/// The rest behind an operation that went well, where no rate is asked for.
+/// The pause after a successful operation, if no rate is set.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// How often a client turns to another node than its own.
+/// The probability that a client sends an operation to another node than its own.
 const OTHER_NODE_PROBABILITY: f64 = 0.2;
 
 /// The most pages of one listing.
@@ -42,7 +42,7 @@ const PAGES_MAX: usize = 16;
 pub(super) struct Client {
     shared: Arc<RecordingContext>,
     number: u32,
-    /// The node it turns to as a rule, also when that is cut off: a stale read would come from there.
+    /// The node that it usually uses, even if that is partitioned: a stale read would come from there.
     home: usize,
     /// By node, as far as there is one.
     connections: Vec<Option<Connection>>,
@@ -50,7 +50,7 @@ pub(super) struct Client {
     failures: u32,
 }
 
-/// An operation that has ended.
+/// The outcome of an operation, with its id and the cursor of the next page.
 pub(super) struct FinishedOperation {
     pub(super) outcome: Outcome,
     cursor: Option<String>,
@@ -123,7 +123,7 @@ impl Client {
         }
     }
 
-    /// Sends one operation and takes note of it; `None` if nobody takes notes any more.
+    /// Sends one operation and records it; `None` if the recording's sink is closed.
     pub(super) async fn perform(
         &mut self,
         action: Action,
@@ -200,7 +200,7 @@ impl Client {
         key_group.as_mut().ok_or("connect_failed")
     }
 
-    /// Rests behind a failure, if that was one.
+    /// Backs off if the last operation failed.
     pub(super) async fn back_off_if_failed(&mut self) {
         if self.failures > 0 {
             sleep(self.backoff()).await;
@@ -208,7 +208,7 @@ impl Client {
     }
 }
 
-/// What has an unknown outcome has not returned, whatever the client was told.
+/// An operation with unknown outcome has no return time, even if the client got an error.
 fn return_time(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
     match outcome {
         Outcome::Done(_) | Outcome::Refused(_) => Some(at),
@@ -216,7 +216,7 @@ fn return_time(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
     }
 }
 
-/// How far apart the operations of one client are, so that all together keep a rate.
+/// The interval between one client's operations at which all clients together reach `rate`.
 fn client_interval(clients: usize, rate: u64) -> Duration {
     #[expect(clippy::cast_precision_loss, reason = "both are far below 2^52")]
     let seconds = clients as f64 / rate as f64;

@@ -11,22 +11,22 @@ use crate::workload::history::{Action, MALFORMED_ANSWER, Outcome};
 /// The most codes that are told apart.
 const CODES_MAX: usize = 64;
 
-/// What a recording came to.
+/// The totals of a recording.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Summary {
     /// Operations that have ended.
     pub operations: u64,
     /// Those that were answered.
     pub done: u64,
-    /// Those that surely were not done.
+    /// Operations that were certainly not applied.
     pub refused: u64,
-    /// Those of which nobody knows.
+    /// Operations with unknown outcome.
     pub unknown: u64,
-    /// Answers that made no sense: each is a fault of the store.
+    /// Malformed responses. Each is a bug in the store.
     pub malformed: u64,
     /// Keys that may have been used.
     pub keys: u64,
-    /// Keys of which no node told at the end what they are.
+    /// Keys that no node returned in the final reads.
     pub keys_without_final_read: u64,
     /// How long it took, without the reads at the end.
     pub elapsed_seconds: f64,
@@ -38,7 +38,7 @@ pub struct Summary {
     pub by_code: BTreeMap<String, u64>,
 }
 
-/// The counts of a recording under way.
+/// The counters of a running recording.
 #[derive(Debug)]
 pub(super) struct Counters {
     counts: Summary,

@@ -20,7 +20,7 @@ const READERS: usize = 4;
 /// A node that has failed so often in a row is asked no more.
 const FAILURES_MAX: u32 = 10;
 
-/// Reads all keys; how many of them nobody told.
+/// Reads all keys, and returns how many could not be read.
 pub(super) async fn read_all(
     shared: &Arc<RecordingContext>,
     first_client: u32,
@@ -38,13 +38,13 @@ pub(super) async fn read_all(
     });
     let reading = timeout(shared.config.final_timeout, join_all(readers));
     if let Either::Right(_) = select(pin!(reading), pin!(cut_short)).await {
-        tracing::warn!("the reads at the end were cut short");
+        tracing::warn!("the final reads were interrupted");
     }
     let is_read = is_read.borrow();
     is_read.iter().filter(|is_read| !**is_read).count() as u64
 }
 
-/// Reads every fourth key at one node. A node that is dead for good is given up once all its keys are known elsewhere.
+/// Reads every fourth key at one node. It gives up on a dead node once other nodes have returned all its keys.
 async fn read(
     mut client: Client,
     node: usize,

@@ -23,7 +23,7 @@ const PAGE_RECORDS: u64 = 3;
 /// The bounds of bounded reads, in milliseconds.
 const BOUNDS_MS: [u64; 3] = [100, 500, 2_000];
 
-/// What a client does, and how often, in parts of the sum.
+/// A kind of operation. The tables below give each a weight.
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Put,
@@ -55,7 +55,7 @@ const DEFAULT: &[(Kind, u32)] = &[
 
 const REGISTERS: &[(Kind, u32)] = &[(Kind::Put, 1), (Kind::Get, 1)];
 
-/// What one client has been told.
+/// Generates one client's actions from the records and revisions that it has seen.
 #[derive(Debug, Default)]
 pub(super) struct ActionGenerator {
     client: u32,
@@ -64,7 +64,7 @@ pub(super) struct ActionGenerator {
     /// Keys with a mod revision they had.
     records: VecDeque<(String, u64)>,
     revisions: VecDeque<u64>,
-    /// The newest revision of all that it was told.
+    /// The newest revision that it has seen.
     newest: u64,
 }
 
@@ -170,7 +170,7 @@ impl ActionGenerator {
         self.records.iter().rev().find(of_group).cloned().unwrap_or_else(|| (key_group.one(random), self.newest.max(1)))
     }
 
-    /// Takes note of what an operation was told.
+    /// Remembers the records and revisions in a response.
     pub(super) fn learn(&mut self, action: &Action, answer: &Answer) {
         let Some(revision) = answer.revision() else { return };
         self.newest = self.newest.max(revision);

@@ -11,7 +11,7 @@ use rand::seq::index::sample;
 /// Keys in a group: the most that one listing passes.
 const GROUP_KEYS: u64 = 8;
 
-/// Operations on a group, for each of its keys, before its keys are given up for new ones.
+/// The operations per key after which a group gets new keys.
 const OPERATIONS_PER_KEY: u64 = 250;
 
 /// All keys that a recording uses at a time.
@@ -28,7 +28,7 @@ struct GroupState {
     chosen: AtomicU64,
 }
 
-/// A group as it is at present.
+/// The current keys of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KeyGroup {
     /// What its keys begin with.

@@ -24,9 +24,9 @@ use tokio::task::JoinSet;
 pub use counters::Summary;
 
 use super::Credentials;
+use super::Error;
 use super::history::{FORMAT, Head, Nanos, Operation, VERSION};
-use super::plan::{self, Endpoint};
-use super::{CLIENTS_MAX, Error, RATE_MAX};
+use super::plan::{self, Endpoint, check_clients, check_range};
 use crate::clock::{self, Instant};
 use crate::types::limits::KEY_BYTES_MAX;
 use client::Client;
@@ -42,10 +42,10 @@ pub const RECORDED_VALUE_BYTES_MAX: usize = 64 * 1024;
 /// The longest deadline that operations can be given.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// Operations that have ended and wait to be noted down.
+/// The most finished operations that wait to be written.
 pub const NOTES_MAX: usize = 1_024;
 
-/// The most bytes of a prefix of keys: what is behind it must find room.
+/// The longest key prefix, which leaves space for the rest of a key.
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - 64;
 
 /// What clients do.
@@ -63,13 +63,13 @@ pub enum Mix {
 pub struct RecordingConfig {
     /// Nodes as `http://host:port`; each client keeps to one as a rule, and turns to others now and then.
     pub endpoints: Vec<String>,
-    /// Clients, each with one operation at a time: 1 to [`CLIENTS_MAX`].
+    /// Clients, each with one operation at a time: 1 to [`CLIENTS_MAX`](super::CLIENTS_MAX).
     pub clients: usize,
     /// Keys in use at a time: 1 to [`RECORDED_KEYS_MAX`].
     pub keys: u64,
     /// What is done.
     pub mix: Mix,
-    /// Operations a second by all clients together; `None` for a short pause behind each.
+    /// Operations per second by all clients together; `None` for a short pause after each.
     pub rate: Option<u64>,
     /// Determines what is done; not when.
     pub seed: u64,
@@ -79,7 +79,7 @@ pub struct RecordingConfig {
     pub value_size: usize,
     /// What every key begins with; the name of the recording follows.
     pub key_prefix: String,
-    /// The longest rest of a client behind failures.
+    /// The longest backoff after failures.
     pub rest_max: Duration,
     /// How long reading all keys at the end may take.
     pub final_timeout: Duration,
@@ -103,14 +103,14 @@ impl Default for RecordingConfig {
     }
 }
 
-/// The latest acknowledged write.
+/// The count and timing of acknowledged writes.
 #[derive(Debug, Clone, Copy)]
 pub struct LastAcknowledged {
     /// How many there were so far.
     pub acknowledged: u64,
-    /// When the one that was sent last of all had been sent.
+    /// The latest send time of an acknowledged write.
     pub sent: Instant,
-    /// When that one was acknowledged.
+    /// When that write was acknowledged.
     pub answered: Instant,
 }
 
@@ -126,7 +126,7 @@ pub struct Recording {
     next_client: u32,
 }
 
-/// What all clients share.
+/// The state that all clients of a recording share.
 #[derive(Debug)]
 struct RecordingContext {
     config: RecordingConfig,
@@ -151,7 +151,8 @@ impl RecordingContext {
 }
 
 impl Recording {
-    /// Starts the clients. Whatever ends goes into `sink`, which somebody must empty; once it is closed, clients stop.
+    /// Starts the clients. Finished operations go to `sink`, which the caller must drain. Clients stop when it is
+    /// closed.
     ///
     /// # Errors
     /// [`Error::Usage`] if what is asked for makes no sense.
@@ -159,7 +160,7 @@ impl Recording {
         Self::start_with(Credentials::default(), config, sink)
     }
 
-    /// As [`Self::start`], with what it takes to be served.
+    /// Like [`Self::start`], with credentials.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -198,7 +199,7 @@ impl Recording {
         Ok(new)
     }
 
-    /// One more node, with clients of its own. Whoever wrote down [`Self::head`] before must do it again.
+    /// Adds a node with its own clients. This changes [`Self::head`], so write the header afterwards.
     ///
     /// # Errors
     /// [`Error::Usage`] if the endpoint is none.
@@ -233,7 +234,7 @@ impl Recording {
         }
     }
 
-    /// The latest acknowledged write, to be waited for.
+    /// Notifies of each acknowledged write.
     #[must_use]
     pub fn last_acknowledged(&self) -> watch::Receiver<LastAcknowledged> {
         self.last_acknowledged.clone()
@@ -258,8 +259,8 @@ impl Recording {
         self.shared.counters.lock().summary(clock::now())
     }
 
-    /// Ends the clients, each behind its operation, and reads all keys, until it is done or `cut_short` comes, and no longer
-    /// than the configuration says. The sink is closed then.
+    /// Stops each client after its current operation, then reads all keys until that is done, `cut_short` completes, or
+    /// `final_timeout` passes. Then closes the sink.
     pub async fn finish(mut self, cut_short: impl Future<Output = ()>) -> Summary {
         self.stop.send_replace(true);
         // A client ends by returning; a panic is shown by the hook of its thread.
@@ -273,19 +274,10 @@ impl Recording {
 }
 
 fn check(config: &RecordingConfig) -> Result<(), Error> {
-    let within = |what: &str, value: u64, least: u64, most: u64| match (least..=most).contains(&value) {
-        true => Ok(()),
-        false => Err(Error::Usage(format!("{what} is {value}; it must be {least} to {most}"))),
-    };
-    within("the number of clients", config.clients as u64, 1, CLIENTS_MAX as u64)?;
-    within("the number of keys", config.keys, 1, RECORDED_KEYS_MAX)?;
-    within("the size of a value", config.value_size as u64, 0, RECORDED_VALUE_BYTES_MAX as u64)?;
-    within("the rate", config.rate.unwrap_or(1), 1, RATE_MAX)?;
+    check_clients(&config.endpoints, config.clients, config.rate)?;
+    check_range("the number of keys", config.keys, 1, RECORDED_KEYS_MAX)?;
+    check_range("the size of a value", config.value_size as u64, 0, RECORDED_VALUE_BYTES_MAX as u64)?;
     let deadline = u64::try_from(config.deadline.as_millis()).unwrap_or(u64::MAX);
-    within("the deadline in milliseconds", deadline, 1, DEADLINE_MAX.as_millis() as u64)?;
-    within("the length of the prefix of keys in bytes", config.key_prefix.len() as u64, 0, PREFIX_BYTES_MAX as u64)?;
-    match config.endpoints.is_empty() {
-        true => Err(Error::Usage("no endpoint is given; give one like http://10.0.0.1:7480".to_owned())),
-        false => Ok(()),
-    }
+    check_range("the deadline in milliseconds", deadline, 1, DEADLINE_MAX.as_millis() as u64)?;
+    check_range("the length of the prefix of keys in bytes", config.key_prefix.len() as u64, 0, PREFIX_BYTES_MAX as u64)
 }

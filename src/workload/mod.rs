@@ -1,5 +1,5 @@
 //! The load generator: closed-loop clients, or an open loop at a fixed rate, with one connection per client. Also the
-//! history recorder ([`Recording`]) and the linearizability checker ([`history::judge`]).
+//! history recorder ([`Recording`]) and the linearizability checker ([`history::check_history`]).
 //!
 //! Errors are counted by kind and do not stop a run. A write counts as acknowledged only if the cluster confirmed it;
 //! unknown outcomes are counted separately. At a fixed rate, waiting for a slow response adds to the latency of the

@@ -28,7 +28,7 @@ pub const OPERATIONS_MAX: usize = 10_000_000;
 /// The first line: where and when the history was recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Head {
+pub struct Header {
     /// [`FORMAT`].
     pub format: String,
     /// [`VERSION`].
@@ -60,7 +60,7 @@ struct End {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
     /// Where and when.
-    pub head: Head,
+    pub head: Header,
     /// The operations, in the order of the file.
     pub operations: Vec<Operation>,
 }
@@ -124,7 +124,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// What writing meets.
-    pub fn new(out: W, head: &Head) -> io::Result<Self> {
+    pub fn new(out: W, head: &Header) -> io::Result<Self> {
         let mut writer = Self { out, operations: 0, checksum: 0, line: Vec::new() };
         writer.summed(head)?;
         Ok(writer)
@@ -223,7 +223,7 @@ pub fn read(input: impl BufRead, progress: &mut dyn FnMut(u64)) -> Result<Histor
     Ok(History { head, operations })
 }
 
-fn head_of(line: &[u8]) -> Result<Head, FileError> {
+fn head_of(line: &[u8]) -> Result<Header, FileError> {
     /// What every version of the format has.
     #[derive(Deserialize)]
     struct Name {
@@ -308,11 +308,11 @@ impl<R: BufRead> Lines<R> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Cause, Delete, Get, Outcome};
+    use super::super::{Delete, FailureCause, Get, Outcome};
     use super::*;
 
-    fn head() -> Head {
-        Head {
+    fn head() -> Header {
+        Header {
             format: FORMAT.to_owned(),
             version: VERSION,
             started: "2026-11-21T00:00:00Z".to_owned(),
@@ -329,7 +329,7 @@ mod tests {
             called: id * 10,
             returned: Some(id * 10 + 5),
             action: Action::Get(Get { key: "p/k".to_owned(), ..Get::default() }),
-            outcome: Outcome::Refused(Cause { code: "no_leader".to_owned() }),
+            outcome: Outcome::Refused(FailureCause { code: "no_leader".to_owned() }),
         }
     }
 
@@ -348,7 +348,7 @@ mod tests {
         let unknown = Operation {
             returned: None,
             action: Action::Delete(Delete { key: "p/\u{1F980}\n".to_owned(), if_revision: Some(7) }),
-            outcome: Outcome::Unknown(Cause { code: "timeout".to_owned() }),
+            outcome: Outcome::Unknown(FailureCause { code: "timeout".to_owned() }),
             ..operation(2)
         };
         let operations = vec![operation(1), unknown];

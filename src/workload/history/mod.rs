@@ -1,20 +1,29 @@
 //! Histories of client requests and responses: their types ([`Operation`]), their [`file`](read) format, and the
-//! linearizability checker ([`judge()`]).
+//! linearizability checker ([`check_history`]).
 //!
 //! `workload::recording` records them.
 
 mod action;
-mod answer;
+mod checker;
 mod file;
-mod judge;
 mod operation;
+mod response;
 
 pub use action::{
     Action, Compare, Comparison, Consistency, Delete, Freshness, Get, List, Operand, Put, Target, Txn, TxnOp,
 };
-pub use answer::{
-    Answer, DeleteAnswer, FailedAnswer, GetAnswer, ListAnswer, Listed, PutAnswer, Record, TxnAnswer, TxnResponse,
+pub use checker::{CheckResult, Summary, VIOLATIONS_MAX, Verdict, Violation, ViolationKind, check_history};
+pub use file::{FORMAT, FileError, Header, History, LINE_BYTES_MAX, OPERATIONS_MAX, VERSION, Writer, read};
+pub use operation::{FailureCause, MALFORMED_ANSWER, Nanos, Operation, Outcome};
+pub use response::{
+    DeleteResponse, FailedResponse, GetResponse, ListResponse, ListedRecord, PutResponse, Record, Response,
+    TxnResponse, TxnResult,
 };
-pub use file::{FORMAT, FileError, Head, History, LINE_BYTES_MAX, OPERATIONS_MAX, VERSION, Writer, read};
-pub use judge::{Judgement, Summary, VIOLATIONS_MAX, Verdict, Violation, ViolationKind, judge};
-pub use operation::{Cause, MALFORMED_ANSWER, Nanos, Operation, Outcome};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    CheckResult as Judgement, DeleteResponse as DeleteAnswer, FailedResponse as FailedAnswer, FailureCause as Cause,
+    GetResponse as GetAnswer, Header as Head, ListResponse as ListAnswer, ListedRecord as Listed,
+    PutResponse as PutAnswer, Response as Answer, TxnResult as TxnAnswer, check_history as judge,
+};

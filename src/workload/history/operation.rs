@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::action::Action;
-use super::answer::Answer;
+use super::response::Response;
 
 /// Nanoseconds since the start of a recording, on one clock that all its clients share.
 pub type Nanos = u64;
@@ -39,11 +39,11 @@ pub struct Operation {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
     /// It was done, and answered.
-    Done(Answer),
+    Done(Response),
     /// It was surely not done and never will be.
-    Refused(Cause),
+    Refused(FailureCause),
     /// It may be done once, at any later time, or never.
-    Unknown(Cause),
+    Unknown(FailureCause),
 }
 
 /// The code of an operation that was answered with something that makes no sense: a value that nobody can have written, or an
@@ -53,7 +53,7 @@ pub const MALFORMED_ANSWER: &str = "malformed_answer";
 /// Why there is no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cause {
+pub struct FailureCause {
     /// The code of the problem, or how the connection failed.
     pub code: String,
 }
@@ -61,11 +61,18 @@ pub struct Cause {
 impl Operation {
     /// Its answer, if it was done.
     #[must_use]
-    pub const fn answer(&self) -> Option<&Answer> {
+    pub const fn response(&self) -> Option<&Response> {
         match &self.outcome {
             Outcome::Done(answer) => Some(answer),
             Outcome::Refused(_) | Outcome::Unknown(_) => None,
         }
+    }
+
+    /// Former name of [`Self::response`].
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn answer(&self) -> Option<&Response> {
+        self.response()
     }
 
     /// Whether it was answered with something that makes no sense: [`MALFORMED_ANSWER`].
@@ -92,7 +99,7 @@ impl Operation {
             _ => {}
         }
         self.action.validate()?;
-        match self.answer() {
+        match self.response() {
             Some(answer) if !answer.fits(&self.action) => {
                 Err(format!("its answer does not fit a {}", self.action.kind()))
             }
@@ -105,7 +112,7 @@ impl Operation {
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "#{} ({} by client {} at node {}, ", self.id, self.action.kind(), self.client, self.node)?;
-        match (self.returned, self.answer().and_then(Answer::revision)) {
+        match (self.returned, self.response().and_then(Response::revision)) {
             (None, _) => write!(f, "{} s, outcome unknown)", seconds(self.called)),
             (Some(returned), None) => write!(f, "{} to {} s)", seconds(self.called), seconds(returned)),
             (Some(returned), Some(revision)) => {

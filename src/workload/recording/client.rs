@@ -17,7 +17,7 @@ use super::generator::ActionGenerator;
 use super::{LastAcknowledged, RecordingContext};
 use crate::clock;
 use crate::workload::connection::{Connection, ExchangeError};
-use crate::workload::history::{Action, Answer, List, Nanos, Operation, Outcome};
+use crate::workload::history::{Action, List, Nanos, Operation, Outcome, Response};
 use crate::workload::plan::Endpoint;
 
 /// How long after its deadline a client still waits for a response.
@@ -140,7 +140,7 @@ impl Client {
             Outcome::Refused(_) | Outcome::Unknown(_) => self.failures = self.failures.saturating_add(1),
         }
         let changed = match &outcome {
-            Outcome::Done(Answer::Failed(_)) => false,
+            Outcome::Done(Response::Failed(_)) => false,
             Outcome::Done(_) => action.writes(),
             Outcome::Refused(_) | Outcome::Unknown(_) => false,
         };

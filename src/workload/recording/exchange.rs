@@ -15,8 +15,8 @@ use serde::Deserialize;
 use super::super::Error;
 use super::super::connection;
 use super::super::history::{
-    Action, Answer, Cause, Consistency, Delete, DeleteAnswer, FailedAnswer, Freshness, Get, GetAnswer, List,
-    ListAnswer, Listed, MALFORMED_ANSWER, Outcome, Put, PutAnswer, Record, TxnAnswer, TxnResponse,
+    Action, Consistency, Delete, DeleteResponse, FailedResponse, FailureCause, Freshness, Get, GetResponse, List,
+    ListResponse, ListedRecord, MALFORMED_ANSWER, Outcome, Put, PutResponse, Record, Response, TxnResponse, TxnResult,
 };
 use super::super::plan::{Endpoint, PATH};
 use crate::wire::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnReply};
@@ -100,12 +100,12 @@ pub(super) fn outcome(action: &Action, answer: &connection::HttpResponse) -> (Ou
 
 /// It may have been done.
 pub(super) fn unknown(code: impl Into<String>) -> Outcome {
-    Outcome::Unknown(Cause { code: code.into() })
+    Outcome::Unknown(FailureCause { code: code.into() })
 }
 
 /// It was not done.
 pub(super) fn refused(code: impl Into<String>) -> Outcome {
-    Outcome::Refused(Cause { code: code.into() })
+    Outcome::Refused(FailureCause { code: code.into() })
 }
 
 fn json<'a, T: Deserialize<'a>>(body: &'a Bytes) -> Option<T> {
@@ -129,14 +129,14 @@ fn failed(action: &Action, status: StatusCode, headers: &HeaderMap, body: &Bytes
     let answer = match (problem.code, action) {
         (Code::KeyNotFound, Action::Get(_)) => {
             let staleness_ms = number(headers, "quorate-staleness-ms");
-            Answer::Get(GetAnswer { revision: Some(revision(headers)?), staleness_ms, record: None })
+            Response::Get(GetResponse { revision: Some(revision(headers)?), staleness_ms, record: None })
         }
         (Code::KeyNotFound, Action::Delete(_)) => {
-            Answer::Delete(DeleteAnswer { revision: Some(revision(headers)?), deleted: false })
+            Response::Delete(DeleteResponse { revision: Some(revision(headers)?), deleted: false })
         }
         (Code::PreconditionFailed, Action::Put(_) | Action::Delete(_)) => {
             let mod_revision = number(headers, "etag");
-            Answer::Failed(FailedAnswer { revision: Some(revision(headers)?), mod_revision })
+            Response::Failed(FailedResponse { revision: Some(revision(headers)?), mod_revision })
         }
         (code, _) => {
             let outcome = match problem.outcome {
@@ -149,21 +149,21 @@ fn failed(action: &Action, status: StatusCode, headers: &HeaderMap, body: &Bytes
     Some((Outcome::Done(answer), None))
 }
 
-fn put(body: &Bytes) -> Option<Answer> {
+fn put(body: &Bytes) -> Option<Response> {
     let reply: PutReply = json(body)?;
-    Some(Answer::Put(PutAnswer {
+    Some(Response::Put(PutResponse {
         revision: Some(reply.mod_revision),
         create_revision: Some(reply.create_revision),
         version: Some(reply.version),
     }))
 }
 
-fn delete(body: &Bytes) -> Option<Answer> {
+fn delete(body: &Bytes) -> Option<Response> {
     let reply: DeleteReply = json(body)?;
-    Some(Answer::Delete(DeleteAnswer { revision: Some(reply.revision), deleted: reply.deleted > 0 }))
+    Some(Response::Delete(DeleteResponse { revision: Some(reply.revision), deleted: reply.deleted > 0 }))
 }
 
-fn get(headers: &HeaderMap, body: &Bytes) -> Option<Answer> {
+fn get(headers: &HeaderMap, body: &Bytes) -> Option<Response> {
     let record = Record {
         value: text(body)?,
         mod_revision: Some(number(headers, "etag")?),
@@ -171,13 +171,13 @@ fn get(headers: &HeaderMap, body: &Bytes) -> Option<Answer> {
         version: Some(number(headers, "quorate-version")?),
     };
     let staleness_ms = number(headers, "quorate-staleness-ms");
-    Some(Answer::Get(GetAnswer { revision: Some(revision(headers)?), staleness_ms, record: Some(record) }))
+    Some(Response::Get(GetResponse { revision: Some(revision(headers)?), staleness_ms, record: Some(record) }))
 }
 
-fn list(headers: &HeaderMap, body: &Bytes) -> Option<(Answer, Option<String>)> {
+fn list(headers: &HeaderMap, body: &Bytes) -> Option<(Response, Option<String>)> {
     let listing: Listing = json(body)?;
     let records = listing.items.into_iter().map(|item| {
-        Some(Listed {
+        Some(ListedRecord {
             key: text(&item.key)?,
             value: text(&item.value?)?,
             mod_revision: item.mod_revision,
@@ -185,17 +185,17 @@ fn list(headers: &HeaderMap, body: &Bytes) -> Option<(Answer, Option<String>)> {
             version: item.version,
         })
     });
-    let answer = ListAnswer {
+    let answer = ListResponse {
         revision: listing.revision,
         staleness_ms: number(headers, "quorate-staleness-ms"),
         count: listing.count,
         records: records.collect::<Option<_>>()?,
         more: listing.next_cursor.is_some(),
     };
-    Some((Answer::List(answer), listing.next_cursor))
+    Some((Response::List(answer), listing.next_cursor))
 }
 
-fn txn(body: &Bytes) -> Option<Answer> {
+fn txn(body: &Bytes) -> Option<Response> {
     let reply: TxnReply = json(body)?;
     let responses = reply.responses.into_iter().map(|response| {
         Some(match response {
@@ -224,7 +224,7 @@ fn txn(body: &Bytes) -> Option<Answer> {
             | TxnOpReply::Revoke(_) => return None,
         })
     });
-    Some(Answer::Txn(TxnAnswer {
+    Some(Response::Txn(TxnResult {
         revision: Some(reply.revision),
         succeeded: reply.succeeded,
         responses: responses.collect::<Option<_>>()?,
@@ -263,7 +263,7 @@ mod tests {
         let is_read = |headers: &[(&'static str, &'static str)], body: &'static [u8]| {
             outcome(&get, &answer(StatusCode::OK, headers, body)).0
         };
-        assert!(matches!(is_read(&WHOLE, b"value"), Outcome::Done(Answer::Get(_))));
+        assert!(matches!(is_read(&WHOLE, b"value"), Outcome::Done(Response::Get(_))));
         let malformed = unknown(MALFORMED_ANSWER);
         assert_eq!(is_read(&WHOLE, b"val\xffe"), malformed, "a flipped bit");
         for missing in WHOLE {

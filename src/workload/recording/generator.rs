@@ -11,7 +11,8 @@ use rand::seq::IndexedRandom;
 use super::Mix;
 use super::keys::{KeyGroup, KeySpace};
 use crate::workload::history::{
-    Action, Answer, Compare, Comparison, Consistency, Delete, Get, List, Operand, Put, Target, Txn, TxnOp, TxnResponse,
+    Action, Compare, Comparison, Consistency, Delete, Get, List, Operand, Put, Response, Target, Txn, TxnOp,
+    TxnResponse,
 };
 
 /// How many records and revisions a client keeps in mind.
@@ -171,7 +172,7 @@ impl ActionGenerator {
     }
 
     /// Remembers the records and revisions in a response.
-    pub(super) fn learn(&mut self, action: &Action, answer: &Answer) {
+    pub(super) fn learn(&mut self, action: &Action, answer: &Response) {
         let Some(revision) = answer.revision() else { return };
         self.newest = self.newest.max(revision);
         remember(&mut self.revisions, revision);
@@ -181,17 +182,17 @@ impl ActionGenerator {
             }
         };
         match (action, answer) {
-            (Action::Put(put), Answer::Put(_)) => add_endpoint(&put.key, Some(revision)),
-            (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Answer::Failed(failed)) => {
+            (Action::Put(put), Response::Put(_)) => add_endpoint(&put.key, Some(revision)),
+            (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Response::Failed(failed)) => {
                 add_endpoint(key, failed.mod_revision);
             }
-            (Action::Get(get), Answer::Get(found)) if get.at_revision.is_none() => {
+            (Action::Get(get), Response::Get(found)) if get.at_revision.is_none() => {
                 add_endpoint(&get.key, found.record.as_ref().and_then(|record| record.mod_revision));
             }
-            (Action::List(_), Answer::List(page)) => {
+            (Action::List(_), Response::List(page)) => {
                 page.records.iter().for_each(|record| add_endpoint(&record.key, Some(record.mod_revision)));
             }
-            (Action::Txn(txn), Answer::Txn(done)) => {
+            (Action::Txn(txn), Response::Txn(done)) => {
                 let branch = if done.succeeded { &txn.success } else { &txn.failure };
                 for (op, response) in branch.iter().zip(&done.responses) {
                     match response {

@@ -25,7 +25,7 @@ pub use counters::Summary;
 
 use super::Credentials;
 use super::Error;
-use super::history::{FORMAT, Head, Nanos, Operation, VERSION};
+use super::history::{FORMAT, Header, Nanos, Operation, VERSION};
 use super::plan::{self, Endpoint, check_clients, check_range};
 use crate::clock::{self, Instant};
 use crate::types::limits::KEY_BYTES_MAX;
@@ -224,8 +224,8 @@ impl Recording {
 
     /// The head of the history.
     #[must_use]
-    pub fn head(&self) -> Head {
-        Head {
+    pub fn head(&self) -> Header {
+        Header {
             format: FORMAT.to_owned(),
             version: VERSION,
             started: self.started.clone(),

@@ -26,25 +26,25 @@ impl Script {
         self
     }
 
-    fn done(self, called: u64, returned: u64, action: Action, answer: Answer) -> Self {
+    fn done(self, called: u64, returned: u64, action: Action, answer: Response) -> Self {
         self.push(called, Some(returned), action, Outcome::Done(answer))
     }
 
     fn unknown(self, called: u64, action: Action) -> Self {
-        self.push(called, None, action, Outcome::Unknown(Cause { code: "timeout".into() }))
+        self.push(called, None, action, Outcome::Unknown(FailureCause { code: "timeout".into() }))
     }
 
     fn refused(self, called: u64, returned: u64, action: Action) -> Self {
-        self.push(called, Some(returned), action, Outcome::Refused(Cause { code: "no_leader".into() }))
+        self.push(called, Some(returned), action, Outcome::Refused(FailureCause { code: "no_leader".into() }))
     }
 
     fn put(self, times: (u64, u64), key: &str, value: &str, told: (u64, u64, u64)) -> Self {
         let (revision, create_revision, version) = (Some(told.0), Some(told.1), Some(told.2));
-        self.done(times.0, times.1, put(key, value), Answer::Put(PutAnswer { revision, create_revision, version }))
+        self.done(times.0, times.1, put(key, value), Response::Put(PutResponse { revision, create_revision, version }))
     }
 
     fn delete(self, times: (u64, u64), key: &str, revision: u64, deleted: bool) -> Self {
-        let answer = Answer::Delete(DeleteAnswer { revision: Some(revision), deleted });
+        let answer = Response::Delete(DeleteResponse { revision: Some(revision), deleted });
         self.done(times.0, times.1, delete(key), answer)
     }
 
@@ -53,8 +53,8 @@ impl Script {
     }
 
     fn get_as(self, times: (u64, u64), get: Get, revision: u64, record: Option<Record>) -> Self {
-        let answer = GetAnswer { revision: Some(revision), staleness_ms: None, record };
-        self.done(times.0, times.1, Action::Get(get), Answer::Get(answer))
+        let answer = GetResponse { revision: Some(revision), staleness_ms: None, record };
+        self.done(times.0, times.1, Action::Get(get), Response::Get(answer))
     }
 }
 
@@ -77,19 +77,19 @@ fn record(value: &str, mod_revision: u64, create_revision: u64, version: u64) ->
 
 /// What is right passes; what is wrong is found as what it is, by these operations.
 fn tells_apart(right: Script, wrong: Script, kind: ViolationKind, operations: &[u64]) {
-    let judgement = judge(&right.0);
+    let judgement = check_history(&right.0);
     assert_eq!(judgement.verdict, Verdict::Right, "{:#?}", judgement.violations);
     finds(&wrong, kind, operations);
 }
 
 fn finds(wrong: &Script, kind: ViolationKind, operations: &[u64]) {
-    let judgement = judge(&wrong.0);
+    let judgement = check_history(&wrong.0);
     let first = judgement.violations.first().unwrap_or_else(|| panic!("nothing was found, but {kind:?} is there"));
     assert_eq!((first.kind, &first.operations[..]), (kind, operations), "{first}");
     // In another order it is the same.
     let mut turned = wrong.0.clone();
     turned.reverse();
-    assert!(!judge(&turned).violations.is_empty());
+    assert!(!check_history(&turned).violations.is_empty());
 }
 
 #[test]
@@ -97,9 +97,9 @@ fn an_answer_that_makes_no_sense_is_a_violation_of_reads_and_writes() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1));
     for action in [Action::Get(get("k")), put("k", "b")] {
         let answered =
-            |code: &str| base().push(20, None, action.clone(), Outcome::Unknown(Cause { code: code.into() }));
+            |code: &str| base().push(20, None, action.clone(), Outcome::Unknown(FailureCause { code: code.into() }));
         tells_apart(answered("timeout"), answered(MALFORMED_ANSWER), ViolationKind::MalformedAnswer, &[1]);
-        assert_eq!(judge(&answered(MALFORMED_ANSWER).0).verdict, Verdict::Violated);
+        assert_eq!(check_history(&answered(MALFORMED_ANSWER).0).verdict, Verdict::Violated);
     }
 }
 
@@ -108,7 +108,7 @@ fn a_stale_read_is_found_by_the_time_and_by_the_state() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1)).put((20, 30), "k", "b", (2, 1, 2));
     let read = |times, revision, found| base().get(times, "k", revision, found);
     // While the second put is under way, both are right.
-    assert_eq!(judge(&read((25, 28), 1, record("a", 1, 1, 1)).0).verdict, Verdict::Right);
+    assert_eq!(check_history(&read((25, 28), 1, record("a", 1, 1, 1)).0).verdict, Verdict::Right);
     let right = || read((31, 40), 2, record("b", 2, 1, 2));
     tells_apart(right(), read((31, 40), 1, record("a", 1, 1, 1)), ViolationKind::StaleRead, &[1, 2]);
     tells_apart(right(), read((31, 40), 2, record("a", 1, 1, 1)), ViolationKind::StaleRead, &[1, 2]);
@@ -172,7 +172,7 @@ fn an_unknown_write_is_done_once_at_any_time_or_never() {
         base().put((10, 20), "k", "b", (2, 1, 2)),
     ];
     for script in right {
-        assert_eq!(judge(&script.0).verdict, Verdict::Right, "{:#?}", judge(&script.0).violations);
+        assert_eq!(check_history(&script.0).verdict, Verdict::Right, "{:#?}", check_history(&script.0).violations);
     }
     let twice = base().get((10, 20), "k", 1, record("u", 1, 1, 1)).put((30, 40), "k", "b", (2, 1, 2));
     let again = |found| twice.clone().get((50, 60), "k", 3, found);
@@ -228,9 +228,9 @@ fn two_puts() -> Action {
     txn(vec![put("k"), put("l")])
 }
 
-fn told_twice(revision: u64) -> Answer {
+fn told_twice(revision: u64) -> Response {
     let response = TxnResponse::Put { create_revision: Some(revision), version: Some(1) };
-    Answer::Txn(TxnAnswer { revision: Some(revision), succeeded: true, responses: vec![response.clone(), response] })
+    Response::Txn(TxnResult { revision: Some(revision), succeeded: true, responses: vec![response.clone(), response] })
 }
 
 #[test]
@@ -266,9 +266,9 @@ fn a_comparison_is_held_against_the_state_before_it() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1));
     let succeeded = || {
         let responses = vec![TxnResponse::Put { create_revision: Some(1), version: Some(2) }];
-        Answer::Txn(TxnAnswer { revision: Some(2), succeeded: true, responses })
+        Response::Txn(TxnResult { revision: Some(2), succeeded: true, responses })
     };
-    let failed = || Answer::Txn(TxnAnswer { revision: Some(1), succeeded: false, responses: Vec::new() });
+    let failed = || Response::Txn(TxnResult { revision: Some(1), succeeded: false, responses: Vec::new() });
     tells_apart(
         base().done(20, 30, guarded(&[1]), succeeded()),
         base().done(20, 30, guarded(&[7]), succeeded()),
@@ -292,7 +292,7 @@ fn a_condition_that_did_not_hold_is_found() {
         let (key, value) = ("k".to_owned(), "b".to_owned());
         Action::Put(Put { key, value, if_revision: Some(at), if_absent: false })
     };
-    let answer = || Answer::Put(PutAnswer { revision: Some(3), create_revision: Some(1), version: Some(3) });
+    let answer = || Response::Put(PutResponse { revision: Some(3), create_revision: Some(1), version: Some(3) });
     let base = || Script::default().put((0, 5), "k", "a", (1, 1, 1)).put((6, 10), "k", "c", (2, 1, 2));
     tells_apart(
         base().done(20, 30, if_revision(2), answer()),
@@ -300,7 +300,7 @@ fn a_condition_that_did_not_hold_is_found() {
         ViolationKind::WrongAnswer,
         &[1, 2],
     );
-    let failed = |at| Answer::Failed(FailedAnswer { revision: Some(2), mod_revision: at });
+    let failed = |at| Response::Failed(FailedResponse { revision: Some(2), mod_revision: at });
     tells_apart(
         base().done(20, 30, if_revision(1), failed(Some(2))),
         base().done(20, 30, if_revision(1), failed(None)),
@@ -327,8 +327,8 @@ fn a_bounded_read_beyond_its_bound_is_found() {
     // What the answer says of its age counts as well.
     let said = |staleness_ms| {
         let action = Action::Get(Get { consistency: Consistency::Stale, ..get("k") });
-        let answer = GetAnswer { revision: Some(1), staleness_ms, record: record("a", 1, 1, 1) };
-        base().done(131, 132, action, Answer::Get(answer))
+        let answer = GetResponse { revision: Some(1), staleness_ms, record: record("a", 1, 1, 1) };
+        base().done(131, 132, action, Response::Get(answer))
     };
     tells_apart(said(None), said(Some(100)), ViolationKind::BeyondBound, &[1, 2]);
 }
@@ -359,13 +359,13 @@ fn page(continues: Option<u64>) -> Action {
     Action::List(List { prefix: "p".into(), limit: 1, continues, ..List::default() })
 }
 
-fn listed(key: &str, revision: u64) -> Listed {
+fn listed(key: &str, revision: u64) -> ListedRecord {
     let (key, value) = (key.to_owned(), format!("v{key}"));
-    Listed { key, value, mod_revision: revision, create_revision: revision, version: 1 }
+    ListedRecord { key, value, mod_revision: revision, create_revision: revision, version: 1 }
 }
 
-fn page_answer(revision: u64, count: u64, records: Vec<Listed>, more: bool) -> Answer {
-    Answer::List(ListAnswer { revision, staleness_ms: None, count, records, more })
+fn page_answer(revision: u64, count: u64, records: Vec<ListedRecord>, more: bool) -> Response {
+    Response::List(ListResponse { revision, staleness_ms: None, count, records, more })
 }
 
 #[test]
@@ -399,10 +399,15 @@ fn pages_of_two_revisions_are_found() {
 fn without_revisions_an_order_is_searched() {
     let plain = |value: &str| Some(Record { value: value.into(), ..Record::default() });
     let put = |script: Script, times: (u64, u64), value: &str| {
-        script.done(times.0, times.1, put("k", value), Answer::Put(PutAnswer::default()))
+        script.done(times.0, times.1, put("k", value), Response::Put(PutResponse::default()))
     };
     let get = |script: Script, times: (u64, u64), record| {
-        script.done(times.0, times.1, Action::Get(get("k")), Answer::Get(GetAnswer { record, ..GetAnswer::default() }))
+        script.done(
+            times.0,
+            times.1,
+            Action::Get(get("k")),
+            Response::Get(GetResponse { record, ..GetResponse::default() }),
+        )
     };
     let base = || put(put(Script::default(), (0, 10), "a"), (5, 30), "b");
     let read = |second: &str| get(get(base(), (12, 20), plain("b")), (40, 50), plain(second));
@@ -412,8 +417,8 @@ fn without_revisions_an_order_is_searched() {
         let script = put(Script::default().unknown(0, self::put("k", "u")), (5, 10), "a");
         get(get(get(script, (12, 20), plain("a")), (30, 40), plain("u")), (50, 60), plain(last))
     };
-    let judged = judge(&unknown("a").0);
-    assert_eq!(judge(&unknown("u").0).verdict, Verdict::Right);
+    let judged = check_history(&unknown("a").0);
+    assert_eq!(check_history(&unknown("u").0).verdict, Verdict::Right);
     assert_eq!(judged.verdict, Verdict::Violated, "{judged:#?}");
     assert!(judged.summary.keys_by_search == 1 && judged.summary.search_tried > 0);
 }
@@ -424,11 +429,12 @@ fn a_search_that_is_given_up_is_not_called_right() {
     // tried.
     let mut script = Script::default();
     for value in 0..40 {
-        script = script.done(0, 100, put("k", &value.to_string()), Answer::Put(PutAnswer::default()));
+        script = script.done(0, 100, put("k", &value.to_string()), Response::Put(PutResponse::default()));
     }
-    let answer = GetAnswer { record: Some(Record { value: "x".into(), ..Record::default() }), ..GetAnswer::default() };
-    let script = script.done(0, 100, Action::Get(get("k")), Answer::Get(answer));
-    let judgement = judge(&script.0);
+    let answer =
+        GetResponse { record: Some(Record { value: "x".into(), ..Record::default() }), ..GetResponse::default() };
+    let script = script.done(0, 100, Action::Get(get("k")), Response::Get(answer));
+    let judgement = check_history(&script.0);
     assert_eq!(judgement.verdict, Verdict::Undecided, "{:#?}", judgement.violations);
     assert!(judgement.summary.search_tried >= search::TRIED_MAX);
 }
@@ -440,10 +446,10 @@ fn what_can_not_be_judged_is_not_called_right() {
     finds(&seen, ViolationKind::Undecided, &[0, 2]);
     let mut twice = Script::default().unknown(0, put("k", "a")).unknown(0, put("k", "b"));
     twice.0[1].id = 0;
-    assert_eq!(judge(&twice.0).verdict, Verdict::Undecided);
+    assert_eq!(check_history(&twice.0).verdict, Verdict::Undecided);
     let mut backwards = Script::default().get((10, 20), "k", 1, None);
     backwards.0[0].returned = Some(ms(5));
-    assert_eq!(judge(&backwards.0).verdict, Verdict::Undecided);
+    assert_eq!(check_history(&backwards.0).verdict, Verdict::Undecided);
 }
 
 #[test]
@@ -452,6 +458,6 @@ fn only_some_violations_are_told_in_full() {
     for at in 0..50 {
         script = script.get((at * 10, at * 10 + 5), "k", 50 - at, None);
     }
-    let judgement = judge(&script.0);
+    let judgement = check_history(&script.0);
     assert_eq!((judgement.violations.len(), judgement.violations_total), (VIOLATIONS_MAX, 49));
 }

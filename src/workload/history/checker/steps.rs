@@ -4,20 +4,20 @@
 //! comparisons over several keys (`chain::compares`) are handled separately.
 
 use super::super::{
-    Action, Answer, Delete, DeleteAnswer, FailedAnswer, Operation, Outcome, Put, PutAnswer, Txn, TxnAnswer, TxnOp,
-    TxnResponse,
+    Action, Delete, DeleteResponse, FailedResponse, Operation, Outcome, Put, PutResponse, Response, Txn, TxnOp,
+    TxnResponse, TxnResult,
 };
 use super::index::{Index, done};
 use super::order::is_fresh;
-use super::step::{Change, Seen, Step, Told};
+use super::step::{Change, Observation, ObservedRecord, Step};
 
 /// The steps of one key.
 #[derive(Debug, Default)]
 pub(super) struct KeySteps<'a> {
     /// Of operations whose place is known.
-    pub(super) placed: Vec<Step<'a>>,
+    pub(super) positioned: Vec<Step<'a>>,
     /// Of operations that were done nobody knows where.
-    pub(super) loose: Vec<Step<'a>>,
+    pub(super) unpositioned: Vec<Step<'a>>,
     /// Of operations that may have been done or not; they are nowhere to be seen.
     pub(super) unknown: Vec<Step<'a>>,
 }
@@ -30,14 +30,14 @@ pub(super) fn of_all_keys<'a>(index: &Index<'a>) -> Vec<KeySteps<'a>> {
         if index.known[at].broken {
             continue;
         }
-        let unplaced = index.known[at].place.is_none();
+        let unplaced = index.known[at].position.is_none();
         match &operation.outcome {
             Outcome::Refused(_) => {}
             Outcome::Unknown(_) if unplaced => unknown_steps(index, at, &mut keys),
             Outcome::Unknown(_) | Outcome::Done(_) => {
                 for (key, step) in known_steps(index, at) {
                     let Some(key) = index.number(key) else { continue };
-                    let steps = if unplaced { &mut keys[key].loose } else { &mut keys[key].placed };
+                    let steps = if unplaced { &mut keys[key].unpositioned } else { &mut keys[key].positioned };
                     steps.push(step);
                 }
             }
@@ -54,7 +54,7 @@ pub(super) fn empty_step<'a>(index: &Index<'a>, at: usize) -> Step<'a> {
         operation: at,
         called,
         returned: operation.returned,
-        place: index.known[at].place,
+        position: index.known[at].position,
         before: Vec::new(),
         change: None,
         after: Vec::new(),
@@ -65,12 +65,12 @@ pub(super) fn empty_step<'a>(index: &Index<'a>, at: usize) -> Step<'a> {
 fn known_steps<'a>(index: &Index<'a>, at: usize) -> Vec<(&'a str, Step<'a>)> {
     let operation: &'a Operation = &index.operations[at];
     let mut step = empty_step(index, at);
-    match (&operation.action, operation.answer()) {
+    match (&operation.action, operation.response()) {
         (Action::Put(put), answer) => {
             step.before.extend(condition(put.if_revision, put.if_absent, answer));
             match answer {
-                Some(Answer::Failed(_)) => {}
-                Some(Answer::Put(PutAnswer { revision: Some(revision), create_revision, version })) => {
+                Some(Response::Failed(_)) => {}
+                Some(Response::Put(PutResponse { revision: Some(revision), create_revision, version })) => {
                     wrote(&mut step, &put.value, *revision, *create_revision, *version);
                     step.change = Some(Change::Put(&put.value));
                 }
@@ -80,19 +80,19 @@ fn known_steps<'a>(index: &Index<'a>, at: usize) -> Vec<(&'a str, Step<'a>)> {
         }
         (Action::Delete(delete), answer) => {
             step.before.extend(condition(delete.if_revision, false, answer));
-            if let Some(Answer::Delete(DeleteAnswer { deleted, .. })) = answer {
-                step.before.push(Seen::Exists(*deleted));
+            if let Some(Response::Delete(DeleteResponse { deleted, .. })) = answer {
+                step.before.push(Observation::Exists(*deleted));
                 step.change = deleted.then_some(Change::Delete);
             }
             vec![(&delete.key, step)]
         }
-        (Action::Get(get), Some(Answer::Get(answer))) => {
-            step.before.push(Seen::Is(answer.record.as_ref().map(Into::into)));
+        (Action::Get(get), Some(Response::Get(answer))) => {
+            step.before.push(Observation::Is(answer.record.as_ref().map(Into::into)));
             vec![(&get.key, step)]
         }
         (Action::Txn(txn), answer) => {
             let answer = match answer {
-                Some(Answer::Txn(answer)) => Some(answer),
+                Some(Response::Txn(answer)) => Some(answer),
                 _ => None,
             };
             txn_steps(txn, index.known[at].succeeded, answer, &step)
@@ -104,26 +104,31 @@ fn known_steps<'a>(index: &Index<'a>, at: usize) -> Vec<(&'a str, Step<'a>)> {
 
 /// What a put was told of the record that it made says of the one before, too.
 fn wrote<'a>(step: &mut Step<'a>, value: &'a str, revision: u64, create_revision: Option<u64>, version: Option<u64>) {
-    step.before.push(Seen::Before { create_revision, version });
-    step.after.push(Seen::Is(Some(Told { value, mod_revision: Some(revision), create_revision, version })));
+    step.before.push(Observation::Before { create_revision, version });
+    step.after.push(Observation::Is(Some(ObservedRecord {
+        value,
+        mod_revision: Some(revision),
+        create_revision,
+        version,
+    })));
 }
 
 /// What the condition of a put or delete says of the state before it.
-fn condition<'a>(if_revision: Option<u64>, if_absent: bool, answer: Option<&Answer>) -> Vec<Seen<'a>> {
-    let Some(Answer::Failed(FailedAnswer { revision, mod_revision })) = answer else {
-        let revision = if_revision.filter(|_| !if_absent).map(|revision| Seen::At(Some(revision)));
-        return if_absent.then_some(Seen::Exists(false)).into_iter().chain(revision).collect();
+fn condition<'a>(if_revision: Option<u64>, if_absent: bool, answer: Option<&Response>) -> Vec<Observation<'a>> {
+    let Some(Response::Failed(FailedResponse { revision, mod_revision })) = answer else {
+        let revision = if_revision.filter(|_| !if_absent).map(|revision| Observation::At(Some(revision)));
+        return if_absent.then_some(Observation::Exists(false)).into_iter().chain(revision).collect();
     };
     // The reported revision comes first: it may settle an unknown revision, which the failed condition is checked against.
-    let refused = if if_absent { Some(Seen::Exists(true)) } else { if_revision.map(Seen::NotAt) };
-    revision.map(|_| Seen::At(*mod_revision)).into_iter().chain(refused).collect()
+    let refused = if if_absent { Some(Observation::Exists(true)) } else { if_revision.map(Observation::NotAt) };
+    revision.map(|_| Observation::At(*mod_revision)).into_iter().chain(refused).collect()
 }
 
 /// What a transaction means whose branch is known; without its answer for one that was seen.
 fn txn_steps<'a>(
     txn: &'a Txn,
     succeeded: bool,
-    answer: Option<&'a TxnAnswer>,
+    answer: Option<&'a TxnResult>,
     empty: &Step<'a>,
 ) -> Vec<(&'a str, Step<'a>)> {
     let mut steps: Vec<(&'a str, Step<'a>)> = Vec::new();
@@ -138,7 +143,7 @@ fn txn_steps<'a>(
     if succeeded || txn.compare.len() == 1 {
         for compare in &txn.compare {
             let at = of(&mut steps, &compare.key);
-            steps[at].1.before.push(Seen::Compared(compare, succeeded));
+            steps[at].1.before.push(Observation::Compared(compare, succeeded));
         }
     }
     let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -148,7 +153,7 @@ fn txn_steps<'a>(
         let step = &mut steps[at].1;
         match (op, response) {
             (TxnOp::Get { .. }, Some(TxnResponse::Get { record })) => {
-                let seen = Seen::Is(record.as_ref().map(Into::into));
+                let seen = Observation::Is(record.as_ref().map(Into::into));
                 if step.change.is_some() { step.after.push(seen) } else { step.before.push(seen) }
             }
             (TxnOp::Put { value, .. }, response) => {
@@ -160,7 +165,7 @@ fn txn_steps<'a>(
                 step.change = Some(Change::Put(value));
             }
             (TxnOp::Delete { .. }, Some(TxnResponse::Delete { deleted })) => {
-                step.before.push(Seen::Exists(*deleted));
+                step.before.push(Observation::Exists(*deleted));
                 step.change = deleted.then_some(Change::Delete);
             }
             // Deletes nothing if there is nothing.

@@ -5,45 +5,45 @@
 //! count as concurrent. The check is exact for operations with a known position, and takes O(n log n).
 
 use super::super::operation::seconds;
-use super::super::{Action, Answer, Consistency, List, Nanos, Operation, Outcome};
+use super::super::{Action, Consistency, List, Nanos, Operation, Outcome, Response};
 use super::index::{Index, keys_of};
-use super::step::{Place, change_at, state_at};
+use super::step::{Position, change_at, state_at};
 use super::violation::{Violation, ViolationKind};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
 /// What had been told by when.
-pub(super) struct Floors {
+pub(super) struct AcknowledgedPositions {
     /// Moments of answers in order, with the newest place told until then and the operation that was told it.
-    told: Vec<(Nanos, Place, usize)>,
+    told: Vec<(Nanos, Position, usize)>,
 }
 
-impl Floors {
+impl AcknowledgedPositions {
     pub(super) fn new(index: &Index<'_>) -> Self {
-        let mut told: Vec<(Nanos, Place, usize)> = Vec::with_capacity(index.operations.len());
+        let mut told: Vec<(Nanos, Position, usize)> = Vec::with_capacity(index.operations.len());
         for (at, operation) in index.operations.iter().enumerate() {
-            if let (Some(place), Some(returned), false) =
-                (index.known[at].place, operation.returned, index.known[at].broken)
+            if let (Some(position), Some(returned), false) =
+                (index.known[at].position, operation.returned, index.known[at].broken)
             {
-                told.push((returned, place, at));
+                told.push((returned, position, at));
             }
         }
         told.sort_unstable();
         let (mut newest, mut by) = (0, 0);
-        for (_, place, at) in &mut told {
-            if *place > newest {
-                (newest, by) = (*place, *at);
+        for (_, position, at) in &mut told {
+            if *position > newest {
+                (newest, by) = (*position, *at);
             }
-            (*place, *at) = (newest, by);
+            (*position, *at) = (newest, by);
         }
         Self { told }
     }
 
     /// The newest place that had been told before a moment, and who was.
-    pub(super) fn before(&self, moment: Nanos) -> Option<(Place, usize)> {
+    pub(super) fn before(&self, moment: Nanos) -> Option<(Position, usize)> {
         let count = self.told.partition_point(|(returned, _, _)| *returned < moment);
-        let (_, place, at) = self.told.get(count.checked_sub(1)?)?;
-        Some((*place, *at))
+        let (_, position, at) = self.told.get(count.checked_sub(1)?)?;
+        Some((*position, *at))
     }
 }
 
@@ -60,21 +60,26 @@ pub(super) fn is_fresh(operation: &Operation) -> bool {
 }
 
 /// Holds every place against the time.
-pub(super) fn check(index: &Index<'_>, floors: &Floors) -> Vec<Violation> {
+pub(super) fn check(index: &Index<'_>, acknowledged: &AcknowledgedPositions) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {
         let known = index.known[at];
-        let Some(place) = known.place.filter(|_| !known.broken) else { continue };
-        violations.extend(check_one(index, floors, operation, place));
+        let Some(position) = known.position.filter(|_| !known.broken) else { continue };
+        violations.extend(check_one(index, acknowledged, operation, position));
     }
     violations
 }
 
-fn check_one(index: &Index<'_>, floors: &Floors, operation: &Operation, place: Place) -> Option<Violation> {
+fn check_one(
+    index: &Index<'_>,
+    acknowledged: &AcknowledgedPositions,
+    operation: &Operation,
+    position: Position,
+) -> Option<Violation> {
     let key = keys_of(operation).next();
-    let changes = place.is_multiple_of(2);
+    let changes = position.is_multiple_of(2);
     if is_fresh(operation)
-        && let Some((told, by)) = floors.before(operation.called).filter(|(told, _)| *told > place)
+        && let Some((told, by)) = acknowledged.before(operation.called).filter(|(told, _)| *told > position)
     {
         let by = &index.operations[by];
         let (kind, message) = if changes {
@@ -82,7 +87,7 @@ fn check_one(index: &Index<'_>, floors: &Floors, operation: &Operation, place: P
                 "{} made revision {}, but before it was sent {by} had seen revision {}; only a revision above that \
                  was allowed",
                 named(operation),
-                place / 2,
+                position / 2,
                 told / 2
             );
             (ViolationKind::SeenTooEarly, message)
@@ -90,36 +95,41 @@ fn check_one(index: &Index<'_>, floors: &Floors, operation: &Operation, place: P
             let message = format!(
                 "{operation} was answered from revision {}, but before it was sent {by} had seen revision {}; a \
                  state from before that was not allowed",
-                place / 2,
+                position / 2,
                 told / 2
             );
             (ViolationKind::StaleRead, message)
         };
         return Some(Violation::new(kind, key, message, [operation, by]));
     }
-    check_bounds(index, floors, operation, place)
+    check_bounds(index, acknowledged, operation, position)
 }
 
 /// What a read asked for beside the newest, and what its answer promised.
-fn check_bounds(index: &Index<'_>, floors: &Floors, operation: &Operation, place: Place) -> Option<Violation> {
+fn check_bounds(
+    index: &Index<'_>,
+    acknowledged: &AcknowledgedPositions,
+    operation: &Operation,
+    position: Position,
+) -> Option<Violation> {
     let freshness = operation.action.freshness()?;
     let continues = matches!(operation.action, Action::List(List { continues: Some(_), .. }));
     let key = keys_of(operation).next();
-    let revision = place / 2;
-    if let Some(least) = freshness.min_revision.filter(|least| state_at(*least) > place) {
+    let revision = position / 2;
+    if let Some(least) = freshness.min_revision.filter(|least| state_at(*least) > position) {
         let message = format!("{operation} was answered from revision {revision}, but asked for {least} at least");
         return Some(Violation::new(ViolationKind::WentBack, key, message, [operation]));
     }
     if let Some(wanted) = freshness.at_revision {
         let message = format!("{operation} was answered from revision {revision}, but asked for {wanted}");
-        return (state_at(wanted) != place)
+        return (state_at(wanted) != position)
             .then(|| Violation::new(ViolationKind::WrongAnswer, key, message, [operation]));
     }
-    let said = operation.answer().and_then(Answer::staleness_ms).filter(|_| !continues);
+    let said = operation.response().and_then(Response::staleness_ms).filter(|_| !continues);
     for (bound, whose) in [(freshness.max_staleness_ms, "it allowed"), (said, "its answer says")] {
         let Some(bound) = bound else { continue };
         let since = operation.called.saturating_sub(bound.saturating_mul(NANOS_PER_MILLI));
-        if let Some((told, by)) = floors.before(since).filter(|(told, _)| *told > place) {
+        if let Some((told, by)) = acknowledged.before(since).filter(|(told, _)| *told > position) {
             let by = &index.operations[by];
             let message = format!(
                 "{operation} was answered from revision {revision}, but {by} had seen revision {} more than {bound} \
@@ -142,8 +152,8 @@ fn named(operation: &Operation) -> String {
 }
 
 /// The least revision that a change can make that was sent at this moment.
-pub(super) fn least_revision(floors: &Floors, called: Nanos) -> u64 {
-    let told = floors.before(called).map_or(0, |(place, _)| place);
+pub(super) fn least_revision(acknowledged: &AcknowledgedPositions, called: Nanos) -> u64 {
+    let told = acknowledged.before(called).map_or(0, |(position, _)| position);
     debug_assert!(change_at(told / 2 + 1) > told, "the change behind a place is behind it");
     told / 2 + 1
 }

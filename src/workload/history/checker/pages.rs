@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use super::super::{Action, Answer, List, ListAnswer, Operation};
+use super::super::{Action, List, ListResponse, Operation, Response};
 use super::index::Index;
-use super::step::Seen;
+use super::step::Observation;
 use super::steps::{KeySteps, empty_step};
 use super::violation::{Violation, ViolationKind};
 
@@ -15,7 +15,7 @@ use super::violation::{Violation, ViolationKind};
 const PAGES_MAX: usize = 1_000;
 
 /// Where a listing stands behind one of its pages.
-struct Standing<'a> {
+struct ListingState<'a> {
     /// The last key that was passed; `None` before the first page.
     last: Option<&'a str>,
     /// Records so far.
@@ -24,16 +24,18 @@ struct Standing<'a> {
 }
 
 /// Takes all pages apart, and tells those that contradict themselves or the page before.
-pub(super) fn take_apart<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>]) -> Vec<Violation> {
+pub(super) fn split_into_steps<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>]) -> Vec<Violation> {
     let by_id: HashMap<u64, usize> =
         index.operations.iter().enumerate().map(|(at, operation)| (operation.id, at)).collect();
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {
-        let (Action::List(list), Some(Answer::List(page))) = (&operation.action, operation.answer()) else { continue };
+        let (Action::List(list), Some(Response::List(page))) = (&operation.action, operation.response()) else {
+            continue;
+        };
         if index.known[at].broken {
             continue;
         }
-        let before = match standing(index, &by_id, list) {
+        let before = match listing_state(index, &by_id, list) {
             Ok(before) => before,
             Err(why) => {
                 let message = format!("{operation} can't be judged: {why}");
@@ -48,20 +50,24 @@ pub(super) fn take_apart<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>]) -> Ve
                 let involved = std::iter::once(operation).chain(other);
                 violations.push(Violation::new(ViolationKind::MixedPage, Some(&list.prefix), message, involved));
             }
-            None => say(index, at, list, page, before.last, keys),
+            None => add_steps(index, at, list, page, before.last, keys),
         }
     }
     violations
 }
 
 /// Where the pages before leave a listing.
-fn standing<'a>(index: &Index<'a>, by_id: &HashMap<u64, usize>, list: &List) -> Result<Standing<'a>, &'static str> {
-    let mut standing = Standing { last: None, records: 0, revision: None };
+fn listing_state<'a>(
+    index: &Index<'a>,
+    by_id: &HashMap<u64, usize>,
+    list: &List,
+) -> Result<ListingState<'a>, &'static str> {
+    let mut listing_state = ListingState { last: None, records: 0, revision: None };
     let (mut next, mut steps) = (list.continues, 0);
     while let Some(id) = next {
         let operation: Option<&'a Operation> = by_id.get(&id).map(|at| &index.operations[*at]);
-        let Some((Action::List(before), Some(Answer::List(page)))) =
-            operation.map(|operation| (&operation.action, operation.answer()))
+        let Some((Action::List(before), Some(Response::List(page)))) =
+            operation.map(|operation| (&operation.action, operation.response()))
         else {
             return Err("it continues an operation that is not a successfully read page");
         };
@@ -72,21 +78,21 @@ fn standing<'a>(index: &Index<'a>, by_id: &HashMap<u64, usize>, list: &List) -> 
             if !page.more {
                 return Err("it continues the last page of a listing");
             }
-            standing.last = page.records.last().map(|record| record.key.as_str());
-            standing.revision = Some(page.revision);
+            listing_state.last = page.records.last().map(|record| record.key.as_str());
+            listing_state.revision = Some(page.revision);
         }
-        standing.records += page.records.len() as u64;
+        listing_state.records += page.records.len() as u64;
         next = before.continues;
         steps += 1;
         if steps > PAGES_MAX {
             return Err("it follows too many pages, or the pages form a cycle");
         }
     }
-    Ok(standing)
+    Ok(listing_state)
 }
 
 /// What in a page can't be, whatever the store holds.
-fn contradiction(list: &List, page: &ListAnswer, before: &Standing<'_>) -> Option<String> {
+fn contradiction(list: &List, page: &ListResponse, before: &ListingState<'_>) -> Option<String> {
     if let Some(revision) = before.revision.filter(|revision| *revision != page.revision) {
         return Some(format!(
             "is of revision {}, and the page before it of revision {revision}; all pages must be of the same",
@@ -117,11 +123,11 @@ fn contradiction(list: &List, page: &ListAnswer, before: &Standing<'_>) -> Optio
 }
 
 /// What a page says of each key of its part.
-fn say<'a>(
+fn add_steps<'a>(
     index: &Index<'a>,
     at: usize,
     list: &'a List,
-    page: &'a ListAnswer,
+    page: &'a ListResponse,
     from: Option<&str>,
     keys: &mut [KeySteps<'a>],
 ) {
@@ -137,7 +143,7 @@ fn say<'a>(
         }
         let record = records.next_if(|record| record.key == **name);
         let mut step = empty_step(index, at);
-        step.before.push(Seen::Is(record.map(Into::into)));
-        keys[key].placed.push(step);
+        step.before.push(Observation::Is(record.map(Into::into)));
+        keys[key].positioned.push(step);
     }
 }

@@ -25,11 +25,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::Serialize;
 
-use super::{Action, Answer, Operation, Outcome};
+use super::{Action, Operation, Outcome, Response};
 use chain::Versions;
 use index::{Index, keys_of};
-use order::Floors;
-use search::Found;
+use order::AcknowledgedPositions;
+use search::SearchResult;
 use steps::KeySteps;
 pub use violation::{Violation, ViolationKind};
 
@@ -50,7 +50,7 @@ pub enum Verdict {
 
 /// What a judge found.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Judgement {
+pub struct CheckResult {
     /// All in all.
     pub verdict: Verdict,
     /// What is wrong: at most [`VIOLATIONS_MAX`].
@@ -92,7 +92,7 @@ pub struct Summary {
     pub span_seconds: f64,
 }
 
-impl Judgement {
+impl CheckResult {
     /// The first violation, if there is one.
     ///
     /// # Errors
@@ -107,39 +107,39 @@ impl Judgement {
 
 /// Judges a history, its operations in any order.
 #[must_use]
-pub fn judge(operations: &[Operation]) -> Judgement {
+pub fn check_history(operations: &[Operation]) -> CheckResult {
     let mut summary = count(operations);
-    if let Some(unfit) = unfit(operations) {
-        return conclude(vec![unfit], summary);
+    if let Some(invalid_operation) = invalid_operation(operations) {
+        return conclude(vec![invalid_operation], summary);
     }
     let mut index = Index::new(operations);
     let mut violations = std::mem::take(&mut index.violations);
     // What follows from these is not told again.
     let broken: BTreeSet<String> = violations.iter().filter_map(|violation| violation.key.clone()).collect();
-    let floors = Floors::new(&index);
-    violations.extend(order::check(&index, &floors));
+    let acknowledged = AcknowledgedPositions::new(&index);
+    violations.extend(order::check(&index, &acknowledged));
     violations.extend(operations.iter().filter(|operation| operation.is_malformed()).map(malformed));
     let mut keys = steps::of_all_keys(&index);
-    violations.extend(pages::take_apart(&index, &mut keys));
+    violations.extend(pages::split_into_steps(&index, &mut keys));
     let mut versions: Vec<Option<Versions<'_>>> = Vec::with_capacity(keys.len());
     for (key, steps) in keys.iter_mut().enumerate() {
         let name = index.name(key);
-        let (of_key, found) = judge_key(&index, &floors, name, steps, &mut summary);
+        let (of_key, found) = check_key(&index, &acknowledged, name, steps, &mut summary);
         // What nobody saw may have been done all the same, and then something else was there for a while.
         versions.push(of_key.filter(|_| steps.unknown.is_empty()));
         violations.extend(found.filter(|_| !broken.contains(name)));
     }
     violations.extend(chain::compares(&index, &versions));
-    let placed = |at: &usize| index.known[*at].place.is_some();
+    let positioned = |at: &usize| index.known[*at].position.is_some();
     summary.unknown_seen = (0..operations.len())
         .filter(|at| matches!(operations[*at].outcome, Outcome::Unknown(_)))
-        .filter(placed)
+        .filter(positioned)
         .count();
     summary.keys = index.keys.len();
     conclude(violations, summary)
 }
 
-fn conclude(mut violations: Vec<Violation>, summary: Summary) -> Judgement {
+fn conclude(mut violations: Vec<Violation>, summary: Summary) -> CheckResult {
     let decided = |violation: &Violation| violation.kind != ViolationKind::Undecided;
     let verdict = match (violations.is_empty(), violations.iter().any(decided)) {
         (true, _) => Verdict::Right,
@@ -149,21 +149,21 @@ fn conclude(mut violations: Vec<Violation>, summary: Summary) -> Judgement {
     violations.sort_by_key(|violation| !decided(violation));
     let violations_total = violations.len();
     violations.truncate(VIOLATIONS_MAX);
-    Judgement { verdict, violations, violations_total, summary }
+    CheckResult { verdict, violations, violations_total, summary }
 }
 
 /// Judges one key: by its places, and where those do not explain it, by a search.
-fn judge_key<'a>(
+fn check_key<'a>(
     index: &Index<'a>,
-    floors: &Floors,
+    acknowledged: &AcknowledgedPositions,
     name: &str,
     steps: &mut KeySteps<'a>,
     summary: &mut Summary,
 ) -> (Option<Versions<'a>>, Option<Violation>) {
-    chain::sort(&mut steps.placed);
-    chain::sort(&mut steps.loose);
-    let walked = match steps.loose.is_empty() {
-        true => Some(chain::walk(&steps.placed)),
+    chain::sort(&mut steps.positioned);
+    chain::sort(&mut steps.unpositioned);
+    let walked = match steps.unpositioned.is_empty() {
+        true => Some(chain::walk(&steps.positioned)),
         false => None,
     };
     let by_places = match walked {
@@ -171,30 +171,31 @@ fn judge_key<'a>(
             summary.keys_by_revision += 1;
             return (Some(versions), None);
         }
-        Some(Err(stuck)) if steps.unknown.is_empty() => {
+        Some(Err(mismatch)) if steps.unknown.is_empty() => {
             summary.keys_by_revision += 1;
-            return (None, Some(stuck.violation(index, name, steps)));
+            return (None, Some(mismatch.violation(index, name, steps)));
         }
-        Some(Err(stuck)) => Some(stuck),
+        Some(Err(mismatch)) => Some(mismatch),
         None => None,
     };
     summary.keys_by_search += 1;
-    let (found, tried) = search::search(index, floors, steps);
+    let (found, tried) = search::search(index, acknowledged, steps);
     summary.search_tried += tried;
     let violation = match found {
-        Found::Explained => None,
-        Found::GivenUp => {
+        SearchResult::Explained => None,
+        SearchResult::GivenUp => {
             let message =
                 format!("no order of its operations was found among {tried} that were tried; there may be one");
             Some(Violation::new(ViolationKind::Undecided, Some(name), message, []))
         }
-        Found::Unexplained(stuck) => stuck.or(by_places).map_or_else(
+        SearchResult::Unexplained(mismatch) => mismatch.or(by_places).map_or_else(
             || {
-                let all = steps.placed.iter().chain(&steps.loose).map(|step| &index.operations[step.operation]);
+                let all =
+                    steps.positioned.iter().chain(&steps.unpositioned).map(|step| &index.operations[step.operation]);
                 let message = "no order of its operations explains the answers";
                 Some(Violation::new(ViolationKind::NotLinearizable, Some(name), message, all))
             },
-            |stuck| Some(stuck.violation(index, name, steps)),
+            |mismatch| Some(mismatch.violation(index, name, steps)),
         ),
     };
     (None, violation)
@@ -207,7 +208,7 @@ fn malformed(operation: &Operation) -> Violation {
 }
 
 /// What no history may hold. Files are held to it, line by line, when they are read.
-fn unfit(operations: &[Operation]) -> Option<Violation> {
+fn invalid_operation(operations: &[Operation]) -> Option<Violation> {
     let mut ids = BTreeSet::new();
     operations.iter().find_map(|operation| {
         let why = match operation.validate() {
@@ -236,14 +237,14 @@ fn count(operations: &[Operation]) -> Summary {
         clients.insert(operation.client);
         first = first.min(operation.called);
         last = last.max(operation.returned.unwrap_or(operation.called));
-        match operation.answer() {
-            Some(Answer::Put(_) | Answer::Delete(_) | Answer::Txn(_)) if operation.action.writes() => {
+        match operation.response() {
+            Some(Response::Put(_) | Response::Delete(_) | Response::Txn(_)) if operation.action.writes() => {
                 for key in keys_of(operation) {
                     let end = ends.entry(key).or_default();
                     end.0 = end.0.max(operation.returned.unwrap_or_default());
                 }
             }
-            Some(Answer::Get(_)) if order::is_fresh(operation) => {
+            Some(Response::Get(_)) if order::is_fresh(operation) => {
                 if let Action::Get(get) = &operation.action {
                     let end = ends.entry(&get.key).or_default();
                     end.1 = end.1.max(operation.called);

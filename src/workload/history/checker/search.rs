@@ -15,10 +15,10 @@
 use std::collections::{HashMap, HashSet};
 
 use super::super::{Compare, Comparison, Nanos, Operand};
-use super::chain::Stuck;
+use super::chain::Mismatch;
 use super::index::Index;
-use super::order::{Floors, least_revision};
-use super::step::{At, Change, Seen, State, Step, Told, Version, change_at};
+use super::order::{AcknowledgedPositions, least_revision};
+use super::step::{Change, Observation, ObservedRecord, RevisionBound, State, Step, Version, change_at};
 use super::steps::KeySteps;
 
 /// The most situations that are tried for one key. Tests meet the bound sooner.
@@ -34,24 +34,24 @@ const LISTS_MAX: usize = 64;
 const FIRST_MAX: usize = 64;
 
 /// What a search comes to.
-pub(super) enum Found<'a> {
+pub(super) enum SearchResult<'a> {
     /// There is such an order.
     Explained,
     /// There is none; the step at which the longest attempt ended, if any did.
-    Unexplained(Option<Box<Stuck<'a>>>),
+    Unexplained(Option<Box<Mismatch<'a>>>),
     /// It was given up.
     GivenUp,
 }
 
 /// A situation: what was taken, and what is there.
 #[derive(Debug, Clone)]
-struct Node<'a> {
+struct SearchState<'a> {
     /// How many of those with a place were taken.
-    placed: usize,
+    positioned: usize,
     /// Which of the loose and then of the unknown ones were taken.
     taken: Box<[u64]>,
     /// How many of the loose ones were taken.
-    loose: usize,
+    unpositioned: usize,
     /// So many loose ones, in the order of their calls, were all taken.
     begun: usize,
     /// So many loose ones, in the order of their returns, were all taken.
@@ -70,17 +70,17 @@ type Used = (Box<[u64]>, u64);
 
 /// The situations that were tried.
 #[derive(Debug, Default)]
-struct Tried<'a> {
+struct VisitedStates<'a> {
     all: HashSet<(Reached<'a>, Used)>,
     /// The first ones of each kind, which have used least as a rule.
     first: HashMap<Reached<'a>, Vec<Used>>,
 }
 
-impl<'a> Tried<'a> {
+impl<'a> VisitedStates<'a> {
     /// Takes note of a situation, unless it can go on in no way in which one that was tried could not: one that had come as
     /// far, to the same state, with no step and no revision more.
-    fn insert(&mut self, node: &Node<'a>) -> bool {
-        let reached = (node.placed, node.loose, node.state);
+    fn insert(&mut self, node: &SearchState<'a>) -> bool {
+        let reached = (node.positioned, node.unpositioned, node.state);
         if !self.all.insert((reached, (node.taken.clone(), node.revision))) {
             return false;
         }
@@ -97,7 +97,7 @@ impl<'a> Tried<'a> {
     }
 }
 
-impl<'a> Node<'a> {
+impl<'a> SearchState<'a> {
     fn has(&self, bit: usize) -> bool {
         self.taken[bit / 64] >> (bit % 64) & 1 == 1
     }
@@ -109,13 +109,13 @@ impl<'a> Node<'a> {
 
 struct Search<'s, 'a> {
     index: &'s Index<'a>,
-    placed: &'s [Step<'a>],
-    loose: &'s [Step<'a>],
+    positioned: &'s [Step<'a>],
+    unpositioned: &'s [Step<'a>],
     unknown: &'s [Step<'a>],
     /// For each of those with a place, the first return of it and all behind it.
     first_returns: Vec<Nanos>,
     /// Loose steps in the order of their returns.
-    loose_returns: Vec<usize>,
+    unpositioned_returns: Vec<usize>,
     /// The least revision that each unknown step can have.
     least: Vec<u64>,
     /// The unknown step that belongs to the other branch of the same transaction: only one of the two was done.
@@ -125,18 +125,23 @@ struct Search<'s, 'a> {
 }
 
 /// Searches. The steps must be sorted.
-pub(super) fn search<'a>(index: &Index<'a>, floors: &Floors, steps: &KeySteps<'a>) -> (Found<'a>, usize) {
-    let KeySteps { placed, loose, unknown } = steps;
-    let mut first_returns = vec![Nanos::MAX; placed.len() + 1];
-    for (at, step) in placed.iter().enumerate().rev() {
+pub(super) fn search<'a>(
+    index: &Index<'a>,
+    acknowledged: &AcknowledgedPositions,
+    steps: &KeySteps<'a>,
+) -> (SearchResult<'a>, usize) {
+    let KeySteps { positioned, unpositioned, unknown } = steps;
+    let mut first_returns = vec![Nanos::MAX; positioned.len() + 1];
+    for (at, step) in positioned.iter().enumerate().rev() {
         first_returns[at] = first_returns[at + 1].min(step.returned.unwrap_or(Nanos::MAX));
     }
-    let mut loose_returns: Vec<usize> = (0..loose.len()).collect();
-    loose_returns.sort_by_key(|at| loose[*at].returned);
-    let least = unknown.iter().map(|step| least_revision(floors, step.called)).collect();
+    let mut unpositioned_returns: Vec<usize> = (0..unpositioned.len()).collect();
+    unpositioned_returns.sort_by_key(|at| unpositioned[*at].returned);
+    let least = unknown.iter().map(|step| least_revision(acknowledged, step.called)).collect();
     let others: Vec<Option<usize>> = (0..unknown.len()).map(|at| other_branch(unknown, at)).collect();
     let alike = alike(steps, &others);
-    let search = Search { index, placed, loose, unknown, first_returns, loose_returns, least, others, alike };
+    let search =
+        Search { index, positioned, unpositioned, unknown, first_returns, unpositioned_returns, least, others, alike };
     search.run()
 }
 
@@ -150,11 +155,11 @@ fn other_branch(unknown: &[Step<'_>], at: usize) -> Option<usize> {
 /// deletes with the same condition it only counts how many were taken; and of puts, too, if their values look the same to all
 /// who see a value without telling who wrote it. What excludes something else counts alone.
 fn alike(steps: &KeySteps<'_>, others: &[Option<usize>]) -> Vec<Vec<usize>> {
-    let KeySteps { placed, loose, unknown } = steps;
-    let seen = placed.iter().chain(loose).chain(unknown).flat_map(|step| &step.before);
+    let KeySteps { positioned, unpositioned, unknown } = steps;
+    let seen = positioned.iter().chain(unpositioned).chain(unknown).flat_map(|step| &step.before);
     let by_value = seen.filter_map(|seen| match seen {
-        Seen::Compared(Compare { op, value: Operand::Text(operand), .. }, _) => Some((*op, operand.as_str())),
-        Seen::Is(Some(Told { value, mod_revision: None, .. })) => Some((Comparison::Equal, *value)),
+        Observation::Compared(Compare { op, value: Operand::Text(operand), .. }, _) => Some((*op, operand.as_str())),
+        Observation::Is(Some(ObservedRecord { value, mod_revision: None, .. })) => Some((Comparison::Equal, *value)),
         _ => None,
     });
     let by_value: HashSet<(Comparison, &str)> = by_value.collect();
@@ -182,44 +187,53 @@ fn alike(steps: &KeySteps<'_>, others: &[Option<usize>]) -> Vec<Vec<usize>> {
 }
 
 impl<'a> Search<'_, 'a> {
-    fn run(&self) -> (Found<'a>, usize) {
-        let words = (self.loose.len() + self.unknown.len()).div_ceil(64);
+    fn run(&self) -> (SearchResult<'a>, usize) {
+        let words = (self.unpositioned.len() + self.unknown.len()).div_ceil(64);
         let taken = vec![0; words].into_boxed_slice();
-        let start = Node { placed: 0, taken, loose: 0, begun: 0, settled: 0, state: None, revision: 0, remover: None };
+        let start = SearchState {
+            positioned: 0,
+            taken,
+            unpositioned: 0,
+            begun: 0,
+            settled: 0,
+            state: None,
+            revision: 0,
+            remover: None,
+        };
         let mut open = vec![start];
-        let mut tried = Tried::default();
+        let mut tried = VisitedStates::default();
         let mut looked_at = 0;
-        let mut furthest: (usize, Option<Box<Stuck<'a>>>) = (0, None);
+        let mut furthest: (usize, Option<Box<Mismatch<'a>>>) = (0, None);
         while let Some(node) = open.pop() {
-            if node.placed == self.placed.len() && node.loose == self.loose.len() {
-                return (Found::Explained, tried.all.len());
+            if node.positioned == self.positioned.len() && node.unpositioned == self.unpositioned.len() {
+                return (SearchResult::Explained, tried.all.len());
             }
             if tried.all.len() == TRIED_MAX || looked_at > TRIED_MAX * LOOKED_AT_MAX {
-                return (Found::GivenUp, tried.all.len());
+                return (SearchResult::GivenUp, tried.all.len());
             }
             if !tried.insert(&node) {
                 continue;
             }
-            let depth = node.placed + node.loose;
+            let depth = node.positioned + node.unpositioned;
             if (depth > furthest.0 || furthest.1.is_none())
-                && let Some(stuck) = self.stuck(&node)
+                && let Some(mismatch) = self.mismatch(&node)
             {
-                furthest = (depth, Some(Box::new(stuck)));
+                furthest = (depth, Some(Box::new(mismatch)));
             }
             looked_at += self.alike.len() + self.expand(&node, &mut open);
         }
-        (Found::Unexplained(furthest.1), tried.all.len())
+        (SearchResult::Unexplained(furthest.1), tried.all.len())
     }
 
     /// The situations behind this one, the most likely last. How many loose steps it took to look at.
-    fn expand(&self, node: &Node<'a>, open: &mut Vec<Node<'a>>) -> usize {
+    fn expand(&self, node: &SearchState<'a>, open: &mut Vec<SearchState<'a>>) -> usize {
         let first_return = self.first_return(node);
-        let known = self.placed.get(node.placed).filter(|step| step.called <= first_return);
-        let by_place = known.and_then(|step| self.take_placed(node, step).ok());
+        let known = self.positioned.get(node.positioned).filter(|step| step.called <= first_return);
+        let by_place = known.and_then(|step| self.take_positioned(node, step).ok());
         // Not so for a step that says nothing of the key, as one of a transaction that nobody was told the answer of: it
         // fits everywhere, and would use up the revisions before it.
-        let at_once = |step: &Step<'a>, behind: &Node<'a>| {
-            step.change.is_none() && step.before.iter().any(Seen::is_exact) && behind.state == node.state
+        let at_once = |step: &Step<'a>, behind: &SearchState<'a>| {
+            step.change.is_none() && step.before.iter().any(Observation::is_exact) && behind.state == node.state
         };
         if let (Some(step), Some(behind)) = (known, &by_place)
             && at_once(step, behind)
@@ -228,7 +242,7 @@ impl<'a> Search<'_, 'a> {
             return 1;
         }
         let (start, mut looked_at) = (open.len(), 1);
-        for (bit, step) in self.loose.iter().enumerate().skip(node.begun) {
+        for (bit, step) in self.unpositioned.iter().enumerate().skip(node.begun) {
             looked_at += 1;
             if step.called > first_return {
                 break;
@@ -236,8 +250,8 @@ impl<'a> Search<'_, 'a> {
             if node.has(bit) {
                 continue;
             }
-            let mut behind = self.with_loose(node, bit);
-            if self.take(&mut behind, step, At::Above(node.revision)).is_err() {
+            let mut behind = self.with_unpositioned(node, bit);
+            if self.take(&mut behind, step, RevisionBound::Above(node.revision)).is_err() {
                 continue;
             }
             if at_once(step, &behind) {
@@ -248,22 +262,22 @@ impl<'a> Search<'_, 'a> {
             open.push(behind);
         }
         for list in &self.alike {
-            let Some(at) = list.iter().copied().find(|at| !node.has(self.loose.len() + at)) else { continue };
-            let (bit, step) = (self.loose.len() + at, &self.unknown[at]);
+            let Some(at) = list.iter().copied().find(|at| !node.has(self.unpositioned.len() + at)) else { continue };
+            let (bit, step) = (self.unpositioned.len() + at, &self.unknown[at]);
             if step.called > first_return || self.is_idle(node, step) {
                 continue;
             }
             let mut behind = node.clone();
             behind.set(bit);
             if let Some(other) = self.others[at] {
-                behind.set(self.loose.len() + other);
+                behind.set(self.unpositioned.len() + other);
             }
             // Where no place is known, revisions say nothing.
-            let revision = match self.placed.is_empty() {
+            let revision = match self.positioned.is_empty() {
                 true => 0,
                 false => self.next_free(self.least[at].max(node.revision + 1)),
             };
-            if self.take(&mut behind, step, At::Above(revision.saturating_sub(1))).is_ok() {
+            if self.take(&mut behind, step, RevisionBound::Above(revision.saturating_sub(1))).is_ok() {
                 behind.revision = revision;
                 open.push(behind);
             }
@@ -275,28 +289,28 @@ impl<'a> Search<'_, 'a> {
     }
 
     /// The situation with one more loose step taken.
-    fn with_loose(&self, node: &Node<'a>, bit: usize) -> Node<'a> {
+    fn with_unpositioned(&self, node: &SearchState<'a>, bit: usize) -> SearchState<'a> {
         let mut behind = node.clone();
         behind.set(bit);
-        behind.loose += 1;
-        while behind.begun < self.loose.len() && behind.has(behind.begun) {
+        behind.unpositioned += 1;
+        while behind.begun < self.unpositioned.len() && behind.has(behind.begun) {
             behind.begun += 1;
         }
-        while self.loose_returns.get(behind.settled).is_some_and(|bit| behind.has(*bit)) {
+        while self.unpositioned_returns.get(behind.settled).is_some_and(|bit| behind.has(*bit)) {
             behind.settled += 1;
         }
         behind
     }
 
     /// A delete of what is not there is as good as none.
-    fn is_idle(&self, node: &Node<'a>, step: &Step<'a>) -> bool {
+    fn is_idle(&self, node: &SearchState<'a>, step: &Step<'a>) -> bool {
         step.change == Some(Change::Delete) && node.state.is_none()
     }
 
-    fn first_return(&self, node: &Node<'a>) -> Nanos {
-        let loose = self.loose_returns.get(node.settled);
-        let loose = loose.and_then(|bit| self.loose[*bit].returned).unwrap_or(Nanos::MAX);
-        self.first_returns[node.placed].min(loose)
+    fn first_return(&self, node: &SearchState<'a>) -> Nanos {
+        let unpositioned = self.unpositioned_returns.get(node.settled);
+        let unpositioned = unpositioned.and_then(|bit| self.unpositioned[*bit].returned).unwrap_or(Nanos::MAX);
+        self.first_returns[node.positioned].min(unpositioned)
     }
 
     fn next_free(&self, from: u64) -> u64 {
@@ -304,21 +318,25 @@ impl<'a> Search<'_, 'a> {
     }
 
     /// Takes the next step that has a place.
-    fn take_placed(&self, node: &Node<'a>, step: &Step<'a>) -> Result<Node<'a>, Option<Seen<'a>>> {
-        let place = step.place.unwrap_or_default();
+    fn take_positioned(
+        &self,
+        node: &SearchState<'a>,
+        step: &Step<'a>,
+    ) -> Result<SearchState<'a>, Option<Observation<'a>>> {
+        let position = step.position.unwrap_or_default();
         // What is used up must be before it.
-        if node.revision.saturating_mul(2) > place {
+        if node.revision.saturating_mul(2) > position {
             return Err(None);
         }
         let mut behind = node.clone();
-        behind.placed += 1;
-        self.take(&mut behind, step, At::Known(place / 2)).map_err(Some)?;
-        behind.revision = place / 2;
+        behind.positioned += 1;
+        self.take(&mut behind, step, RevisionBound::Known(position / 2)).map_err(Some)?;
+        behind.revision = position / 2;
         Ok(behind)
     }
 
     /// Holds a step against the state and changes that.
-    fn take(&self, node: &mut Node<'a>, step: &Step<'a>, at: At) -> Result<(), Seen<'a>> {
+    fn take(&self, node: &mut SearchState<'a>, step: &Step<'a>, at: RevisionBound) -> Result<(), Observation<'a>> {
         let free = |revision: u64| self.index.is_free(revision);
         for seen in &step.before {
             if !seen.holds(&mut node.state, &free) {
@@ -326,8 +344,9 @@ impl<'a> Search<'_, 'a> {
             }
         }
         // A revision that was only now learned must be one from before.
-        if let (Some(place), Some(Version { modified: At::Known(revision), .. })) = (step.place, node.state)
-            && change_at(revision) > place
+        if let (Some(position), Some(Version { modified: RevisionBound::Known(revision), .. })) =
+            (step.position, node.state)
+            && change_at(revision) > position
             && let Some(seen) = step.before.first()
         {
             return Err(*seen);
@@ -346,16 +365,16 @@ impl<'a> Search<'_, 'a> {
     }
 
     /// What keeps this situation from going on with what has to come next.
-    fn stuck(&self, node: &Node<'a>) -> Option<Stuck<'a>> {
+    fn mismatch(&self, node: &SearchState<'a>) -> Option<Mismatch<'a>> {
         let first_return = self.first_return(node);
-        if let Some(step) = self.placed.get(node.placed) {
-            let seen = self.take_placed(node, step).err()?;
-            return Some(Stuck { step: step.clone(), seen, state: node.state, remover: node.remover });
+        if let Some(step) = self.positioned.get(node.positioned) {
+            let seen = self.take_positioned(node, step).err()?;
+            return Some(Mismatch { step: step.clone(), seen, state: node.state, remover: node.remover });
         }
         // Of the loose ones the one that returned first has to come at some time.
-        let bit = self.loose_returns.get(node.settled).copied()?;
-        let step = self.loose.get(bit).filter(|step| step.called <= first_return)?;
-        let seen = self.take(&mut node.clone(), step, At::Above(node.revision)).err()?;
-        Some(Stuck { step: step.clone(), seen: Some(seen), state: node.state, remover: node.remover })
+        let bit = self.unpositioned_returns.get(node.settled).copied()?;
+        let step = self.unpositioned.get(bit).filter(|step| step.called <= first_return)?;
+        let seen = self.take(&mut node.clone(), step, RevisionBound::Above(node.revision)).err()?;
+        Some(Mismatch { step: step.clone(), seen: Some(seen), state: node.state, remover: node.remover })
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn explained(operations: &[Operation]) -> bool {
         Outcome::Refused(_) => false,
     };
     let left: Vec<&Operation> = operations.iter().filter(relevant).collect();
-    let told: Vec<u64> = left.iter().filter_map(|operation| operation.answer()?.revision()).collect();
+    let told: Vec<u64> = left.iter().filter_map(|operation| operation.response()?.revision()).collect();
     let most = told.iter().max().copied().unwrap_or(0);
     let claims_kept = left.iter().all(|operation| keeps_claims(operation));
     claims_kept && goes_on(&left, &Store::new(), 0, most)
@@ -27,7 +27,7 @@ pub(super) fn explained(operations: &[Operation]) -> bool {
 
 /// What an answer must keep by itself.
 fn keeps_claims(operation: &Operation) -> bool {
-    let (Some(freshness), Some(Answer::Get(answer))) = (operation.action.freshness(), operation.answer()) else {
+    let (Some(freshness), Some(Response::Get(answer))) = (operation.action.freshness(), operation.response()) else {
         return true;
     };
     let revision = answer.revision.unwrap();
@@ -55,7 +55,7 @@ fn goes_on(left: &[&Operation], store: &Store, current: u64, most: u64) -> bool 
             return false;
         }
         let rest: Vec<&Operation> = left.iter().filter(|other| other.id != operation.id).copied().collect();
-        let told = operation.answer().and_then(Answer::revision);
+        let told = operation.response().and_then(Response::revision);
         // Others may take revisions in between.
         let revisions = told.map_or_else(|| current + 1..=most, |told| told..=told);
         revisions.into_iter().any(|revision| {
@@ -69,7 +69,7 @@ fn goes_on(left: &[&Operation], store: &Store, current: u64, most: u64) -> bool 
 /// The store behind an operation at a revision, if its answer fits, and whether it changed anything.
 fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store, bool)> {
     let mut behind = store.clone();
-    let answer = operation.answer();
+    let answer = operation.response();
     let current = |key: &str| store.get(key);
     let at = |key: &str| current(key).map(|record| record.1);
     let done = match (&operation.action, answer) {
@@ -77,8 +77,8 @@ fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store
             let holds = put.if_revision.is_none_or(|wanted| at(&put.key) == Some(wanted))
                 && !(put.if_absent && current(&put.key).is_some());
             match answer {
-                Some(Answer::Failed(failed)) => !holds && failed.mod_revision == at(&put.key),
-                Some(Answer::Put(told)) => {
+                Some(Response::Failed(failed)) => !holds && failed.mod_revision == at(&put.key),
+                Some(Response::Put(told)) => {
                     set(&mut behind, &put.key, &put.value, revision);
                     let (_, _, create, version) = behind[&put.key];
                     holds && (told.create_revision, told.version) == (Some(create), Some(version))
@@ -92,13 +92,13 @@ fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store
         (Action::Delete(delete), _) => {
             let holds = delete.if_revision.is_none_or(|wanted| at(&delete.key) == Some(wanted));
             match answer {
-                Some(Answer::Failed(failed)) => !holds && failed.mod_revision == at(&delete.key),
-                Some(Answer::Delete(told)) => holds && behind.remove(&delete.key).is_some() == told.deleted,
+                Some(Response::Failed(failed)) => !holds && failed.mod_revision == at(&delete.key),
+                Some(Response::Delete(told)) => holds && behind.remove(&delete.key).is_some() == told.deleted,
                 // One that deletes nothing is as good as none.
                 _ => holds && behind.remove(&delete.key).is_some(),
             }
         }
-        (Action::Get(get), Some(Answer::Get(told))) => is(current(&get.key), told.record.as_ref()),
+        (Action::Get(get), Some(Response::Get(told))) => is(current(&get.key), told.record.as_ref()),
         (Action::Txn(txn), _) => return applied_txn(txn, answer, &behind, revision),
         other => panic!("not made here: {other:?}"),
     };
@@ -106,7 +106,7 @@ fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store
     done.then_some((behind, changed))
 }
 
-fn applied_txn(txn: &Txn, answer: Option<&Answer>, store: &Store, revision: u64) -> Option<(Store, bool)> {
+fn applied_txn(txn: &Txn, answer: Option<&Response>, store: &Store, revision: u64) -> Option<(Store, bool)> {
     let mut behind = store.clone();
     let holds = |compare: &Compare| {
         let record = store.get(&compare.key);
@@ -120,7 +120,7 @@ fn applied_txn(txn: &Txn, answer: Option<&Answer>, store: &Store, revision: u64)
     };
     let succeeded = txn.compare.iter().all(holds);
     let told = match answer {
-        Some(Answer::Txn(told)) => Some(told),
+        Some(Response::Txn(told)) => Some(told),
         _ => None,
     };
     if told.is_some_and(|told| told.succeeded != succeeded) {

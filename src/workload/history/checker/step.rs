@@ -5,18 +5,18 @@
 
 use std::cmp::Ordering;
 
-use super::super::{Compare, Comparison, Listed, Nanos, Operand, Record, Target};
+use super::super::{Compare, Comparison, ListedRecord, Nanos, Operand, Record, Target};
 
 /// A place in the order of the store.
-pub(super) type Place = u64;
+pub(super) type Position = u64;
 
 /// The place of the change that makes a revision.
-pub(super) const fn change_at(revision: u64) -> Place {
+pub(super) const fn change_at(revision: u64) -> Position {
     revision.saturating_mul(2)
 }
 
 /// The place of what looks at the state of a revision.
-pub(super) const fn state_at(revision: u64) -> Place {
+pub(super) const fn state_at(revision: u64) -> Position {
     revision.saturating_mul(2).saturating_add(1)
 }
 
@@ -30,13 +30,13 @@ pub(super) struct Step<'a> {
     /// Until when; `None` for ever.
     pub(super) returned: Option<Nanos>,
     /// Where, if that is known.
-    pub(super) place: Option<Place>,
+    pub(super) position: Option<Position>,
     /// What it found.
-    pub(super) before: Vec<Seen<'a>>,
+    pub(super) before: Vec<Observation<'a>>,
     /// What it did then.
     pub(super) change: Option<Change<'a>>,
     /// What it found behind its own change.
-    pub(super) after: Vec<Seen<'a>>,
+    pub(super) after: Vec<Observation<'a>>,
 }
 
 /// A change of a key.
@@ -48,22 +48,22 @@ pub(super) enum Change<'a> {
 
 /// A record that was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Told<'a> {
+pub(super) struct ObservedRecord<'a> {
     pub(super) value: &'a str,
     pub(super) mod_revision: Option<u64>,
     pub(super) create_revision: Option<u64>,
     pub(super) version: Option<u64>,
 }
 
-impl<'a> From<&'a Record> for Told<'a> {
+impl<'a> From<&'a Record> for ObservedRecord<'a> {
     fn from(record: &'a Record) -> Self {
         let Record { value, mod_revision, create_revision, version } = record;
         Self { value, mod_revision: *mod_revision, create_revision: *create_revision, version: *version }
     }
 }
 
-impl<'a> From<&'a Listed> for Told<'a> {
-    fn from(listed: &'a Listed) -> Self {
+impl<'a> From<&'a ListedRecord> for ObservedRecord<'a> {
+    fn from(listed: &'a ListedRecord) -> Self {
         Self {
             value: &listed.value,
             mod_revision: Some(listed.mod_revision),
@@ -75,9 +75,9 @@ impl<'a> From<&'a Listed> for Told<'a> {
 
 /// What was found at a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Seen<'a> {
+pub(super) enum Observation<'a> {
     /// This record, or no such key.
-    Is(Option<Told<'a>>),
+    Is(Option<ObservedRecord<'a>>),
     /// Before a put: what the put told of the record that it made.
     Before { create_revision: Option<u64>, version: Option<u64> },
     /// This mod revision, or no such key.
@@ -92,13 +92,13 @@ pub(super) enum Seen<'a> {
 
 /// A revision that may not be known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum At {
+pub(super) enum RevisionBound {
     Known(u64),
     /// Any above this one that nobody else has.
     Above(u64),
 }
 
-impl At {
+impl RevisionBound {
     /// Whether it can be this revision; from then on it is.
     fn is(&mut self, revision: u64, free: &impl Fn(u64) -> bool) -> bool {
         match *self {
@@ -120,8 +120,8 @@ pub(super) struct Version<'a> {
     pub(super) value: &'a str,
     /// Which operation wrote it.
     pub(super) writer: usize,
-    pub(super) modified: At,
-    pub(super) created: At,
+    pub(super) modified: RevisionBound,
+    pub(super) created: RevisionBound,
     pub(super) version: u64,
 }
 
@@ -139,7 +139,7 @@ impl Version<'_> {
     /// The first version is the one that was created, and a later one is of a later revision.
     fn version_fits(&self) -> bool {
         match (self.created, self.modified) {
-            (At::Known(created), At::Known(modified)) if self.version > 1 => created < modified,
+            (RevisionBound::Known(created), RevisionBound::Known(modified)) if self.version > 1 => created < modified,
             _ => true,
         }
     }
@@ -148,7 +148,7 @@ impl Version<'_> {
 /// What is at a key; `None` if there is no such key.
 pub(super) type State<'a> = Option<Version<'a>>;
 
-impl<'a> Seen<'a> {
+impl<'a> Observation<'a> {
     /// Whether it can be seen in this state. Where a revision is not known, it is afterwards, if this tells it; `free` says
     /// which ones it can be.
     pub(super) fn holds(&self, state: &mut State<'a>, free: &impl Fn(u64) -> bool) -> bool {
@@ -169,7 +169,7 @@ impl<'a> Seen<'a> {
             }
             (Self::At(Some(revision)), Some(state)) => state.is_modified_at(revision, free),
             (Self::NotAt(_), None) => true,
-            (Self::NotAt(revision), Some(state)) => state.modified != At::Known(revision),
+            (Self::NotAt(revision), Some(state)) => state.modified != RevisionBound::Known(revision),
             // If it holds, it tells the revision.
             (
                 Self::Compared(
@@ -215,11 +215,13 @@ pub(super) fn compared(compare: &Compare, state: &State<'_>, free: &impl Fn(u64)
         (Operand::Number(operand), target) => {
             let Some(state) = state else { return by(0.cmp(operand)) };
             match if target == Target::CreateRevision { state.created } else { state.modified } {
-                At::Known(revision) => by(revision.cmp(operand)),
-                At::Above(low) if compare.op == Comparison::Equal && (*operand <= low || !free(*operand)) => {
+                RevisionBound::Known(revision) => by(revision.cmp(operand)),
+                RevisionBound::Above(low)
+                    if compare.op == Comparison::Equal && (*operand <= low || !free(*operand)) =>
+                {
                     Some(false)
                 }
-                At::Above(_) => None,
+                RevisionBound::Above(_) => None,
             }
         }
     }
@@ -227,7 +229,7 @@ pub(super) fn compared(compare: &Compare, state: &State<'_>, free: &impl Fn(u64)
 
 impl<'a> Change<'a> {
     /// What is there behind it; `at` is its revision.
-    pub(super) fn applied(self, state: &State<'a>, writer: usize, at: At) -> State<'a> {
+    pub(super) fn applied(self, state: &State<'a>, writer: usize, at: RevisionBound) -> State<'a> {
         match self {
             Self::Delete => None,
             Self::Put(value) => Some(match state {

@@ -1,33 +1,33 @@
 //! The responses in a history.
 //!
-//! A response must have the form that its request calls for. `judge` checks whether it is correct.
+//! A response must have the form that its request calls for. `checker` checks whether it is correct.
 
 use serde::{Deserialize, Serialize};
 
 use super::action::{Action, TxnOp};
 
-/// An answer, by the kind of the action; [`Answer::Failed`] is that of a put or delete whose precondition did not hold.
+/// An answer, by the kind of the action; [`Response::Failed`] is that of a put or delete whose precondition did not hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum Response {
     /// To a put.
-    Put(PutAnswer),
+    Put(PutResponse),
     /// To a delete.
-    Delete(DeleteAnswer),
+    Delete(DeleteResponse),
     /// To a put or delete: not done, and what the key was at instead.
-    Failed(FailedAnswer),
+    Failed(FailedResponse),
     /// To a get.
-    Get(GetAnswer),
+    Get(GetResponse),
     /// To a list.
-    List(ListAnswer),
+    List(ListResponse),
     /// To a transaction.
-    Txn(TxnAnswer),
+    Txn(TxnResult),
 }
 
 /// What a put was told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PutAnswer {
+pub struct PutResponse {
     /// The revision at which it was done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -42,7 +42,7 @@ pub struct PutAnswer {
 /// What a delete was told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DeleteAnswer {
+pub struct DeleteResponse {
     /// The revision at which it was done; of a delete of what was not there, the newest at that moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -53,7 +53,7 @@ pub struct DeleteAnswer {
 /// What a put or delete was told whose precondition did not hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FailedAnswer {
+pub struct FailedResponse {
     /// The newest revision at the moment at which the precondition was looked at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -65,7 +65,7 @@ pub struct FailedAnswer {
 /// What a get was told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct GetAnswer {
+pub struct GetResponse {
     /// The revision whose state was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -97,16 +97,16 @@ pub struct Record {
 /// What a list was told: one page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ListAnswer {
+pub struct ListResponse {
     /// The revision whose state was read.
     pub revision: u64,
-    /// As in [`GetAnswer`].
+    /// As in [`GetResponse`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<u64>,
     /// How many keys have the prefix, also beyond the page.
     pub count: u64,
     /// The page, in order.
-    pub records: Vec<Listed>,
+    pub records: Vec<ListedRecord>,
     /// Whether keys follow behind it.
     pub more: bool,
 }
@@ -114,7 +114,7 @@ pub struct ListAnswer {
 /// A key of a page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Listed {
+pub struct ListedRecord {
     /// The key.
     pub key: String,
     /// As in [`Record`].
@@ -127,7 +127,7 @@ pub struct Listed {
     pub version: u64,
 }
 
-impl Listed {
+impl ListedRecord {
     /// Without its key.
     #[must_use]
     pub fn record(&self) -> Record {
@@ -143,7 +143,7 @@ impl Listed {
 /// What a transaction was told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TxnAnswer {
+pub struct TxnResult {
     /// The revision at which it was done; of one that changed nothing, the newest at that moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -159,10 +159,10 @@ pub struct TxnAnswer {
 pub enum TxnResponse {
     /// To a put.
     Put {
-        /// As in [`PutAnswer`].
+        /// As in [`PutResponse`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         create_revision: Option<u64>,
-        /// As in [`PutAnswer`].
+        /// As in [`PutResponse`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         version: Option<u64>,
     },
@@ -179,7 +179,7 @@ pub enum TxnResponse {
     },
 }
 
-impl Answer {
+impl Response {
     /// The revision that it names.
     #[must_use]
     pub const fn revision(&self) -> Option<u64> {

@@ -6,15 +6,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::{Action, Answer, DeleteAnswer, Operation, Outcome, Put, Txn, TxnAnswer, TxnOp, TxnResponse};
-use super::step::{Place, Told, change_at, state_at};
+use super::super::{Action, DeleteResponse, Operation, Outcome, Put, Response, Txn, TxnOp, TxnResponse, TxnResult};
+use super::step::{ObservedRecord, Position, change_at, state_at};
 use super::violation::{Violation, ViolationKind};
 
 /// What is known of an operation.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Known {
+pub(super) struct OperationInfo {
     /// Its place in the order of the store.
-    pub(super) place: Option<Place>,
+    pub(super) position: Option<Position>,
     /// The branch of a transaction that was done there.
     pub(super) succeeded: bool,
     /// It contradicts another one by its place alone, and is not looked at any further.
@@ -23,7 +23,7 @@ pub(super) struct Known {
 
 /// Whether a value can be there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Written {
+enum WriteStatus {
     /// It was written.
     Surely,
     /// It may have been.
@@ -33,10 +33,10 @@ enum Written {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Writer {
+struct ValueWriter {
     operation: usize,
     succeeded: bool,
-    written: Written,
+    written: WriteStatus,
     /// Another operation writes the same value.
     doubled: bool,
 }
@@ -47,10 +47,10 @@ pub(super) struct Index<'a> {
     /// All keys, in order.
     pub(super) keys: Vec<&'a str>,
     numbers: HashMap<&'a str, usize>,
-    pub(super) known: Vec<Known>,
+    pub(super) known: Vec<OperationInfo>,
     /// Revisions of which the change is known, with it.
     pub(super) changes: HashMap<u64, usize>,
-    writers: HashMap<(usize, &'a str), Writer>,
+    writers: HashMap<(usize, &'a str), ValueWriter>,
     pub(super) violations: Vec<Violation>,
 }
 
@@ -64,17 +64,17 @@ impl<'a> Index<'a> {
             operations,
             keys,
             numbers,
-            known: vec![Known::default(); operations.len()],
+            known: vec![OperationInfo::default(); operations.len()],
             changes: HashMap::new(),
             writers: HashMap::new(),
             violations: Vec::new(),
         };
         for at in 0..operations.len() {
-            index.place_by_answer(at);
+            index.locate_by_response(at);
             index.note_values(at);
         }
         for at in 0..operations.len() {
-            index.place_by_records(at);
+            index.locate_by_records(at);
         }
         index
     }
@@ -92,13 +92,13 @@ impl<'a> Index<'a> {
         self.keys.get(key).copied().unwrap_or_default()
     }
 
-    fn place_by_answer(&mut self, at: usize) {
+    fn locate_by_response(&mut self, at: usize) {
         let operation = &self.operations[at];
-        let Some(answer) = operation.answer() else { return };
-        self.known[at].succeeded = matches!(answer, Answer::Txn(TxnAnswer { succeeded: true, .. }));
+        let Some(answer) = operation.response() else { return };
+        self.known[at].succeeded = matches!(answer, Response::Txn(TxnResult { succeeded: true, .. }));
         let Some(revision) = answer.revision() else { return };
         if !changed(answer) {
-            self.known[at].place = Some(state_at(revision));
+            self.known[at].position = Some(state_at(revision));
             return;
         }
         if let Some(other) = self.changes.insert(revision, at) {
@@ -112,7 +112,7 @@ impl<'a> Index<'a> {
             let key = keys_of(operation).next();
             self.violations.push(Violation::new(ViolationKind::RevisionTwice, key, message, [operation, other]));
         } else {
-            self.known[at].place = Some(change_at(revision));
+            self.known[at].position = Some(change_at(revision));
         }
     }
 
@@ -120,10 +120,10 @@ impl<'a> Index<'a> {
     fn note_values(&mut self, at: usize) {
         let operation = &self.operations[at];
         let executed = |succeeded: bool| match &operation.outcome {
-            Outcome::Done(Answer::Failed(_)) | Outcome::Refused(_) => Written::Never,
-            Outcome::Done(Answer::Txn(answer)) if answer.succeeded != succeeded => Written::Never,
-            Outcome::Done(_) => Written::Surely,
-            Outcome::Unknown(_) => Written::Maybe,
+            Outcome::Done(Response::Failed(_)) | Outcome::Refused(_) => WriteStatus::Never,
+            Outcome::Done(Response::Txn(answer)) if answer.succeeded != succeeded => WriteStatus::Never,
+            Outcome::Done(_) => WriteStatus::Surely,
+            Outcome::Unknown(_) => WriteStatus::Maybe,
         };
         match &operation.action {
             Action::Put(Put { key, value, .. }) => self.note_value(at, key, value, true, executed(true)),
@@ -140,28 +140,28 @@ impl<'a> Index<'a> {
         }
     }
 
-    fn note_value(&mut self, operation: usize, key: &'a str, value: &'a str, succeeded: bool, written: Written) {
+    fn note_value(&mut self, operation: usize, key: &'a str, value: &'a str, succeeded: bool, written: WriteStatus) {
         let Some(key) = self.number(key) else { return };
-        let new = Writer { operation, succeeded, written, doubled: false };
+        let new = ValueWriter { operation, succeeded, written, doubled: false };
         self.writers.entry((key, value)).and_modify(|writer| writer.doubled = true).or_insert(new);
     }
 
     /// Places what the answer of an operation shows to have been done.
-    fn place_by_records(&mut self, at: usize) {
+    fn locate_by_records(&mut self, at: usize) {
         let operation = &self.operations[at];
-        match (&operation.action, operation.answer()) {
-            (Action::Get(get), Some(Answer::Get(answer))) => {
+        match (&operation.action, operation.response()) {
+            (Action::Get(get), Some(Response::Get(answer))) => {
                 if let Some(record) = &answer.record {
-                    self.place_by_record(at, &get.key, record.into());
+                    self.locate_by_record(at, &get.key, record.into());
                 }
             }
-            (Action::List(_), Some(Answer::List(answer))) => {
-                answer.records.iter().for_each(|listed| self.place_by_record(at, &listed.key, listed.into()));
+            (Action::List(_), Some(Response::List(answer))) => {
+                answer.records.iter().for_each(|listed| self.locate_by_record(at, &listed.key, listed.into()));
             }
-            (Action::Txn(txn), Some(Answer::Txn(answer))) => {
+            (Action::Txn(txn), Some(Response::Txn(answer))) => {
                 for (op, response) in done(txn, answer) {
                     if let TxnResponse::Get { record: Some(record) } = response {
-                        self.place_by_record(at, op.key(), record.into());
+                        self.locate_by_record(at, op.key(), record.into());
                     }
                 }
             }
@@ -169,7 +169,7 @@ impl<'a> Index<'a> {
         }
     }
 
-    fn place_by_record(&mut self, at: usize, key: &'a str, told: Told<'a>) {
+    fn locate_by_record(&mut self, at: usize, key: &'a str, told: ObservedRecord<'a>) {
         let (Some(number), Some(revision)) = (self.number(key), told.mod_revision) else { return };
         if let Some(writer) = self.changes.get(&revision) {
             if !writes(&self.operations[*writer], self.known[*writer].succeeded, key, told.value) {
@@ -191,25 +191,25 @@ impl<'a> Index<'a> {
         };
         let other = &self.operations[writer.operation];
         let known = self.known[writer.operation];
-        match (writer.written, known.place) {
+        match (writer.written, known.position) {
             _ if writer.doubled => {
                 let message = format!("{found}, and more than one operation writes that value, like {other}");
                 self.broken(ViolationKind::Undecided, at, key, message, writer.operation);
             }
-            (Written::Never, _) => {
+            (WriteStatus::Never, _) => {
                 let message = format!("{found}, but its writer {other} was refused, so the value must never appear");
                 self.broken(ViolationKind::Phantom, at, key, message, writer.operation);
             }
-            (Written::Surely | Written::Maybe, Some(place)) => {
+            (WriteStatus::Surely | WriteStatus::Maybe, Some(position)) => {
                 let message = format!(
                     "{found}, but its writer {other} was done at revision {}; a write may be applied only once",
-                    place / 2
+                    position / 2
                 );
                 self.broken(ViolationKind::AppliedTwice, at, key, message, writer.operation);
             }
-            (Written::Surely | Written::Maybe, None) => {
+            (WriteStatus::Surely | WriteStatus::Maybe, None) => {
                 self.changes.insert(revision, writer.operation);
-                self.known[writer.operation].place = Some(change_at(revision));
+                self.known[writer.operation].position = Some(change_at(revision));
                 self.known[writer.operation].succeeded = writer.succeeded;
             }
         }
@@ -224,23 +224,23 @@ impl<'a> Index<'a> {
 }
 
 /// Whether an answer says that something was changed.
-fn changed(answer: &Answer) -> bool {
+fn changed(answer: &Response) -> bool {
     match answer {
-        Answer::Put(_) => true,
-        Answer::Delete(DeleteAnswer { deleted, .. }) => *deleted,
-        Answer::Txn(answer) => answer.responses.iter().any(|response| match response {
+        Response::Put(_) => true,
+        Response::Delete(DeleteResponse { deleted, .. }) => *deleted,
+        Response::Txn(answer) => answer.responses.iter().any(|response| match response {
             TxnResponse::Put { .. } => true,
             TxnResponse::Delete { deleted } => *deleted,
             TxnResponse::Get { .. } => false,
         }),
-        Answer::Failed(_) | Answer::Get(_) | Answer::List(_) => false,
+        Response::Failed(_) | Response::Get(_) | Response::List(_) => false,
     }
 }
 
 /// The steps of a transaction that were done, with what they were told.
 pub(super) fn done<'a>(
     txn: &'a Txn,
-    answer: &'a TxnAnswer,
+    answer: &'a TxnResult,
 ) -> impl Iterator<Item = (&'a TxnOp, &'a TxnResponse)> + use<'a> {
     let branch = if answer.succeeded { &txn.success } else { &txn.failure };
     branch.iter().zip(&answer.responses)
@@ -265,8 +265,8 @@ pub(super) fn keys_of(operation: &Operation) -> Box<dyn Iterator<Item = &str> + 
         Action::Put(put) => Box::new(std::iter::once(put.key.as_str())),
         Action::Delete(delete) => Box::new(std::iter::once(delete.key.as_str())),
         Action::Get(get) => Box::new(std::iter::once(get.key.as_str())),
-        Action::List(_) => match operation.answer() {
-            Some(Answer::List(answer)) => Box::new(answer.records.iter().map(|record| record.key.as_str())),
+        Action::List(_) => match operation.response() {
+            Some(Response::List(answer)) => Box::new(answer.records.iter().map(|record| record.key.as_str())),
             _ => Box::new(std::iter::empty()),
         },
         Action::Txn(txn) => {

@@ -55,27 +55,27 @@ impl Store {
     }
 
     /// Does something, now.
-    pub(super) fn apply(&mut self, action: &Action) -> Answer {
+    pub(super) fn apply(&mut self, action: &Action) -> Response {
         let next = self.revision + 1;
         let unmet = |at: Option<u64>, wanted: Option<u64>| wanted.is_some_and(|wanted| Some(wanted) != at);
         match action {
             Action::Put(Put { key, value, if_revision, if_absent }) => {
                 let at = self.at(key);
                 if *if_absent && at.is_some() || unmet(at, *if_revision) {
-                    return Answer::Failed(FailedAnswer { revision: Some(self.revision), mod_revision: at });
+                    return Response::Failed(FailedResponse { revision: Some(self.revision), mod_revision: at });
                 }
                 let Record { create_revision, version, .. } = self.put(key, value, next);
                 self.revision = next;
-                Answer::Put(PutAnswer { revision: Some(next), create_revision, version })
+                Response::Put(PutResponse { revision: Some(next), create_revision, version })
             }
             Action::Delete(Delete { key, if_revision }) => {
                 let at = self.at(key);
                 if unmet(at, *if_revision) {
-                    return Answer::Failed(FailedAnswer { revision: Some(self.revision), mod_revision: at });
+                    return Response::Failed(FailedResponse { revision: Some(self.revision), mod_revision: at });
                 }
                 let deleted = self.delete(key, next);
                 self.revision += u64::from(deleted);
-                Answer::Delete(DeleteAnswer { revision: Some(self.revision), deleted })
+                Response::Delete(DeleteResponse { revision: Some(self.revision), deleted })
             }
             Action::Txn(txn) => self.txn(txn),
             Action::Get(_) | Action::List(_) => self.read(action, self.revision, None),
@@ -83,26 +83,26 @@ impl Store {
     }
 
     /// What a read finds at a revision; a page has what is behind `after`.
-    pub(super) fn read(&self, action: &Action, revision: u64, after: Option<&str>) -> Answer {
+    pub(super) fn read(&self, action: &Action, revision: u64, after: Option<&str>) -> Response {
         match action {
             Action::Get(get) => {
                 let record = self.found(&get.key, revision).cloned();
-                Answer::Get(GetAnswer { revision: Some(revision), staleness_ms: None, record })
+                Response::Get(GetResponse { revision: Some(revision), staleness_ms: None, record })
             }
             Action::List(list) => {
                 let listed = |key: &String| {
                     let Record { value, mod_revision, create_revision, version } = self.found(key, revision)?.clone();
                     let [mod_revision, create_revision, version] =
                         [mod_revision, create_revision, version].map(Option::unwrap);
-                    Some(Listed { key: key.clone(), value, mod_revision, create_revision, version })
+                    Some(ListedRecord { key: key.clone(), value, mod_revision, create_revision, version })
                 };
-                let all: Vec<Listed> =
+                let all: Vec<ListedRecord> =
                     self.changes.keys().filter(|key| key.starts_with(&list.prefix)).filter_map(listed).collect();
                 let count = all.len() as u64;
                 let mut rest = all.into_iter().filter(|listed| after.is_none_or(|after| listed.key.as_str() > after));
                 let records = rest.by_ref().take(list.limit as usize).collect();
                 let more = rest.next().is_some();
-                Answer::List(ListAnswer { revision, staleness_ms: None, count, records, more })
+                Response::List(ListResponse { revision, staleness_ms: None, count, records, more })
             }
             other => panic!("reads nothing: {other:?}"),
         }
@@ -123,7 +123,7 @@ impl Store {
         compare.op.holds(ordering)
     }
 
-    fn txn(&mut self, txn: &Txn) -> Answer {
+    fn txn(&mut self, txn: &Txn) -> Response {
         let next = self.revision + 1;
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -144,6 +144,6 @@ impl Store {
             });
         }
         self.revision += u64::from(changed);
-        Answer::Txn(TxnAnswer { revision: Some(self.revision), succeeded, responses })
+        Response::Txn(TxnResult { revision: Some(self.revision), succeeded, responses })
     }
 }

@@ -13,7 +13,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::super::super::*;
-use super::super::{Verdict, judge};
+use super::super::{Verdict, check_history};
 use super::ms;
 use super::store::Store;
 
@@ -84,17 +84,17 @@ struct Client {
 }
 
 impl Client {
-    fn learn(&mut self, action: &Action, answer: &Answer) {
+    fn learn(&mut self, action: &Action, answer: &Response) {
         let revision = answer.revision().unwrap();
         self.newest = self.newest.max(revision);
         self.revisions.push_front(revision);
         self.revisions.truncate(REMEMBERED);
         let (key, at) = match (action, answer) {
-            (Action::Put(Put { key, .. }), Answer::Put(_)) => (key, Some(revision)),
-            (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Answer::Failed(failed)) => {
+            (Action::Put(Put { key, .. }), Response::Put(_)) => (key, Some(revision)),
+            (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Response::Failed(failed)) => {
                 (key, failed.mod_revision)
             }
-            (Action::Get(get), Answer::Get(found)) => {
+            (Action::Get(get), Response::Get(found)) => {
                 (&get.key, found.record.as_ref().and_then(|record| record.mod_revision))
             }
             _ => return,
@@ -175,7 +175,7 @@ impl Run {
         };
         let broken = now / self.shape.faults % 2 == 1;
         let (there, back) = (self.random.random_range(0..self.shape.way), self.random.random_range(0..self.shape.way));
-        let cause = || Cause { code: "timeout".into() };
+        let cause = || FailureCause { code: "timeout".into() };
         let at = self.operations.len();
         let (outcome, returned, next) = if broken && self.is_hit(self.shape.unknown) {
             let late = match self.random.random_range(0..4) {
@@ -221,7 +221,7 @@ impl Run {
         } else {
             let answer = self.answer(at, &action, rest.as_ref());
             self.clients[client].learn(&action, &answer);
-            if let (Action::List(list), Answer::List(page)) = (&action, &answer)
+            if let (Action::List(list), Response::List(page)) = (&action, &answer)
                 && page.more
                 && self.is_hit(80)
             {
@@ -234,7 +234,7 @@ impl Run {
         self.revisions.push((now, self.store.revision));
     }
 
-    fn answer(&mut self, at: usize, action: &Action, rest: Option<&Rest>) -> Answer {
+    fn answer(&mut self, at: usize, action: &Action, rest: Option<&Rest>) -> Response {
         if let Some(rest) = rest {
             return self.store.read(action, rest.revision, Some(&rest.after));
         }
@@ -253,8 +253,10 @@ impl Run {
             let since = called.saturating_sub(*age);
             self.revision_at(since) <= revision
         });
-        if let (Answer::Get(GetAnswer { staleness_ms, .. }) | Answer::List(ListAnswer { staleness_ms, .. }), true) =
-            (&mut answer, self.random.random_bool(0.5))
+        if let (
+            Response::Get(GetResponse { staleness_ms, .. }) | Response::List(ListResponse { staleness_ms, .. }),
+            true,
+        ) = (&mut answer, self.random.random_bool(0.5))
         {
             *staleness_ms = age;
         }
@@ -421,7 +423,7 @@ fn histories_with_faults_are_right_however_much_is_not_known() {
     let (mut searched, mut tried) = (0, 0);
     for seed in 0..wanted {
         let (shape, history) = Run::recorded(seed);
-        let judgement = judge(&history);
+        let judgement = check_history(&history);
         searched += judgement.summary.keys_by_search;
         tried += judgement.summary.search_tried;
         match judgement.verdict {

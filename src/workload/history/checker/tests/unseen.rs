@@ -34,11 +34,11 @@ fn a_put_that_nobody_saw_comes_before_a_transaction_that_reads_the_key_and_told_
     };
     let seen = |version| base().get((120, 130), "k", 1797, record("late", 1797, 1780, version));
     tells_apart(seen(6), seen(7), ViolationKind::AppliedTwice, &[15, 16]);
-    assert_eq!(judge(&seen(5).0).verdict, Verdict::Right);
+    assert_eq!(check_history(&seen(5).0).verdict, Verdict::Right);
     // What was read there, told by its answer, leaves no room.
     let stale = Get { consistency: Consistency::Stale, ..get("k") };
     let script = seen(6).get_as((140, 150), stale, 1796, record("v4", 1783, 1780, 4));
-    assert_eq!(judge(&script.0).verdict, Verdict::Violated);
+    assert_eq!(check_history(&script.0).verdict, Verdict::Violated);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_comparison_with_a_value_tells_apart_what_nobody_saw() {
         let script = Script::default().put((0, 10), "k", "b", (1, 1, 1));
         let script = script.unknown(11, put("k", "a")).unknown(12, put("k", "z"));
         let responses = vec![TxnResponse::Put { create_revision: Some(3), version: Some(1) }];
-        let answer = Answer::Txn(TxnAnswer { revision: Some(3), succeeded: true, responses });
+        let answer = Response::Txn(TxnResult { revision: Some(3), succeeded: true, responses });
         script.done(20, 30, greater(than), answer)
     };
     tells_apart(history("m"), history("zz"), ViolationKind::WrongAnswer, &[0, 3]);
@@ -61,7 +61,7 @@ fn a_comparison_with_a_value_tells_apart_what_nobody_saw() {
 fn a_change_that_nobody_saw_can_be_why_several_comparisons_did_not_hold() {
     let version_one = |key| compare(key, Target::Version, Comparison::Equal, Operand::Number(1));
     let both = || Action::Txn(Txn { compare: vec![version_one("k"), version_one("l")], ..Txn::default() });
-    let failed = Answer::Txn(TxnAnswer { revision: Some(3), succeeded: false, responses: Vec::new() });
+    let failed = Response::Txn(TxnResult { revision: Some(3), succeeded: false, responses: Vec::new() });
     let base = || Script::default().put((0, 5), "k", "a", (1, 1, 1)).put((6, 10), "l", "a", (2, 2, 1));
     let history = |script: Script| script.done(20, 30, both(), failed.clone()).delete((40, 50), "k", 4, true);
     tells_apart(
@@ -78,7 +78,7 @@ fn a_transaction_that_nobody_saw_was_done_in_one_of_its_branches_only() {
     let branches = Txn { compare, success: vec![put_op("k", "yes")], failure: vec![put_op("k", "no")] };
     let base = || Script::default().put((0, 5), "k", "a", (1, 1, 1)).unknown(6, Action::Txn(branches.clone()));
     let told = |version| base().put((20, 30), "k", "b", (4, 1, version));
-    assert_eq!(judge(&told(2).0).verdict, Verdict::Right);
+    assert_eq!(check_history(&told(2).0).verdict, Verdict::Right);
     tells_apart(told(3), told(4), ViolationKind::AppliedTwice, &[0, 2]);
 }
 
@@ -86,8 +86,8 @@ fn a_transaction_that_nobody_saw_was_done_in_one_of_its_branches_only() {
 fn a_condition_cannot_fail_on_an_unobserved_write_at_the_revision_it_asked_for() {
     let verdict = |if_revision| {
         let put_if = Put { key: "k".into(), value: "b".into(), if_revision: Some(if_revision), if_absent: false };
-        let failed = Answer::Failed(FailedAnswer { revision: Some(3), mod_revision: Some(3) });
-        judge(&Script::default().unknown(0, put("k", "a")).done(10, 20, Action::Put(put_if), failed).0).verdict
+        let failed = Response::Failed(FailedResponse { revision: Some(3), mod_revision: Some(3) });
+        check_history(&Script::default().unknown(0, put("k", "a")).done(10, 20, Action::Put(put_if), failed).0).verdict
     };
     assert_eq!((verdict(2), verdict(3)), (Verdict::Right, Verdict::Violated));
 }

@@ -6,7 +6,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::super::super::*;
-use super::super::{Verdict, judge};
+use super::super::{Verdict, check_history};
 use super::store::Store;
 use super::{Script, brute, delete, get, ms, put};
 
@@ -23,7 +23,7 @@ struct Shape {
 }
 
 /// What a stale read finds at some past moment.
-fn of_the_past(store: &Store, get: &Get, random: &mut impl Rng) -> Answer {
+fn of_the_past(store: &Store, get: &Get, random: &mut impl Rng) -> Response {
     let revision = random.random_range(0..=store.revision);
     store.read(&Action::Get(get.clone()), revision, None)
 }
@@ -120,8 +120,8 @@ fn change(operations: &mut [Operation], random: &mut impl Rng) {
     };
     let records: Vec<Option<Record>> = operations
         .iter()
-        .filter_map(|operation| match operation.answer() {
-            Some(Answer::Get(answer)) => Some(answer.record.clone()),
+        .filter_map(|operation| match operation.response() {
+            Some(Response::Get(answer)) => Some(answer.record.clone()),
             _ => None,
         })
         .chain([None])
@@ -133,21 +133,21 @@ fn change(operations: &mut [Operation], random: &mut impl Rng) {
         operation.returned = operation.returned.map(|returned| returned + span);
         return;
     }
-    let borrowed = operations[other].answer().and_then(Answer::revision);
+    let borrowed = operations[other].response().and_then(Response::revision);
     let Outcome::Done(answer) = &mut operations[at].outcome else { return };
     match answer {
-        Answer::Put(answer) => match random.random_range(0..4) {
+        Response::Put(answer) => match random.random_range(0..4) {
             0 => step(&mut answer.revision, random),
             1 => answer.revision = borrowed.filter(|revision| *revision > 0).or(answer.revision),
             2 => step(&mut answer.create_revision, random),
             _ => step(&mut answer.version, random),
         },
-        Answer::Delete(answer) if random.random_bool(0.5) => {
+        Response::Delete(answer) if random.random_bool(0.5) => {
             answer.deleted = !answer.deleted && answer.revision > Some(0);
         }
-        Answer::Delete(answer) => step(&mut answer.revision, random),
-        Answer::Failed(answer) => step(&mut answer.mod_revision, random),
-        Answer::Get(answer) => match random.random_range(0..3) {
+        Response::Delete(answer) => step(&mut answer.revision, random),
+        Response::Failed(answer) => step(&mut answer.mod_revision, random),
+        Response::Get(answer) => match random.random_range(0..3) {
             0 => answer.revision = borrowed.or(answer.revision),
             1 => answer.record = records[random.random_range(0..records.len())].clone(),
             _ => {
@@ -156,8 +156,8 @@ fn change(operations: &mut [Operation], random: &mut impl Rng) {
                 }
             }
         },
-        Answer::Txn(answer) => step(&mut answer.revision, random),
-        Answer::List(answer) => answer.revision = answer.revision.saturating_sub(1),
+        Response::Txn(answer) => step(&mut answer.revision, random),
+        Response::List(answer) => answer.revision = answer.revision.saturating_sub(1),
     }
 }
 
@@ -182,7 +182,7 @@ proptest! {
         others in 0..30_u32,
     ) {
         let history = right(Shape { operations, keys, clients, unknown, others }, true, seed);
-        let judgement = judge(&history);
+        let judgement = check_history(&history);
         // Where every third write may have been done or not, an order can be too hard to find; then that is what is said.
         let allowed: &[Verdict] = if unknown < 10 { &[Verdict::Right] } else { &[Verdict::Right, Verdict::Undecided] };
         prop_assert!(allowed.contains(&judgement.verdict), "{:#?}", judgement.violations);
@@ -197,9 +197,9 @@ proptest! {
         let random = &mut SmallRng::seed_from_u64(seed);
         (0..changes).for_each(|_| change(&mut history, random));
         prop_assume!(history.iter().all(|operation| operation.validate().is_ok()));
-        let (verdict, explained) = (judge(&history).verdict, brute::explained(&history));
+        let (verdict, explained) = (check_history(&history).verdict, brute::explained(&history));
         if explained {
-            prop_assert_eq!(verdict, Verdict::Right, "{:#?} {:#?}", history, judge(&history).violations);
+            prop_assert_eq!(verdict, Verdict::Right, "{:#?} {:#?}", history, check_history(&history).violations);
         } else if is_exact(&history) {
             prop_assert_eq!(verdict, Verdict::Violated, "{:#?}", history);
         }

@@ -35,7 +35,7 @@ pub struct Header {
     pub version: u32,
     /// The wall time at the start of the recording, as in RFC 3339: for people only.
     pub started: String,
-    /// The nodes that operations were sent to; operations name them by their place.
+    /// The nodes that operations were sent to. Operations refer to them by index.
     pub nodes: Vec<String>,
     /// What all keys begin with. Nobody else wrote such keys, and there were none before.
     pub prefix: String,
@@ -65,7 +65,7 @@ pub struct History {
     pub operations: Vec<Operation>,
 }
 
-/// Why a file is no history that can be judged.
+/// Why a history file can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// It can't be read.
@@ -100,7 +100,7 @@ pub enum FileError {
         /// The last line, counted from 1.
         line: u64,
     },
-    /// The end says something else than what stands before it.
+    /// The last line does not match the rest of the file.
     #[error("line {line}: the last line does not match the rest of the history: {why}; the file is corrupt")]
     Damaged {
         /// The last line, counted from 1.
@@ -123,7 +123,7 @@ impl<W: Write> Writer<W> {
     /// Begins a file.
     ///
     /// # Errors
-    /// What writing meets.
+    /// An I/O error.
     pub fn new(out: W, head: &Header) -> io::Result<Self> {
         let mut writer = Self { out, operations: 0, checksum: 0, line: Vec::new() };
         writer.summed(head)?;
@@ -133,7 +133,7 @@ impl<W: Write> Writer<W> {
     /// Appends an operation.
     ///
     /// # Errors
-    /// What writing meets; an operation that is larger than a line may be.
+    /// An I/O error, or the operation exceeds the line limit.
     pub fn push(&mut self, operation: &Operation) -> io::Result<()> {
         self.operations += 1;
         self.summed(operation)
@@ -142,7 +142,7 @@ impl<W: Write> Writer<W> {
     /// Writes the end. A file without it is refused by [`read`].
     ///
     /// # Errors
-    /// What writing meets.
+    /// An I/O error.
     pub fn finish(mut self) -> io::Result<W> {
         let end = End { operations: self.operations, checksum: format!("{:016x}", self.checksum) };
         self.put(&EndLine { end })?;
@@ -170,7 +170,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Reads a history; `progress` is told now and then how many bytes were read.
+/// Reads a history. `progress` is called periodically with the number of bytes read.
 ///
 /// # Errors
 /// [`FileError`].

@@ -21,7 +21,7 @@ pub struct Operation {
     pub id: u64,
     /// Who sent it. A client has one operation at a time.
     pub client: u32,
-    /// The node it was sent to: a place in the list of the history's head.
+    /// The node that it was sent to, as an index into the header's list.
     pub node: u32,
     /// When it was sent.
     pub called: Nanos,
@@ -34,7 +34,7 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
@@ -46,11 +46,11 @@ pub enum Outcome {
     Unknown(FailureCause),
 }
 
-/// The code of an operation that was answered with something that makes no sense: a value that nobody can have written, or an
-/// answer without what it must tell. Whether it was done is not known, but a store that is right does not answer so.
+/// The code of an operation whose response is malformed: it has a value that no client wrote, or lacks a required
+/// field. The outcome is unknown, but a correct store never responds like this.
 pub const MALFORMED_ANSWER: &str = "malformed_answer";
 
-/// Why there is no answer.
+/// Why an operation has no response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FailureCause {
@@ -59,7 +59,7 @@ pub struct FailureCause {
 }
 
 impl Operation {
-    /// Its answer, if it was done.
+    /// Its response, if it succeeded.
     #[must_use]
     pub const fn response(&self) -> Option<&Response> {
         match &self.outcome {
@@ -75,13 +75,13 @@ impl Operation {
         self.response()
     }
 
-    /// Whether it was answered with something that makes no sense: [`MALFORMED_ANSWER`].
+    /// Whether its response was malformed: [`MALFORMED_ANSWER`].
     #[must_use]
     pub fn is_malformed(&self) -> bool {
         matches!(&self.outcome, Outcome::Unknown(cause) if cause.code == MALFORMED_ANSWER)
     }
 
-    /// Whether it may stand in a history as it is.
+    /// Checks that the operation is valid in a history.
     ///
     /// # Errors
     /// What is wrong with it, in words.
@@ -101,7 +101,7 @@ impl Operation {
         self.action.validate()?;
         match self.response() {
             Some(answer) if !answer.fits(&self.action) => {
-                Err(format!("its answer does not fit a {}", self.action.kind()))
+                Err(format!("its response does not match a {}", self.action.kind()))
             }
             _ => Ok(()),
         }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{Action, TxnOp};
 
-/// An answer, by the kind of the action; [`Response::Failed`] is that of a put or delete whose precondition did not hold.
+/// A response, by the kind of request. [`Response::Failed`] is that of a put or delete whose precondition failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
@@ -14,7 +14,7 @@ pub enum Response {
     Put(PutResponse),
     /// To a delete.
     Delete(DeleteResponse),
-    /// To a put or delete: not done, and what the key was at instead.
+    /// To a put or delete whose precondition failed.
     Failed(FailedResponse),
     /// To a get.
     Get(GetResponse),
@@ -24,7 +24,7 @@ pub enum Response {
     Txn(TxnResult),
 }
 
-/// What a put was told.
+/// The response to a put.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutResponse {
@@ -39,7 +39,7 @@ pub struct PutResponse {
     pub version: Option<u64>,
 }
 
-/// What a delete was told.
+/// The response to a delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteResponse {
@@ -50,7 +50,7 @@ pub struct DeleteResponse {
     pub deleted: bool,
 }
 
-/// What a put or delete was told whose precondition did not hold.
+/// The response to a put or delete whose precondition failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FailedResponse {
@@ -62,14 +62,14 @@ pub struct FailedResponse {
     pub mod_revision: Option<u64>,
 }
 
-/// What a get was told.
+/// The response to a get.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetResponse {
     /// The revision whose state was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// How old the state was said to be at most, in milliseconds; `None` if nothing was said or proven.
+    /// The staleness bound that the node reported, in milliseconds; `None` if it reported none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<u64>,
     /// What was found; `None` if there was no such key.
@@ -77,7 +77,7 @@ pub struct GetResponse {
     pub record: Option<Record>,
 }
 
-/// A value that was found, and where it comes from.
+/// A value that was read, with its metadata.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
@@ -94,7 +94,7 @@ pub struct Record {
     pub version: Option<u64>,
 }
 
-/// What a list was told: one page.
+/// The response to a list: one page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListResponse {
@@ -107,11 +107,11 @@ pub struct ListResponse {
     pub count: u64,
     /// The page, in order.
     pub records: Vec<ListedRecord>,
-    /// Whether keys follow behind it.
+    /// Whether more keys follow.
     pub more: bool,
 }
 
-/// A key of a page.
+/// A record in a page of a listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListedRecord {
@@ -140,7 +140,7 @@ impl ListedRecord {
     }
 }
 
-/// What a transaction was told.
+/// The response to a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TxnResult {
@@ -193,7 +193,7 @@ impl Response {
         }
     }
 
-    /// How old the state behind a read was said to be at most, in milliseconds.
+    /// The staleness bound that the node reported for a read, in milliseconds.
     #[must_use]
     pub const fn staleness_ms(&self) -> Option<u64> {
         match self {

@@ -10,30 +10,30 @@ use super::step::{Change, Observation, ObservedRecord, Position, RevisionBound, 
 use super::steps::KeySteps;
 use super::violation::{Violation, ViolationKind};
 
-/// What is at a key from which place on.
+/// The states of a key, each with the position from which it holds.
 pub(super) type Versions<'a> = Vec<(Position, State<'a>)>;
 
-/// A step that can't be where it is.
+/// A step that contradicts the key's state at its position.
 #[derive(Debug, Clone)]
 pub(super) struct Mismatch<'a> {
     pub(super) step: Step<'a>,
-    /// What it says that can't be.
+    /// The observation that does not match.
     pub(super) seen: Option<Observation<'a>>,
-    /// What is there instead.
+    /// The actual state.
     pub(super) state: State<'a>,
-    /// Who removed the key, if it is not there.
+    /// The operation that deleted the key, if it is absent.
     pub(super) remover: Option<usize>,
 }
 
-/// Sorts steps by their places. Those that look at one state stand in the order in which they were sent.
+/// Sorts steps by position. Reads of the same state are ordered by send time.
 pub(super) fn sort(steps: &mut [Step<'_>]) {
     steps.sort_by_key(|step| (step.position, step.called, step.operation));
 }
 
-/// Takes steps, sorted by their places, one after the other.
+/// Replays steps that are sorted by position.
 ///
 /// # Errors
-/// The first that does not find what it says.
+/// The first step whose observation does not match.
 pub(super) fn walk<'a>(steps: &[Step<'a>]) -> Result<Versions<'a>, Box<Mismatch<'a>>> {
     let mut versions: Versions<'a> = Vec::new();
     let (mut state, mut remover): (State<'a>, Option<usize>) = (None, None);
@@ -64,14 +64,14 @@ pub(super) fn walk<'a>(steps: &[Step<'a>]) -> Result<Versions<'a>, Box<Mismatch<
     Ok(versions)
 }
 
-/// What is at a place.
+/// The state of a key at a position.
 pub(super) fn state_at<'a>(versions: &Versions<'a>, position: Position) -> State<'a> {
     let count = versions.partition_point(|(from, _)| *from <= position);
     versions.get(count.checked_sub(1)?)?.1
 }
 
-/// Transactions of which several comparisons were said not to hold together although they do. `versions` are those of the
-/// keys that are explained by their places alone, and have no other explanation.
+/// Finds transactions that reported a failed comparison although all their comparisons hold. `versions` has the keys
+/// whose history follows from positions alone.
 pub(super) fn compares(index: &Index<'_>, versions: &[Option<Versions<'_>>]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {
@@ -97,15 +97,16 @@ pub(super) fn compares(index: &Index<'_>, versions: &[Option<Versions<'_>>]) -> 
 }
 
 impl Mismatch<'_> {
-    /// Tells it. `unknown` are the operations of unknown outcome that could have changed the key and do not explain it.
+    /// Describes the mismatch. `unknown` has the operations with unknown outcome that could have changed the key but do
+    /// not explain it.
     pub(super) fn violation(&self, index: &Index<'_>, key: &str, unknown: &KeySteps<'_>) -> Violation {
         let operation = &index.operations[self.step.operation];
         let writer = self.state.map(|state| state.writer).or(self.remover).map(|writer| &index.operations[writer]);
-        let found = self.seen.map_or_else(|| "does not fit".to_owned(), |seen| describe(&seen));
+        let found = self.seen.map_or_else(|| "contradicts the state of the key".to_owned(), |seen| describe(&seen));
         let there = match (self.state, writer) {
             (Some(state), Some(writer)) => format!("{} of {writer}", version(&state)),
             (None, Some(remover)) => format!("nothing, as {remover} removed the key"),
-            _ => "nothing, as nobody had written the key".to_owned(),
+            _ => "nothing, as no operation had written the key".to_owned(),
         };
         let mut message = format!("{operation} {found}; the only valid result was: {there}");
         let mut others: Vec<u64> = unknown.unknown.iter().map(|step| index.operations[step.operation].id).collect();
@@ -167,7 +168,7 @@ fn version(state: &Version<'_>) -> String {
     format!("{value:?} (mod revision {}, create revision {}, version {version})", at(*modified), at(*created))
 }
 
-/// What was said, in words.
+/// Describes an observation for a message.
 fn describe(seen: &Observation<'_>) -> String {
     match seen {
         Observation::Is(None) => "found nothing".to_owned(),
@@ -180,19 +181,19 @@ fn describe(seen: &Observation<'_>) -> String {
                 number(version)
             )
         }
-        Observation::Before { version: Some(1), .. } => "was told that it created the key".to_owned(),
+        Observation::Before { version: Some(1), .. } => "observed that it created the key".to_owned(),
         Observation::Before { create_revision, version } => format!(
-            "was told that it wrote version {} of the key created by revision {}",
+            "observed that it wrote version {} of the key created by revision {}",
             version.unwrap_or_default(),
             create_revision.unwrap_or_default()
         ),
-        Observation::At(None) => "was told that there is no such key".to_owned(),
-        Observation::At(Some(revision)) => format!("was told that the key is at mod revision {revision}"),
-        Observation::NotAt(revision) => format!("was told that the key is not at mod revision {revision}"),
-        Observation::Exists(true) => "was told that there is such a key".to_owned(),
-        Observation::Exists(false) => "was told that there is no such key".to_owned(),
+        Observation::At(None) => "observed that there is no such key".to_owned(),
+        Observation::At(Some(revision)) => format!("observed that the key is at mod revision {revision}"),
+        Observation::NotAt(revision) => format!("observed that the key is not at mod revision {revision}"),
+        Observation::Exists(true) => "observed that there is such a key".to_owned(),
+        Observation::Exists(false) => "observed that there is no such key".to_owned(),
         Observation::Compared(compare, holds) => format!(
-            "was told that {:?} {:?} {:?} {}",
+            "observed that {:?} {:?} {:?} {}",
             compare.target,
             compare.op,
             compare.value,

@@ -10,18 +10,18 @@ use super::super::{Action, DeleteResponse, Operation, Outcome, Put, Response, Tx
 use super::step::{ObservedRecord, Position, change_at, state_at};
 use super::violation::{Violation, ViolationKind};
 
-/// What is known of an operation.
+/// What the responses show about one operation.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OperationInfo {
-    /// Its place in the order of the store.
+    /// Its position in the total order.
     pub(super) position: Option<Position>,
     /// The branch of a transaction that was done there.
     pub(super) succeeded: bool,
-    /// It contradicts another one by its place alone, and is not looked at any further.
+    /// Its position contradicts another operation, so later checks skip it.
     pub(super) broken: bool,
 }
 
-/// Whether a value can be there.
+/// Whether a value was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteStatus {
     /// It was written.
@@ -41,7 +41,7 @@ struct ValueWriter {
     doubled: bool,
 }
 
-/// All operations with their places.
+/// All operations with their positions.
 pub(super) struct Index<'a> {
     pub(super) operations: &'a [Operation],
     /// All keys, in order.
@@ -146,7 +146,7 @@ impl<'a> Index<'a> {
         self.writers.entry((key, value)).and_modify(|writer| writer.doubled = true).or_insert(new);
     }
 
-    /// Places what the answer of an operation shows to have been done.
+    /// Derives the positions of writes from the records in an operation's response.
     fn locate_by_records(&mut self, at: usize) {
         let operation = &self.operations[at];
         match (&operation.action, operation.response()) {
@@ -175,7 +175,7 @@ impl<'a> Index<'a> {
             if !writes(&self.operations[*writer], self.known[*writer].succeeded, key, told.value) {
                 let (reader, other) = (&self.operations[at], &self.operations[*writer]);
                 let message = format!(
-                    "{reader} found {:?} of revision {revision}, but that revision was made by {other}, which did not write \
+                    "{reader} found {:?} of revision {revision}, but that revision was created by {other}, which did not write \
                      it",
                     told.value
                 );
@@ -186,7 +186,7 @@ impl<'a> Index<'a> {
         let reader = &self.operations[at];
         let found = format!("{reader} found {:?} of revision {revision}", told.value);
         let Some(writer) = self.writers.get(&(number, told.value)).copied() else {
-            self.broken(ViolationKind::Phantom, at, key, format!("{found}, which nobody wrote"), at);
+            self.broken(ViolationKind::Phantom, at, key, format!("{found}, which no operation wrote"), at);
             return;
         };
         let other = &self.operations[writer.operation];
@@ -197,12 +197,12 @@ impl<'a> Index<'a> {
                 self.broken(ViolationKind::Undecided, at, key, message, writer.operation);
             }
             (WriteStatus::Never, _) => {
-                let message = format!("{found}, but its writer {other} was refused, so the value must never appear");
+                let message = format!("{found}, but its writer {other} was rejected, so the value must never appear");
                 self.broken(ViolationKind::Phantom, at, key, message, writer.operation);
             }
             (WriteStatus::Surely | WriteStatus::Maybe, Some(position)) => {
                 let message = format!(
-                    "{found}, but its writer {other} was done at revision {}; a write may be applied only once",
+                    "{found}, but its writer {other} was applied at revision {}; a write may be applied only once",
                     position / 2
                 );
                 self.broken(ViolationKind::AppliedTwice, at, key, message, writer.operation);
@@ -215,7 +215,7 @@ impl<'a> Index<'a> {
         }
     }
 
-    /// An operation whose answer can't be, by itself or by one other; it is left out of what follows.
+    /// Reports an operation whose response is impossible, and excludes it from later checks.
     fn broken(&mut self, kind: ViolationKind, at: usize, key: &str, message: String, other: usize) {
         self.known[at].broken = true;
         let involved = [&self.operations[at], &self.operations[other]];
@@ -237,7 +237,7 @@ fn changed(answer: &Response) -> bool {
     }
 }
 
-/// The steps of a transaction that were done, with what they were told.
+/// The operations of the branch that was taken, with their responses.
 pub(super) fn done<'a>(
     txn: &'a Txn,
     answer: &'a TxnResult,
@@ -259,7 +259,7 @@ fn writes(operation: &Operation, succeeded: bool, key: &str, value: &str) -> boo
     }
 }
 
-/// The keys that an operation names, and those that it was told.
+/// The keys in an operation's request and response.
 pub(super) fn keys_of(operation: &Operation) -> Box<dyn Iterator<Item = &str> + '_> {
     match &operation.action {
         Action::Put(put) => Box::new(std::iter::once(put.key.as_str())),

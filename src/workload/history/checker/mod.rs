@@ -33,35 +33,35 @@ use search::SearchResult;
 use steps::KeySteps;
 pub use violation::{Violation, ViolationKind};
 
-/// The most violations that are told in full: the first ones say the most.
+/// The most violations that are reported in full. The first ones are the most informative.
 pub const VIOLATIONS_MAX: usize = 20;
 
-/// What a judge makes of a history.
+/// The checker's verdict on a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// One copy of the store could have given these answers.
+    /// A single, sequential store could have given these responses.
     Right,
     /// It could not.
     Violated,
-    /// It can't be told.
+    /// The checker can't decide.
     Undecided,
 }
 
-/// What a judge found.
+/// The result of checking a history.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct CheckResult {
-    /// All in all.
+    /// The verdict.
     pub verdict: Verdict,
     /// What is wrong: at most [`VIOLATIONS_MAX`].
     pub violations: Vec<Violation>,
     /// How many things are wrong.
     pub violations_total: usize,
-    /// What was judged.
+    /// Statistics of the check.
     pub summary: Summary,
 }
 
-/// What was judged, and how.
+/// Statistics of a checked history.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Summary {
     /// Operations in all.
@@ -70,9 +70,9 @@ pub struct Summary {
     pub done: usize,
     /// Those that surely were not done.
     pub refused: usize,
-    /// Those of which nobody was told.
+    /// Operations with unknown outcome.
     pub unknown: usize,
-    /// Those of unknown outcome that somebody saw to have been done.
+    /// Operations with unknown outcome whose effect was observed.
     pub unknown_seen: usize,
     /// Operations by what was asked for.
     pub by_kind: BTreeMap<&'static str, usize>,
@@ -80,13 +80,13 @@ pub struct Summary {
     pub clients: usize,
     /// Keys that were named.
     pub keys: usize,
-    /// Keys that were judged by the revisions alone.
+    /// Keys that were checked by revisions alone.
     pub keys_by_revision: usize,
     /// Keys for which an order was searched.
     pub keys_by_search: usize,
-    /// Situations that the searches tried.
+    /// States that the searches visited.
     pub search_tried: usize,
-    /// Keys with an acknowledged change and no linearizable read behind the last one: what became of it is not shown.
+    /// Keys without a linearizable read after their last acknowledged change, so that its loss would go unnoticed.
     pub keys_without_final_read: usize,
     /// From the first call to the last return, in seconds.
     pub span_seconds: f64,
@@ -105,7 +105,7 @@ impl CheckResult {
     }
 }
 
-/// Judges a history, its operations in any order.
+/// Checks a history. Its operations may be in any order.
 #[must_use]
 pub fn check_history(operations: &[Operation]) -> CheckResult {
     let mut summary = count(operations);
@@ -152,7 +152,7 @@ fn conclude(mut violations: Vec<Violation>, summary: Summary) -> CheckResult {
     CheckResult { verdict, violations, violations_total, summary }
 }
 
-/// Judges one key: by its places, and where those do not explain it, by a search.
+/// Checks one key by the positions of its steps, and by a search if those do not explain it.
 fn check_key<'a>(
     index: &Index<'a>,
     acknowledged: &AcknowledgedPositions,
@@ -185,14 +185,14 @@ fn check_key<'a>(
         SearchResult::Explained => None,
         SearchResult::GivenUp => {
             let message =
-                format!("no order of its operations was found among {tried} that were tried; there may be one");
+                format!("the search for a valid order of its operations stopped after {tried} attempts; one may exist");
             Some(Violation::new(ViolationKind::Undecided, Some(name), message, []))
         }
         SearchResult::Unexplained(mismatch) => mismatch.or(by_places).map_or_else(
             || {
                 let all =
                     steps.positioned.iter().chain(&steps.unpositioned).map(|step| &index.operations[step.operation]);
-                let message = "no order of its operations explains the answers";
+                let message = "no order of its operations explains the responses";
                 Some(Violation::new(ViolationKind::NotLinearizable, Some(name), message, all))
             },
             |mismatch| Some(mismatch.violation(index, name, steps)),
@@ -201,13 +201,13 @@ fn check_key<'a>(
     (None, violation)
 }
 
-/// Whatever was done, no copy of the store gives such an answer.
+/// A malformed response is a violation, whatever the operation did.
 fn malformed(operation: &Operation) -> Violation {
     let message = format!("{operation} got a response that is malformed or incomplete");
     Violation::new(ViolationKind::MalformedAnswer, None, message, [operation])
 }
 
-/// What no history may hold. Files are held to it, line by line, when they are read.
+/// Finds an operation that is invalid in any history. Files get the same check when they are read.
 fn invalid_operation(operations: &[Operation]) -> Option<Violation> {
     let mut ids = BTreeSet::new();
     operations.iter().find_map(|operation| {
@@ -216,7 +216,7 @@ fn invalid_operation(operations: &[Operation]) -> Option<Violation> {
             Ok(()) if !ids.insert(operation.id) => "another operation has its id".to_owned(),
             Ok(()) => return None,
         };
-        let message = format!("{operation} can't be judged: {why}");
+        let message = format!("{operation} can't be checked: {why}");
         Some(Violation::new(ViolationKind::Undecided, None, message, [operation]))
     })
 }

@@ -12,9 +12,9 @@ use super::violation::{Violation, ViolationKind};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
-/// What had been told by when.
+/// The newest acknowledged position at each moment.
 pub(super) struct AcknowledgedPositions {
-    /// Moments of answers in order, with the newest place told until then and the operation that was told it.
+    /// Response times in order, each with the newest position acknowledged so far and its operation.
     told: Vec<(Nanos, Position, usize)>,
 }
 
@@ -39,7 +39,7 @@ impl AcknowledgedPositions {
         Self { told }
     }
 
-    /// The newest place that had been told before a moment, and who was.
+    /// The newest position that was acknowledged before a moment, and its operation.
     pub(super) fn before(&self, moment: Nanos) -> Option<(Position, usize)> {
         let count = self.told.partition_point(|(returned, _, _)| *returned < moment);
         let (_, position, at) = self.told.get(count.checked_sub(1)?)?;
@@ -47,7 +47,7 @@ impl AcknowledgedPositions {
     }
 }
 
-/// Whether an operation must see all that was told before it was sent.
+/// Whether an operation must see everything that was acknowledged before it was sent.
 pub(super) fn is_fresh(operation: &Operation) -> bool {
     match &operation.action {
         Action::Put(_) | Action::Delete(_) | Action::Txn(_) => true,
@@ -59,7 +59,7 @@ pub(super) fn is_fresh(operation: &Operation) -> bool {
     }
 }
 
-/// Holds every place against the time.
+/// Checks every position against real time.
 pub(super) fn check(index: &Index<'_>, acknowledged: &AcknowledgedPositions) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {
@@ -84,7 +84,7 @@ fn check_one(
         let by = &index.operations[by];
         let (kind, message) = if changes {
             let message = format!(
-                "{} made revision {}, but before it was sent {by} had seen revision {}; only a revision above that \
+                "{} created revision {}, but before it was sent {by} had seen revision {}; only a revision above that \
                  was allowed",
                 named(operation),
                 position / 2,
@@ -117,16 +117,17 @@ fn check_bounds(
     let key = keys_of(operation).next();
     let revision = position / 2;
     if let Some(least) = freshness.min_revision.filter(|least| state_at(*least) > position) {
-        let message = format!("{operation} was answered from revision {revision}, but asked for {least} at least");
+        let message =
+            format!("{operation} was answered from revision {revision}, but required at least revision {least}");
         return Some(Violation::new(ViolationKind::WentBack, key, message, [operation]));
     }
     if let Some(wanted) = freshness.at_revision {
-        let message = format!("{operation} was answered from revision {revision}, but asked for {wanted}");
+        let message = format!("{operation} was answered from revision {revision}, but requested revision {wanted}");
         return (state_at(wanted) != position)
             .then(|| Violation::new(ViolationKind::WrongAnswer, key, message, [operation]));
     }
     let said = operation.response().and_then(Response::staleness_ms).filter(|_| !continues);
-    for (bound, whose) in [(freshness.max_staleness_ms, "it allowed"), (said, "its answer says")] {
+    for (bound, whose) in [(freshness.max_staleness_ms, "it allowed"), (said, "its response reports")] {
         let Some(bound) = bound else { continue };
         let since = operation.called.saturating_sub(bound.saturating_mul(NANOS_PER_MILLI));
         if let Some((told, by)) = acknowledged.before(since).filter(|(told, _)| *told > position) {
@@ -143,7 +144,7 @@ fn check_bounds(
     None
 }
 
-/// An operation, and if nobody told it so, how its place is known.
+/// Names an operation, and says how its position is known if it had no response.
 fn named(operation: &Operation) -> String {
     match operation.outcome {
         Outcome::Unknown(_) => format!("{operation}, whose value was seen later,"),

@@ -14,7 +14,7 @@ use super::violation::{Violation, ViolationKind};
 /// The most pages of one listing.
 const PAGES_MAX: usize = 1_000;
 
-/// Where a listing stands behind one of its pages.
+/// The state of a listing after one of its pages.
 struct ListingState<'a> {
     /// The last key that was passed; `None` before the first page.
     last: Option<&'a str>,
@@ -23,7 +23,7 @@ struct ListingState<'a> {
     revision: Option<u64>,
 }
 
-/// Takes all pages apart, and tells those that contradict themselves or the page before.
+/// Splits all pages into steps, and reports those that contradict themselves or the previous page.
 pub(super) fn split_into_steps<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>]) -> Vec<Violation> {
     let by_id: HashMap<u64, usize> =
         index.operations.iter().enumerate().map(|(at, operation)| (operation.id, at)).collect();
@@ -38,7 +38,7 @@ pub(super) fn split_into_steps<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>])
         let before = match listing_state(index, &by_id, list) {
             Ok(before) => before,
             Err(why) => {
-                let message = format!("{operation} can't be judged: {why}");
+                let message = format!("{operation} can't be checked: {why}");
                 violations.push(Violation::new(ViolationKind::Undecided, Some(&list.prefix), message, [operation]));
                 continue;
             }
@@ -56,7 +56,7 @@ pub(super) fn split_into_steps<'a>(index: &Index<'a>, keys: &mut [KeySteps<'a>])
     violations
 }
 
-/// Where the pages before leave a listing.
+/// The state of a listing after its earlier pages.
 fn listing_state<'a>(
     index: &Index<'a>,
     by_id: &HashMap<u64, usize>,
@@ -122,7 +122,7 @@ fn contradiction(list: &List, page: &ListResponse, before: &ListingState<'_>) ->
     (!fits).then(|| format!("says that {} keys have the prefix, but {so_far} were returned so far, {all}", page.count))
 }
 
-/// What a page says of each key of its part.
+/// Adds a step for each key in the page's range.
 fn add_steps<'a>(
     index: &Index<'a>,
     at: usize,

@@ -21,7 +21,7 @@ use super::order::{AcknowledgedPositions, least_revision};
 use super::step::{Change, Observation, ObservedRecord, RevisionBound, State, Step, Version, change_at};
 use super::steps::KeySteps;
 
-/// The most situations that are tried for one key. Tests meet the bound sooner.
+/// The most search states that are tried for one key. Tests use a smaller limit.
 pub(super) const TRIED_MAX: usize = if cfg!(test) { 50_000 } else { 1_000_000 };
 
 /// The most steps that are looked at for one key, for each situation that may be tried.
@@ -33,7 +33,7 @@ const LISTS_MAX: usize = 64;
 /// The most situations, of those that have come as far and to the same state, with which further ones are compared.
 const FIRST_MAX: usize = 64;
 
-/// What a search comes to.
+/// The result of a search.
 pub(super) enum SearchResult<'a> {
     /// There is such an order.
     Explained,
@@ -43,7 +43,7 @@ pub(super) enum SearchResult<'a> {
     GivenUp,
 }
 
-/// A situation: what was taken, and what is there.
+/// A search state: the steps taken, and the key's state.
 #[derive(Debug, Clone)]
 struct SearchState<'a> {
     /// How many of those with a place were taken.
@@ -68,7 +68,7 @@ type Reached<'a> = (usize, usize, State<'a>);
 /// Which ones were taken, and the last revision that is used up.
 type Used = (Box<[u64]>, u64);
 
-/// The situations that were tried.
+/// The search states that were visited.
 #[derive(Debug, Default)]
 struct VisitedStates<'a> {
     all: HashSet<(Reached<'a>, Used)>,
@@ -364,7 +364,7 @@ impl<'a> Search<'_, 'a> {
         Ok(())
     }
 
-    /// What keeps this situation from going on with what has to come next.
+    /// The mismatch that keeps this state from taking the next required step.
     fn mismatch(&self, node: &SearchState<'a>) -> Option<Mismatch<'a>> {
         let first_return = self.first_return(node);
         if let Some(step) = self.positioned.get(node.positioned) {

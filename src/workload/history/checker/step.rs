@@ -7,15 +7,15 @@ use std::cmp::Ordering;
 
 use super::super::{Compare, Comparison, ListedRecord, Nanos, Operand, Record, Target};
 
-/// A place in the order of the store.
+/// A position in the total order of the store.
 pub(super) type Position = u64;
 
-/// The place of the change that makes a revision.
+/// The position of the change that creates a revision.
 pub(super) const fn change_at(revision: u64) -> Position {
     revision.saturating_mul(2)
 }
 
-/// The place of what looks at the state of a revision.
+/// The position of a read of a revision.
 pub(super) const fn state_at(revision: u64) -> Position {
     revision.saturating_mul(2).saturating_add(1)
 }
@@ -23,19 +23,19 @@ pub(super) const fn state_at(revision: u64) -> Position {
 /// The part of an operation that is about one key.
 #[derive(Debug, Clone)]
 pub(super) struct Step<'a> {
-    /// Which operation, by its place among all.
+    /// The index of the operation.
     pub(super) operation: usize,
     /// From when on it can have been done: 0 for reads that may be of the past.
     pub(super) called: Nanos,
     /// Until when; `None` for ever.
     pub(super) returned: Option<Nanos>,
-    /// Where, if that is known.
+    /// Its position, if known.
     pub(super) position: Option<Position>,
     /// What it found.
     pub(super) before: Vec<Observation<'a>>,
     /// What it did then.
     pub(super) change: Option<Change<'a>>,
-    /// What it found behind its own change.
+    /// What it observed after its own change.
     pub(super) after: Vec<Observation<'a>>,
 }
 
@@ -46,7 +46,7 @@ pub(super) enum Change<'a> {
     Delete,
 }
 
-/// A record that was seen.
+/// A record that an operation observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ObservedRecord<'a> {
     pub(super) value: &'a str,
@@ -73,7 +73,7 @@ impl<'a> From<&'a ListedRecord> for ObservedRecord<'a> {
     }
 }
 
-/// What was found at a key.
+/// One fact that an operation observed about a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Observation<'a> {
     /// This record, or no such key.
@@ -90,7 +90,7 @@ pub(super) enum Observation<'a> {
     Compared(&'a Compare, bool),
 }
 
-/// A revision that may not be known.
+/// A revision that is known exactly, or only by a lower bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RevisionBound {
     Known(u64),

@@ -14,11 +14,11 @@ use super::step::{Change, Observation, ObservedRecord, Step};
 /// The steps of one key.
 #[derive(Debug, Default)]
 pub(super) struct KeySteps<'a> {
-    /// Of operations whose place is known.
+    /// Steps with a known position.
     pub(super) positioned: Vec<Step<'a>>,
-    /// Of operations that were done nobody knows where.
+    /// Steps that took effect at an unknown position.
     pub(super) unpositioned: Vec<Step<'a>>,
-    /// Of operations that may have been done or not; they are nowhere to be seen.
+    /// Steps with unknown outcome that were never observed.
     pub(super) unknown: Vec<Step<'a>>,
 }
 

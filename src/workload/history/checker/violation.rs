@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::super::Operation;
 
-/// What kind of thing is wrong.
+/// The kind of a violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ViolationKind {
-    /// A read was answered from before something that had been told already.
+    /// A read missed a write that was acknowledged before the read was sent.
     StaleRead,
     /// What was acknowledged is not there.
     LostWrite,
@@ -30,9 +30,9 @@ pub enum ViolationKind {
     BeyondBound,
     /// A write was there before it was sent.
     SeenTooEarly,
-    /// A read went behind the revision that it had asked for at least.
+    /// A read returned a revision below its `min_revision`.
     WentBack,
-    /// Two writes were told the same revision.
+    /// Two writes reported the same revision.
     RevisionTwice,
     /// An answer contradicts the state at its revision in another way.
     WrongAnswer,
@@ -40,7 +40,7 @@ pub enum ViolationKind {
     MalformedAnswer,
     /// No order of the operations explains the answers.
     NotLinearizable,
-    /// It can't be judged: the search was given up, or the history does not say enough.
+    /// The checker can't decide: the search reached its limit, or the history has too little information.
     Undecided,
 }
 

@@ -58,9 +58,7 @@ impl Error {
         let Self::Io { source, .. } = self else { return false };
         source.raw_os_error().is_some_and(|code| RESOURCE_ERRORS.iter().any(|errno| errno.raw_os_error() == code))
     }
-}
 
-impl Error {
     /// Former name of [`Self::is_resource_error`].
     #[doc(hidden)]
     #[must_use]

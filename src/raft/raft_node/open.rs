@@ -110,18 +110,17 @@ impl RaftNode {
         let (cluster, me, timers, mut log) = (identity.cluster, identity.me, config.timers, open_log(config).await?);
         let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
 
-        let (holds, transfer_metrics) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
-        let network = network(config, identity, &state, &holds, &transfer_metrics, metrics);
+        let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
+        let network = network(config, identity, &state, &holds, &transfers, metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
         let acknowledged = network.acknowledged.clone();
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
         let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
         let leadership = Leadership::new(me, raft.server_metrics());
-        let (timing, proposer_metrics) =
-            ((timers, log.metrics().flush_time.clone()), metrics.register(ProposerMetrics::register));
+        let (timing, stats) = ((timers, log.metrics().flush_time.clone()), metrics.register(ProposerMetrics::register));
         let (proposer, proposer_loop) =
-            Proposer::new(raft.clone(), peers.clone(), leadership.clone(), timing, proposer_metrics, shutdown.clone());
+            Proposer::new(raft.clone(), peers.clone(), leadership.clone(), timing, stats, shutdown.clone());
         let source =
             ReadIndexSource { raft: raft.clone(), peers: peers.clone(), leadership: leadership.clone(), timers };
         let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), shutdown.clone());
@@ -133,7 +132,7 @@ impl RaftNode {
             read_index: source,
             state: state.clone(),
             log: log.clone(),
-            receiver: receiver(&state, &log, transfer_metrics),
+            receiver: receiver(&state, &log, transfers),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
             leadership: leadership.clone(),
@@ -159,11 +158,7 @@ impl RaftNode {
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
         tasks.close();
         Ok(Self(Arc::new(Inner {
-            leader_transfer: LeaderTransfer::new(
-                raft.clone(),
-                leadership.clone(),
-                metrics.register(TransferMetrics::register),
-            ),
+            leader_transfer: leader_transfer(&raft, &leadership, metrics),
             raft,
             me,
             log,
@@ -233,13 +228,12 @@ fn network(
     identity: RaftIdentity,
     state: &StateAccess,
     holds: &LogHolds,
-    transfer_metrics: &SnapshotTransferMetrics,
+    transfers: &SnapshotTransferMetrics,
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
     let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
-    let outgoing =
-        Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfer_metrics.clone()));
+    let outgoing = Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone()));
     let pipelined = config.timers.far() && transport.has_pipes();
     let quorum = Quorum::new(config.timers.election_max);
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
@@ -262,10 +256,18 @@ async fn start_openraft(
     Ok(raft)
 }
 
+fn leader_transfer(
+    raft: &openraft::Raft<TypeConfig, StateStore>,
+    leadership: &Leadership,
+    metrics: &Metrics,
+) -> LeaderTransfer {
+    LeaderTransfer::new(raft.clone(), leadership.clone(), metrics.register(TransferMetrics::register))
+}
+
 /// The receiver of snapshots from the leader, which knows the last entry that this node already has.
-fn receiver(state: &StateAccess, log: &LogStore, transfer_metrics: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
+fn receiver(state: &StateAccess, log: &LogStore, transfers: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
     let found = log.last().max(state.applied().borrow().position);
-    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfer_metrics)))
+    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers)))
 }
 
 /// Counts what other members have forwarded. Closed, which only means that it can be waited for whenever it is empty.

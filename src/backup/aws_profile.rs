@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use super::target::Options;
-use super::written;
+use super::text_file;
 
 /// The largest of these files that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -40,7 +40,7 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
     let (mut is_there, mut unreadable) = (false, None);
     for path in &files {
         // As for AWS's tools, a file that can't be read is none.
-        let text = written::read(path, FILE_BYTES_MAX).unwrap_or_default();
+        let text = text_file::read(path, FILE_BYTES_MAX).unwrap_or_default();
         let section = section(&text, name, |line, why| {
             unreadable.get_or_insert_with(|| format!("{}:{line}: {why}", path.display()));
         });
@@ -77,7 +77,7 @@ fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) ->
     let mut found = None;
     let mut inside = false;
     let lines = (1..).zip(text.lines());
-    for (number, line) in lines.filter(|(_, line)| !written::is_comment(line) && !line.starts_with([' ', '\t'])) {
+    for (number, line) in lines.filter(|(_, line)| !text_file::is_comment(line) && !line.starts_with([' ', '\t'])) {
         if let Some(header) = line.strip_prefix('[') {
             let header = header.split(']').next().unwrap_or_default().trim();
             inside = header.strip_prefix("profile ").map_or(header, str::trim) == name;
@@ -86,7 +86,7 @@ fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) ->
             }
         } else if let (true, Some(settings), Some((key, value))) = (inside, &mut found, line.split_once('=')) {
             let key = key.trim().to_ascii_lowercase();
-            match written::value(value) {
+            match text_file::value(value) {
                 // As a variable that is set to nothing.
                 Ok("") => {}
                 Ok(value) => drop(settings.insert(key, value.to_owned())),

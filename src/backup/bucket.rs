@@ -17,7 +17,7 @@ use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 
 use super::target::Options;
-use super::{aws_profile, written};
+use super::{aws_profile, text_file};
 use crate::tls;
 use crate::types::redact_urls;
 
@@ -241,7 +241,7 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
     let Some((option, path)) = file.filter(|_| !settings.contains_key("google_service_account_key")) else {
         return Ok(());
     };
-    let text = written::read(path.as_ref(), KEY_FILE_BYTES_MAX);
+    let text = text_file::read(path.as_ref(), KEY_FILE_BYTES_MAX);
     let text = text.map_err(|error| format!("can't read the key file {path}: {error}"))?;
     let key: serde_json::Value = serde_json::from_str(&text)
         .map_err(|error| format!("{path} is not a Google service account key file (JSON): {error}"))?;
@@ -256,7 +256,7 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
 /// The variables of the environment that say something.
 fn variables() -> Options {
     let text = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let values = text.map(|(name, value)| (name, written::value(&value).unwrap_or(&value).to_owned()));
+    let values = text.map(|(name, value)| (name, text_file::value(&value).unwrap_or(&value).to_owned()));
     values.filter(|(_, value)| !value.is_empty()).collect()
 }
 

@@ -124,14 +124,14 @@ impl CatalogueError {
 }
 
 impl CatalogueError {
-    /// Whether the chain is damaged, as opposed to a store that does not answer, or another writer.
+    /// Whether the chain is corrupt, as opposed to a store that does not answer, or another writer.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.is_loss() || self.is_unreadable()
     }
 
     /// Whether the chain can't be read as it is stored: nothing is added to it, nor is one begun in its place, until somebody
-    /// has mended or removed it.
+    /// has repaired or removed it.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
         match self {
@@ -184,7 +184,7 @@ impl Catalogue {
     /// begins beyond it.
     ///
     /// # Errors
-    /// [`CatalogueError`]; where the chain can't be read, and full snapshots are there that it was built on, it can be mended.
+    /// [`CatalogueError`]; where the chain can't be read, and full snapshots are there that it was built on, it can be repaired.
     pub async fn resume(repository: &Repository, cluster: ClusterId) -> Result<Self, CatalogueError> {
         let error = match Self::read(repository, cluster).await {
             Err(error) if error.is_unreadable() => error,
@@ -494,7 +494,7 @@ impl Catalogue {
         self.objects.values().filter(|object| object.kind == Kind::Full).max_by_key(|object| object.last.index)
     }
 
-    /// The pieces of the log, by their last entry.
+    /// The log segments, by their last entry.
     #[must_use]
     pub fn segments(&self) -> Vec<&Object> {
         self.of_kind(Kind::Log)
@@ -672,7 +672,7 @@ mod tests {
     use object_store::path::Path;
 
     use super::*;
-    use crate::backup::manifest::Place;
+    use crate::backup::manifest::ManifestPosition;
 
     const CLUSTER: ClusterId = ClusterId::new(7);
 
@@ -680,8 +680,8 @@ mod tests {
         Repository::new(Arc::new(InMemory::new()), Path::from("some/prefix"), "memory:")
     }
 
-    fn place(index: u64) -> Place {
-        Place { term: 1, leader: 1, index }
+    fn place(index: u64) -> ManifestPosition {
+        ManifestPosition { term: 1, leader: 1, index }
     }
 
     fn object(kind: Kind, previous: Option<u64>, last: u64) -> Object {
@@ -903,7 +903,8 @@ mod tests {
     #[test]
     fn the_log_is_followed_over_overlaps_and_not_over_gaps_or_other_histories() {
         let mut catalogue = Catalogue::empty(CLUSTER);
-        let other = Object { previous: Some(Place { term: 9, ..place(20) }), ..object(Kind::Log, Some(20), 40) };
+        let other =
+            Object { previous: Some(ManifestPosition { term: 9, ..place(20) }), ..object(Kind::Log, Some(20), 40) };
         for object in [
             object(Kind::Full, None, 5),
             object(Kind::Log, Some(2), 9),

@@ -4,7 +4,7 @@
 //! transfers only what is missing. Both repositories may be in use meanwhile.
 //!
 //! Each repository has its own retention, so objects that only the copy has are kept, except log segments that a merged
-//! one replaces. Reports (`proof`) describe their own repository and are not copied.
+//! one replaces. Reports (`report`) describe their own repository and are not copied.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -41,20 +41,20 @@ const STORED_ANEW_MAX: usize = 2 * OBJECTS_A_MANIFEST;
 /// How often the manifest is tried again when others append at the same time.
 const APPENDS_MAX: usize = 10;
 
-/// Other keys for a copy.
+/// The keys for re-encrypting an archive while it is copied.
 #[derive(Debug, Clone, Copy)]
-pub struct Reseal<'a> {
-    /// They open what is there.
+pub struct ReencryptOptions<'a> {
+    /// The private keys that decrypt the source.
     pub identities: &'a Identities,
-    /// They will open the copy; none makes it readable by everybody.
+    /// The public keys that the copy is encrypted to. Without any, the copy is plaintext.
     pub recipients: &'a Recipients,
-    /// A folder with room for one object, unpacked.
+    /// A directory with enough free space for one unpacked object.
     pub scratch: &'a Path,
 }
 
-/// What was copied.
+/// The numbers of objects and bytes that a copy transferred or skipped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopySummary {
     /// Objects that were copied.
     pub objects: u64,
     /// Their bytes, as they were stored.
@@ -109,10 +109,10 @@ pub async fn copy(
     from: &Repository,
     to: &Repository,
     cluster: ClusterId,
-    reseal: Option<Reseal<'_>>,
+    reseal: Option<ReencryptOptions<'_>>,
     by: &str,
-    progress: impl Fn(Copied, u64),
-) -> Result<Copied, CopyError> {
+    progress: impl Fn(CopySummary, u64),
+) -> Result<CopySummary, CopyError> {
     if !marker::clusters(from).await?.contains(&cluster) {
         let url = from.url().to_owned();
         return Err(CopyError::NoArchive { url, cluster: layout::cluster_name(cluster) });
@@ -120,16 +120,16 @@ pub async fn copy(
     probe::probe(to).await?;
     let source = Catalogue::read(from, cluster).await?;
     let mut target = Catalogue::read(to, cluster).await.map_err(CopyError::TargetCatalogue)?;
-    let present: BTreeSet<Identity> = target.objects().map(Identity::of).collect();
+    let present: BTreeSet<ContentId> = target.objects().map(ContentId::of).collect();
     let mut missing: Vec<&Object> =
-        source.objects().filter(|object| !present.contains(&Identity::of(object))).collect();
+        source.objects().filter(|object| !present.contains(&ContentId::of(object))).collect();
     // So that whatever an interruption leaves can be restored: snapshots before the log behind them.
     missing.sort_by_key(|object| (object.last.index, object.kind == Kind::Log));
-    let mut done = Copied { present: present.len() as u64, ..Copied::default() };
+    let mut done = CopySummary { present: present.len() as u64, ..CopySummary::default() };
     // The numbers of manifests are anybody's.
     let bytes_total = missing.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
     let copier = Copier { from, to, cluster, reseal, by };
-    let mut batch: Vec<Stored<'_>> = Vec::new();
+    let mut batch: Vec<UnlistedCopy<'_>> = Vec::new();
     for (left, object) in (0..missing.len()).rev().zip(missing) {
         let is_large = object.bytes > PART_BYTES as u64;
         if is_large && !batch.is_empty() {
@@ -148,8 +148,8 @@ pub async fn copy(
     Ok(done)
 }
 
-/// An object of the copy that no manifest names yet.
-struct Stored<'a> {
+/// A copied object that no manifest lists yet.
+struct UnlistedCopy<'a> {
     /// What it is a copy of.
     of: &'a Object,
     object: Object,
@@ -157,7 +157,7 @@ struct Stored<'a> {
     at: WallTime,
 }
 
-impl Stored<'_> {
+impl UnlistedCopy<'_> {
     /// How long ago it was stored, by a clock that goes on where this machine sleeps.
     fn age(&self) -> Duration {
         Duration::from_millis(clock::wall().get().saturating_sub(self.at.get()))
@@ -169,19 +169,19 @@ struct Copier<'a> {
     from: &'a Repository,
     to: &'a Repository,
     cluster: ClusterId,
-    reseal: Option<Reseal<'a>>,
+    reseal: Option<ReencryptOptions<'a>>,
     by: &'a str,
 }
 
 impl Copier<'_> {
     /// Stores the copy of an object; `anew` takes over nothing that is there.
-    async fn store<'a>(&self, object: &'a Object, anew: bool) -> Result<Stored<'a>, CopyError> {
+    async fn store<'a>(&self, object: &'a Object, anew: bool) -> Result<UnlistedCopy<'a>, CopyError> {
         let &Self { from, to, cluster, reseal, .. } = self;
         let (copy, at) = match reseal {
-            Some(reseal) => (resealed(from, to, cluster, object, reseal).await?, clock::wall()),
-            None => as_it_is(from, to, cluster, object, clock::wall(), anew).await?,
+            Some(reseal) => (copy_reencrypted(from, to, cluster, object, reseal).await?, clock::wall()),
+            None => copy_verbatim(from, to, cluster, object, clock::wall(), anew).await?,
         };
-        Ok(Stored { of: object, object: copy, at })
+        Ok(UnlistedCopy { of: object, object: copy, at })
     }
 
     /// Names in a manifest what was stored. What was stored so long ago that a prune may have taken it for left over is stored
@@ -190,7 +190,7 @@ impl Copier<'_> {
         &self,
         target: &mut Catalogue,
         source: &Catalogue,
-        mut batch: Vec<Stored<'_>>,
+        mut batch: Vec<UnlistedCopy<'_>>,
     ) -> Result<(), CopyError> {
         for _ in 0..STORED_ANEW_MAX {
             let Some(old) = batch.iter_mut().find(|stored| stored.age() >= TAKEN_OVER_MAX) else {
@@ -208,23 +208,23 @@ impl Copier<'_> {
     }
 }
 
-/// What an object is, whatever its name and whoever can open it.
+/// Identifies an object's content, independent of its name and encryption.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Identity {
+struct ContentId {
     is_log: bool,
-    previous: Option<super::manifest::Place>,
-    last: super::manifest::Place,
+    previous: Option<super::manifest::ManifestPosition>,
+    last: super::manifest::ManifestPosition,
     plain_bytes: u64,
 }
 
-impl Identity {
+impl ContentId {
     fn of(object: &Object) -> Self {
         let is_log = object.kind == Kind::Log;
         Self { is_log, previous: object.previous, last: object.last, plain_bytes: object.plain_bytes }
     }
 }
 
-/// Adds to the copy what was stored, and takes out the pieces of the log that the new ones replace.
+/// Adds to the copy what was stored, and takes out the log segments that the new ones replace.
 async fn append(
     to: &Repository,
     target: &mut Catalogue,
@@ -232,7 +232,7 @@ async fn append(
     adds: Vec<Object>,
     by: &str,
 ) -> Result<(), CopyError> {
-    let still: BTreeSet<Identity> = source.objects().map(Identity::of).collect();
+    let still: BTreeSet<ContentId> = source.objects().map(ContentId::of).collect();
     for _ in 0..APPENDS_MAX {
         let within = |piece: &Object| {
             let begin = |object: &Object| object.previous.map(|previous| previous.index);
@@ -242,7 +242,7 @@ async fn append(
             adds.iter().find(holds).is_some()
         };
         let replaced =
-            |piece: &&Object| piece.kind == Kind::Log && !still.contains(&Identity::of(piece)) && within(piece);
+            |piece: &&Object| piece.kind == Kind::Log && !still.contains(&ContentId::of(piece)) && within(piece);
         let drops = target.objects().filter(replaced).map(|piece| piece.name.clone()).collect();
         match target.append(to, by, adds.clone(), drops).await {
             Ok(()) => return Ok(()),
@@ -253,9 +253,9 @@ async fn append(
     Err(CopyError::TargetCatalogue(CatalogueError::Overtaken))
 }
 
-/// Copies an object byte for byte; `now` is by the clock of the other store. Gives when it was stored, too. `anew` takes over
-/// nothing that is there.
-async fn as_it_is(
+/// Copies an object byte for byte, and returns the copy with its upload time. `now` is by the destination's clock. With
+/// `anew`, an object left by an earlier run is not reused.
+async fn copy_verbatim(
     from: &Repository,
     to: &Repository,
     cluster: ClusterId,
@@ -359,18 +359,22 @@ impl Drop for LocalFile {
     }
 }
 
-/// Copies an object, opened and packed anew.
-async fn resealed(
+/// Copies an object by decrypting it and encrypting it to other keys.
+async fn copy_reencrypted(
     from: &Repository,
     to: &Repository,
     cluster: ClusterId,
     object: &Object,
-    reseal: Reseal<'_>,
+    reseal: ReencryptOptions<'_>,
 ) -> Result<Object, CopyError> {
     let file = LocalFile(reseal.scratch.join(format!("copy-{:016x}", rand::random::<u64>())));
     transfer::fetch(from, object, reseal.identities, &file.0, |_| {}).await?;
     Ok(transfer::store_again(to, cluster, object, &file.0, reseal.recipients).await?)
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{CopySummary as Copied, ReencryptOptions as Reseal};
 
 #[cfg(test)]
 mod tests;

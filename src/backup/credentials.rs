@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::target::Options;
-use super::{bucket, written};
+use super::{bucket, text_file};
 
 /// The largest file of credentials that is read, in bytes.
 const CREDENTIALS_BYTES_MAX: u64 = 64 * 1024;
@@ -46,7 +46,7 @@ impl Credentials {
             let found = std::env::vars_os().find(|(name, _)| name == variable.as_str());
             let given = found.and_then(|(_, value)| value.into_string().ok()).unwrap_or_default();
             let value =
-                written::value(&given).map_err(|why| format!("the variable {variable} can't be read: {why}"))?;
+                text_file::value(&given).map_err(|why| format!("the variable {variable} can't be read: {why}"))?;
             if value.is_empty() {
                 return Err(format!(
                     "the environment variable {variable}, which supplies the option {option}, is unset or blank on \
@@ -106,7 +106,7 @@ const SHELLS: [&str; 3] = ["export ", "set ", "$env:"];
 /// Which line is none, or why the file can't be read.
 pub fn read(path: &Path) -> Result<Options, String> {
     let shown = path.display();
-    let text = written::read(path, CREDENTIALS_BYTES_MAX);
+    let text = text_file::read(path, CREDENTIALS_BYTES_MAX);
     let text = text.map_err(|error| format!("can't read credentials_file {shown}: {error}"))?;
     if text.trim_start().starts_with('{') {
         return Err(format!(
@@ -116,7 +116,7 @@ pub fn read(path: &Path) -> Result<Options, String> {
     }
     let mut options = Options::new();
     let mut is_in_section = false;
-    for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !written::is_comment(content)) {
+    for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {
         let content = content.trim();
         if content.starts_with('[') {
             if is_in_section || !options.is_empty() {
@@ -149,7 +149,7 @@ fn pair(line: &str) -> Result<(String, &str), String> {
     if !bucket::is_option(&key) {
         return Err("expected KEY=VALUE with an option of a store, such as AWS_ACCESS_KEY_ID=…".to_owned());
     }
-    let value = written::value(value).map_err(|why| format!("the value of {key} can't be read: {why}"))?;
+    let value = text_file::value(value).map_err(|why| format!("the value of {key} can't be read: {why}"))?;
     Ok((key, value))
 }
 

@@ -134,7 +134,7 @@ impl Layout {
         (digits.len() == 20).then(|| digits.parse().ok())?
     }
 
-    /// The first and the last entry in a piece of the log, from its name below the prefix; `None` for other names.
+    /// The first and the last entry in a log segment, from its name below the prefix; `None` for other names.
     #[must_use]
     pub fn log_range(&self, name: &str) -> Option<(u64, u64)> {
         let rest = name.strip_prefix(&self.data(Kind::Log))?.strip_prefix('/')?;

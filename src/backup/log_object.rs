@@ -11,11 +11,11 @@ use tokio::task::JoinHandle;
 
 use super::layout::{Kind, Layout};
 use super::manifest::Object;
+use super::point_in_time::{self, TimeRange};
 use super::repository::{PART_BYTES, Repository, Upload};
-use super::seal::{Recipients, SealWriter, Sealed};
+use super::seal::{Recipients, SealSummary, SealWriter};
 use super::segment::{SegmentEnd, SegmentHeader, SegmentWriter, StateMark};
-use super::times::{self, Span};
-use super::transfer::{PARTS_WAITING, Parts, StoreDataError, object};
+use super::transfer::{PARTS_WAITING, PartWriter, StoreDataError, object};
 use crate::host;
 use crate::state::LogEntry;
 use crate::types::{ClusterId, LogPosition};
@@ -36,15 +36,15 @@ pub(super) struct LogObject {
     pub(super) state: Option<StateMark>,
 }
 
-type Packed = (SegmentEnd, Sealed, Option<Span>);
+type PackedSegment = (SegmentEnd, SealSummary, Option<TimeRange>);
 
-/// An object on its way.
-pub(super) struct Sending {
+/// A log object that is being uploaded.
+pub(super) struct LogObjectWriter {
     of: LogObject,
     name: String,
     pieces: mpsc::Sender<Vec<LogEntry>>,
     parts: mpsc::Receiver<Bytes>,
-    packing: JoinHandle<io::Result<Packed>>,
+    packing: JoinHandle<io::Result<PackedSegment>>,
     upload: Upload,
 }
 
@@ -53,7 +53,11 @@ impl LogObject {
     ///
     /// # Errors
     /// [`StoreDataError`].
-    pub(super) async fn begin(self, repository: &Repository, keys: &Recipients) -> Result<Sending, StoreDataError> {
+    pub(super) async fn begin(
+        self,
+        repository: &Repository,
+        keys: &Recipients,
+    ) -> Result<LogObjectWriter, StoreDataError> {
         let last = self.last.index.get();
         let name = Layout::new(self.cluster).log(self.first, last, host::random(), !keys.is_empty());
         let upload = repository.upload(&name).await?;
@@ -63,14 +67,14 @@ impl LogObject {
             (keys.clone(), SegmentHeader { cluster: self.cluster, previous: self.previous }, self.state);
         let packing = host::spawn_blocking(move || {
             let sealing =
-                BufWriter::with_capacity(PART_BYTES / 8, SealWriter::new(Parts::new(packed, PART_BYTES), &keys)?);
+                BufWriter::with_capacity(PART_BYTES / 8, SealWriter::new(PartWriter::new(packed, PART_BYTES), &keys)?);
             let mut writer = SegmentWriter::new(sealing, &header)?;
-            let mut all_times: Option<Span> = None;
+            let mut all_times: Option<TimeRange> = None;
             while let Some(entries) = arriving.blocking_recv() {
                 for entry in &entries {
                     writer.push(entry)?;
                 }
-                all_times = times::join(all_times, times::span(&entries));
+                all_times = point_in_time::join(all_times, point_in_time::span(&entries));
             }
             let (end, mut sealing) = writer.finish(state)?;
             sealing.flush()?;
@@ -79,11 +83,11 @@ impl LogObject {
             parts.send()?;
             Ok((end, sealed, all_times))
         });
-        Ok(Sending { of: self, name, pieces, parts, packing, upload })
+        Ok(LogObjectWriter { of: self, name, pieces, parts, packing, upload })
     }
 }
 
-impl Sending {
+impl LogObjectWriter {
     /// Adds the next entries. Returns how many bytes were sent meanwhile.
     ///
     /// # Errors

@@ -44,9 +44,9 @@ impl std::fmt::Debug for Sha {
     }
 }
 
-/// A place in the log, as JSON.
+/// A Raft log position in the JSON form that manifests use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
+pub struct ManifestPosition {
     /// Term of the leader that made the entry.
     pub term: u64,
     /// That leader.
@@ -55,21 +55,21 @@ pub struct Place {
     pub index: u64,
 }
 
-impl From<LogPosition> for Place {
+impl From<LogPosition> for ManifestPosition {
     fn from(position: LogPosition) -> Self {
         Self { term: position.term.get(), leader: position.leader.get(), index: position.index.get() }
     }
 }
 
-impl From<Place> for LogPosition {
-    fn from(place: Place) -> Self {
+impl From<ManifestPosition> for LogPosition {
+    fn from(place: ManifestPosition) -> Self {
         Self { term: Term::new(place.term), leader: NodeId::new(place.leader), index: LogIndex::new(place.index) }
     }
 }
 
-/// What the state amounts to behind an entry, as JSON.
+/// The revision and state hash after a log entry, in the JSON form that manifests use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
+pub struct ManifestState {
     /// The revision of the store.
     pub revision: u64,
     /// The state hash: 32 hexadecimal digits, most significant first.
@@ -77,14 +77,14 @@ pub struct State {
     pub hash: [u8; 16],
 }
 
-impl From<StateMark> for State {
+impl From<StateMark> for ManifestState {
     fn from(mark: StateMark) -> Self {
         Self { revision: mark.revision.get(), hash: mark.hash.to_be_bytes() }
     }
 }
 
-impl From<State> for StateMark {
-    fn from(state: State) -> Self {
+impl From<ManifestState> for StateMark {
+    fn from(state: ManifestState) -> Self {
         Self { revision: Revision::new(state.revision), hash: u128::from_be_bytes(state.hash) }
     }
 }
@@ -104,12 +104,12 @@ pub struct Object {
     pub plain_bytes: u64,
     /// Log: the entry right before its first one, if that is not the first of all. Full: nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous: Option<Place>,
+    pub previous: Option<ManifestPosition>,
     /// Its last entry; of a full the last whose effects are in it.
-    pub last: Place,
+    pub last: ManifestPosition,
     /// The state behind the last entry; always there for a full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<State>,
+    pub state: Option<ManifestState>,
     /// When the earliest and the latest command in it were proposed, by the clocks of their leaders, in milliseconds since the
     /// epoch; of a full when it was written, twice. Without commands nothing. Older programs told the first and the last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -210,6 +210,10 @@ impl Manifest {
     }
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ManifestPosition as Place, ManifestState as State};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,8 +225,8 @@ mod tests {
             bytes: 10,
             sha256: Sha([1; 32]),
             plain_bytes: 20,
-            previous: Some(Place { term: 1, leader: 2, index: 3 }),
-            last: Place { term: 1, leader: 2, index: 9 },
+            previous: Some(ManifestPosition { term: 1, leader: 2, index: 3 }),
+            last: ManifestPosition { term: 1, leader: 2, index: 9 },
             state: Some(StateMark { revision: Revision::new(5), hash: 6 }.into()),
             times: Some((7, 8)),
         }
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_damage_and_another_place_are_told_apart() {
+    fn a_newer_format_damage_and_another_target_are_told_apart() {
         let decode = |bytes: &[u8]| Manifest::decode(bytes, ClusterId::new(0xAB), 2).unwrap_err();
         assert_eq!(decode(br#"{"format":2,"seq":"?"}"#), ManifestError::Newer(2));
         assert!(matches!(decode(b"{"), ManifestError::Damaged(_)));

@@ -18,8 +18,8 @@ pub const FORMAT_VERSION: u32 = 1;
 /// The longest marker that is read, in bytes.
 const MARKER_BYTES_MAX: usize = 64 * 1024;
 
-/// Names of strangers that are told of at most.
-const STRANGERS_TOLD_MAX: usize = 5;
+/// The most foreign object names that an error lists.
+const FOREIGN_NAMES_MAX: usize = 5;
 
 /// Folders that could be of clusters, which are looked into at most.
 const CLUSTERS_LOOKED_AT_MAX: usize = 16;
@@ -108,11 +108,11 @@ pub(super) async fn read(repository: &Repository) -> Result<Option<Bytes>, Store
 /// # Errors
 /// [`MarkerError`].
 pub async fn check(repository: &Repository) -> Result<(), MarkerError> {
-    look(repository).await.map(drop)
+    inspect(repository).await.map(drop)
 }
 
-/// As [`check`]; tells whether the marker is there.
-async fn look(repository: &Repository) -> Result<bool, MarkerError> {
+/// Like [`check`], and returns whether the marker exists.
+async fn inspect(repository: &Repository) -> Result<bool, MarkerError> {
     let url = repository.url().to_owned();
     let bytes = match read(repository).await? {
         Some(bytes) => bytes,
@@ -125,7 +125,7 @@ async fn look(repository: &Repository) -> Result<bool, MarkerError> {
                 None if holds_archive(repository, &folders).await? => return Ok(false),
                 None => {
                     let found = folders.into_iter().map(|folder| format!("{folder}/")).chain(objects);
-                    return Err(MarkerError::Foreign { url, found: found.take(STRANGERS_TOLD_MAX).collect() });
+                    return Err(MarkerError::Foreign { url, found: found.take(FOREIGN_NAMES_MAX).collect() });
                 }
             }
         }
@@ -138,12 +138,12 @@ async fn look(repository: &Repository) -> Result<bool, MarkerError> {
     Ok(true)
 }
 
-/// As [`check`], but the marker is there then, and an empty place becomes a repository; tells whether it did.
+/// As [`check`], but the marker is there then, and an empty location becomes a repository; tells whether it did.
 ///
 /// # Errors
 /// [`MarkerError`], but [`MarkerError::Empty`].
 pub async fn ensure(repository: &Repository) -> Result<bool, MarkerError> {
-    let is_empty = match look(repository).await {
+    let is_empty = match inspect(repository).await {
         Ok(true) => return Ok(false),
         Ok(false) => false,
         Err(MarkerError::Empty { .. }) => true,
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_place_is_told_by_readers_and_made_a_repository_by_writers() {
+    async fn an_empty_target_is_told_by_readers_and_made_a_repository_by_writers() {
         let repository = repository();
         assert!(matches!(clusters(&repository).await, Err(MarkerError::Empty { .. })));
         assert!(ensure(&repository).await.unwrap());

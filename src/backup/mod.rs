@@ -10,21 +10,22 @@ pub mod address;
 pub mod archiver;
 mod aws_profile;
 mod bucket;
-pub mod care;
 pub mod catalogue;
 pub mod copy;
 pub mod credentials;
 pub mod layout;
 mod log_object;
+pub mod maintenance;
 pub mod manifest;
 pub mod marker;
-mod needed;
 pub mod plan;
+pub mod point_in_time;
 pub mod probe;
-pub mod proof;
 pub mod prune;
 pub mod rebuild;
+pub mod report;
 pub mod repository;
+mod required;
 pub mod retention;
 pub mod schedule;
 pub mod seal;
@@ -34,11 +35,14 @@ pub mod stage;
 pub mod target;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod times;
+mod text_file;
 pub mod transfer;
 pub mod trim;
 pub mod verify;
-mod written;
 
 #[cfg(test)]
 use tests::{faults, sample};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{maintenance as care, point_in_time as times, report as proof};

@@ -1,7 +1,7 @@
 //! Plans a restore: which objects to read and where to stop, given the catalogue and the restore point. Does no I/O.
 //!
 //! Times are those at which leaders proposed commands, by their own clocks. A restore to a time applies the log up to
-//! the first command proposed later. Periods with a wrong clock are reported and disregarded (`times`).
+//! the first command proposed later. Periods with a wrong clock are reported and disregarded (`point_in_time`).
 //!
 //! A plan has no gap between the snapshot and the restore point. An unreachable point is rejected with the restorable
 //! range. If only reading can show whether the archive reaches a revision, the plan says so, and `rebuild` fails if it
@@ -13,14 +13,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::catalogue::Catalogue;
 use super::manifest::Object;
-use super::times::{self, Astray};
+use super::point_in_time::{self, ClockAnomaly};
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// So much earlier than the time that is wanted a snapshot must have been written to be begun with, in milliseconds, where
 /// an older one will do: its time is by the clock of the node that wrote it, and what is in it by those of the leaders.
 const CLOCKS_APART_MS: u64 = 5 * 60 * 1000;
 
-/// A command takes at least so many bytes in a piece of the log; it makes one revision at most.
+/// A command takes at least so many bytes in a log segment; it makes one revision at most.
 const COMMAND_BYTES_MIN: u64 = 8;
 
 /// Revisions that are left out at least behind all that is known to have been given.
@@ -29,20 +29,20 @@ const REVISIONS_LEFT_OUT_MIN: u64 = 1_000_000;
 /// More revisions than a cluster makes in a second: what it may have given while nothing was archived.
 const REVISIONS_A_SECOND_MAX: u64 = 100_000;
 
-/// The point that is wanted.
+/// The point in an archive to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Target {
-    /// All that is archived.
+pub enum RestorePoint {
+    /// The end of the archive.
     Latest,
-    /// Right behind the command that made this revision.
+    /// Immediately after the command that created this revision.
     Revision(Revision),
-    /// Before the first command that was proposed later.
+    /// Just before the first command that was proposed after this time.
     Time(WallTime),
-    /// Behind the entry of this index.
+    /// After the log entry with this index.
     Index(LogIndex),
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for RestorePoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Latest => f.write_str("the end of the archive"),
@@ -61,18 +61,18 @@ pub fn rfc3339(time: WallTime) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(bounded)).to_string()
 }
 
-/// One end of what can be restored, as far as it is known without reading.
+/// A point in an archive, as far as the manifests describe it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct PointInfo {
     /// The entry.
     pub index: LogIndex,
-    /// The revision behind it.
+    /// The revision after that entry.
     pub revision: Option<Revision>,
     /// When it was proposed or, of a snapshot, written.
     pub at: Option<WallTime>,
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for PointInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.revision {
             Some(revision) => write!(f, "revision {revision}, index {}", self.index),
@@ -85,14 +85,14 @@ impl fmt::Display for Mark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     /// The earliest point.
-    pub from: Mark,
+    pub from: PointInfo,
     /// The last point.
-    pub to: Mark,
+    pub to: PointInfo,
 }
 
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let when = |mark: &Mark| mark.at.map_or_else(|| "?".to_owned(), rfc3339);
+        let when = |mark: &PointInfo| mark.at.map_or_else(|| "?".to_owned(), rfc3339);
         let (from, to) = (&self.from, &self.to);
         write!(f, "{} ({from}) to {} ({to})", when(from), when(to))
     }
@@ -111,7 +111,7 @@ pub enum PlanError {
     #[error("{target} is outside the restorable range: {}", list(.windows))]
     Outside {
         /// What was wanted.
-        target: Target,
+        target: RestorePoint,
         /// What there is.
         windows: Vec<Window>,
     },
@@ -130,7 +130,7 @@ pub enum PlanError {
     #[error("{target} lies in a gap of the archive: entries {after} to {before} are missing; restorable range: {}", list(.windows))]
     Gap {
         /// What was wanted.
-        target: Target,
+        target: RestorePoint,
         /// The first entry that is missing.
         after: u64,
         /// The last entry that is missing.
@@ -150,10 +150,10 @@ pub struct Plan {
     /// The cluster whose archive it is.
     pub cluster: ClusterId,
     /// What was wanted.
-    pub target: Target,
+    pub target: RestorePoint,
     /// The snapshot to begin with.
     pub full: Object,
-    /// The pieces of the log behind it, in order; they may overlap.
+    /// The log segments behind it, in order; they may overlap.
     pub segments: Vec<Object>,
     /// The index that is reached: one, or between which ones, where only reading tells.
     pub index: RangeInclusive<u64>,
@@ -162,14 +162,14 @@ pub struct Plan {
     /// The revision that is reached at most, where it is known; the same as the least where it is known exactly.
     pub revision_max: Option<Revision>,
     /// Where all that is archived ends.
-    pub newest: Mark,
+    pub newest: PointInfo,
     /// When the last command that is archived was proposed, or the last snapshot written: nothing is known of what came
     /// behind it.
     pub archived_until: WallTime,
     /// No command that is archived made a revision above this one.
     pub revision_archived_max: Revision,
     /// Where times can't be trusted, if that makes the point doubtful.
-    pub astray: Option<Astray>,
+    pub astray: Option<ClockAnomaly>,
 }
 
 impl Plan {
@@ -200,14 +200,14 @@ impl Plan {
     }
 }
 
-/// A part of the history without a gap: snapshots, and the log behind the first of them.
-struct Stretch<'a> {
+/// A part of the archive without a gap: snapshots, and the log after the first of them.
+struct ContiguousRange<'a> {
     fulls: Vec<&'a Object>,
     path: Vec<&'a Object>,
     end: LogPosition,
 }
 
-impl<'a> Stretch<'a> {
+impl<'a> ContiguousRange<'a> {
     /// All there are, in order. A snapshot without a log behind it is one, too.
     fn all(catalogue: &'a Catalogue) -> Vec<Self> {
         let mut stretches: Vec<Self> = Vec::new();
@@ -232,11 +232,11 @@ impl<'a> Stretch<'a> {
     }
 
     /// What is known of its end.
-    fn end_mark(&self) -> Mark {
+    fn end_mark(&self) -> PointInfo {
         let last_full = self.fulls[self.fulls.len() - 1];
         let marked = self.fulls.iter().chain(&self.path).filter(|object| object.last.index == self.end.index.get());
         let written = self.path.iter().filter_map(|object| object.times).map(|(_, last)| last).max();
-        Mark {
+        PointInfo {
             index: self.end.index,
             revision: marked.filter_map(|object| revision(object)).max(),
             at: written.max(last_full.times.map(|(at, _)| at)).map(WallTime::new),
@@ -250,9 +250,9 @@ impl<'a> Stretch<'a> {
     }
 }
 
-pub(super) fn mark(object: &Object) -> Mark {
+pub(super) fn mark(object: &Object) -> PointInfo {
     let at = object.times.map(|(_, last)| WallTime::new(last));
-    Mark { index: LogIndex::new(object.last.index), revision: revision(object), at }
+    PointInfo { index: LogIndex::new(object.last.index), revision: revision(object), at }
 }
 
 fn revision(object: &Object) -> Option<Revision> {
@@ -262,15 +262,15 @@ fn revision(object: &Object) -> Option<Revision> {
 /// What can be restored, oldest first: more than one part where the archive has gaps.
 #[must_use]
 pub fn windows(catalogue: &Catalogue) -> Vec<Window> {
-    Stretch::all(catalogue).iter().map(Stretch::window).collect()
+    ContiguousRange::all(catalogue).iter().map(ContiguousRange::window).collect()
 }
 
 /// The way to a point.
 ///
 /// # Errors
 /// [`PlanError`].
-pub fn plan(catalogue: &Catalogue, target: Target) -> Result<Plan, PlanError> {
-    let stretches = Stretch::all(catalogue);
+pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanError> {
+    let stretches = ContiguousRange::all(catalogue);
     let (Some(newest), Some(head)) = (stretches.last(), catalogue.head()) else {
         let pieces = catalogue.segments().len();
         return Err(if pieces == 0 { PlanError::Nothing } else { PlanError::NoFull(pieces) });
@@ -284,28 +284,28 @@ pub fn plan(catalogue: &Catalogue, target: Target) -> Result<Plan, PlanError> {
         [.., before, reached] => (*before, *reached),
     };
     let index = match target {
-        Target::Index(index) => index.get()..=index.get(),
-        Target::Latest => end.index.get()..=end.index.get(),
-        Target::Time(time) => {
+        RestorePoint::Index(index) => index.get()..=index.get(),
+        RestorePoint::Latest => end.index.get()..=end.index.get(),
+        RestorePoint::Time(time) => {
             // Behind it times may go back.
-            let behind = times::first_behind(&segments, time).filter(|at| at + 1 < segments.len());
+            let behind = point_in_time::first_ending_after(&segments, time).filter(|at| at + 1 < segments.len());
             let start = behind.map_or(before, |at| at.checked_sub(1).map_or(full, |before| segments[before]));
             start.last.index..=reached.last.index
         }
-        Target::Revision(wanted) => {
+        RestorePoint::Revision(wanted) => {
             let mut below = segments.iter().filter(|object| revision(object).is_some_and(|revision| revision < wanted));
             below.next_back().map_or(full, |object| *object).last.index..=reached.last.index
         }
     };
     let (revision_min, revision_max) = match target {
-        Target::Revision(revision) => (revision, Some(revision)),
-        Target::Latest | Target::Time(_) | Target::Index(_) => {
+        RestorePoint::Revision(revision) => (revision, Some(revision)),
+        RestorePoint::Latest | RestorePoint::Time(_) | RestorePoint::Index(_) => {
             let known = std::iter::once(full).chain(segments.iter().copied());
             let before = known.filter(|object| object.last.index <= *index.start());
             (before.filter_map(revision).max().unwrap_or_default(), revision(reached))
         }
     };
-    let astray = if let Target::Time(time) = target { Astray::find(full, &segments, time) } else { None };
+    let astray = if let RestorePoint::Time(time) = target { ClockAnomaly::find(full, &segments, time) } else { None };
     Ok(Plan {
         cluster: catalogue.cluster(),
         target,
@@ -323,32 +323,32 @@ pub fn plan(catalogue: &Catalogue, target: Target) -> Result<Plan, PlanError> {
 }
 
 /// The snapshot to begin with.
-fn choose<'a>(stretches: &[Stretch<'a>], target: Target) -> Result<&'a Object, PlanError> {
-    let windows = || stretches.iter().map(Stretch::window).collect();
+fn choose<'a>(stretches: &[ContiguousRange<'a>], target: RestorePoint) -> Result<&'a Object, PlanError> {
+    let windows = || stretches.iter().map(ContiguousRange::window).collect();
     let outside = || PlanError::Outside { target, windows: windows() };
     // Whether a snapshot is not behind the point.
     let fits = |full: &Object| match target {
-        Target::Latest => true,
-        Target::Index(index) => full.last.index <= index.get(),
-        Target::Revision(wanted) => revision(full).is_some_and(|revision| revision <= wanted),
-        Target::Time(time) => full.times.is_some_and(|(at, _)| at <= time.get()),
+        RestorePoint::Latest => true,
+        RestorePoint::Index(index) => full.last.index <= index.get(),
+        RestorePoint::Revision(wanted) => revision(full).is_some_and(|revision| revision <= wanted),
+        RestorePoint::Time(time) => full.times.is_some_and(|(at, _)| at <= time.get()),
     };
     let at = stretches.iter().rposition(|stretch| fits(stretch.first())).ok_or_else(outside)?;
     let (stretch, next) = (&stretches[at], stretches.get(at + 1));
     let end = stretch.end_mark();
     // Whether the point is behind the stretch for sure.
     let beyond = match target {
-        Target::Latest => false,
-        Target::Index(index) => index > end.index,
-        Target::Revision(wanted) => end.revision.is_some_and(|revision| wanted > revision),
+        RestorePoint::Latest => false,
+        RestorePoint::Index(index) => index > end.index,
+        RestorePoint::Revision(wanted) => end.revision.is_some_and(|revision| wanted > revision),
         // What was written behind the last entry that is archived is not known.
-        Target::Time(time) => Some(time) > end.at,
+        RestorePoint::Time(time) => Some(time) > end.at,
     };
     match (beyond, next) {
         (false, _) => {}
         (true, None) => {
             return Err(match (target, end.at) {
-                (Target::Time(wanted), Some(end)) => PlanError::Beyond { wanted, end },
+                (RestorePoint::Time(wanted), Some(end)) => PlanError::Beyond { wanted, end },
                 _ => outside(),
             });
         }
@@ -358,23 +358,23 @@ fn choose<'a>(stretches: &[Stretch<'a>], target: Target) -> Result<&'a Object, P
         }
     }
     let sure = |full: &&&Object| match target {
-        Target::Time(time) => full.times.is_some_and(|(at, _)| at.saturating_add(CLOCKS_APART_MS) <= time.get()),
+        RestorePoint::Time(time) => full.times.is_some_and(|(at, _)| at.saturating_add(CLOCKS_APART_MS) <= time.get()),
         _ => fits(full),
     };
     Ok(stretch.fulls.iter().rev().find(sure).copied().unwrap_or_else(|| stretch.first()))
 }
 
 /// What of the log behind a snapshot is needed for the point.
-fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: Target) -> Vec<&'a Object> {
-    if let Target::Time(time) = target {
-        return times::needed(full, path, time);
+fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec<&'a Object> {
+    if let RestorePoint::Time(time) = target {
+        return point_in_time::segments_until(full, path, time);
     }
     let (mut needed, mut before) = (Vec::new(), full);
     for segment in path {
         let is_reached = match target {
-            Target::Latest | Target::Time(_) => false,
-            Target::Index(index) => before.last.index >= index.get(),
-            Target::Revision(wanted) => revision(before).is_some_and(|revision| revision >= wanted),
+            RestorePoint::Latest | RestorePoint::Time(_) => false,
+            RestorePoint::Index(index) => before.last.index >= index.get(),
+            RestorePoint::Revision(wanted) => revision(before).is_some_and(|revision| revision >= wanted),
         };
         if is_reached {
             break;
@@ -393,6 +393,10 @@ fn revision_max_of(catalogue: &Catalogue) -> Revision {
     let made = behind.map(|object| object.plain_bytes / COMMAND_BYTES_MIN).fold(0, u64::saturating_add);
     Revision::new(newest.get().saturating_add(made))
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{PointInfo as Mark, RestorePoint as Target};
 
 #[cfg(test)]
 mod tests;

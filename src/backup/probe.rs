@@ -18,14 +18,14 @@ const NOTHING: &str = "quorate-probe-of-delete";
 /// The clocks of this machine and of a store may differ by so much without a word, in milliseconds.
 pub const SKEW_MILLIS_MAX: u64 = 60_000;
 
-/// What is known of a store that can hold an archive.
+/// The result of a successful test of an object store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Probed {
-    /// Whether it became a repository just now.
+pub struct ProbeResult {
+    /// Whether the test initialized an empty location as a repository.
     pub made: bool,
-    /// Whether the credentials allow to delete, which only pruning needs; tried if the repository was made just now.
+    /// Whether the credentials allow deletes, which only pruning needs. Tested only in a new repository.
     pub can_delete: Option<bool>,
-    /// The clock of the store less that of this machine, in milliseconds; known if the repository was made just now.
+    /// The store's clock minus this machine's, in milliseconds. Measured only in a new repository.
     pub skew_millis: Option<i64>,
     /// The clusters that have an archive there.
     pub clusters: Vec<ClusterId>,
@@ -70,11 +70,11 @@ pub enum ProbeError {
     },
 }
 
-/// Tries a store; an empty place becomes a repository.
+/// Tries a store; an empty location becomes a repository.
 ///
 /// # Errors
 /// [`ProbeError`].
-pub async fn probe(repository: &Repository) -> Result<Probed, ProbeError> {
+pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
     // First: without the right to list, S3 answers "forbidden" to a get of what is not there.
     let (folders, _) = repository.top().await.map_err(|error| refused(repository, "list", error))?;
     let found = marker::read(repository).await.map_err(|error| refused(repository, "get", error))?;
@@ -83,7 +83,7 @@ pub async fn probe(repository: &Repository) -> Result<Probed, ProbeError> {
         error => ProbeError::Marker(error),
     })?;
     try_to_replace(repository, &found.unwrap_or_else(marker::content)).await?;
-    Ok(Probed {
+    Ok(ProbeResult {
         made,
         // Not each time: in a bucket with versions it leaves a mark.
         can_delete: if made { Some(try_to_delete(repository).await?) } else { None },
@@ -128,6 +128,10 @@ fn refused(repository: &Repository, right: &'static str, error: StoreError) -> P
         source => ProbeError::Store { url, source },
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::ProbeResult as Probed;
 
 #[cfg(test)]
 mod tests {

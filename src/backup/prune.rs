@@ -10,7 +10,7 @@
 //! must list an object in a manifest within [`NAME_WITHIN`] or upload it again, so the grace period can't be shorter.
 //!
 //! Objects older than the archive come from an earlier archive whose manifests are lost, or from a failed first upload.
-//! They are kept unless [`How::lost`] is set, because they can be restored if the manifests are recovered.
+//! They are kept unless [`PruneOptions::lost`] is set, because they can be restored if the manifests are recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,9 +20,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::catalogue::{Catalogue, CatalogueError};
 use super::layout::Layout;
 use super::marker::{self, MarkerError};
-use super::proof::{self, Proof, ProofKind};
-use super::repository::{Listed, Repository, StoreError};
-use super::retention::{self, Keep, Plan};
+use super::report::{self, ReportKind, StoredReport};
+use super::repository::{ObjectInfo, Repository, StoreError};
+use super::retention::{self, RetentionPlan, RetentionPolicy};
 use super::trim::{self, TrimError};
 use super::verify;
 use crate::clock;
@@ -34,8 +34,8 @@ pub const GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long after it was stored an object may be named in a manifest, and the shortest grace.
 pub const NAME_WITHIN: Duration = Duration::from_secs(60 * 60);
 
-/// So many proofs of a kind that passed stay, and as many that did not.
-const PROOFS_MAX: usize = 100;
+/// So many reports of a kind that passed stay, and as many that did not.
+const REPORTS_MAX: usize = 100;
 
 /// How often the manifest is tried again when others append at the same time.
 const APPENDS_MAX: usize = 10;
@@ -43,35 +43,35 @@ const APPENDS_MAX: usize = 10;
 /// So many objects are deleted at a time.
 const DELETES_AT_ONCE: usize = 16;
 
-/// What a run may do.
+/// The options of one pruning run.
 #[derive(Debug, Clone, Copy)]
-pub struct How<'a> {
-    /// What is kept.
-    pub keep: &'a Keep,
-    /// How long dropped objects and orphans stay; [`GRACE`] where nobody knows better, [`NAME_WITHIN`] at least.
+pub struct PruneOptions<'a> {
+    /// The retention policy.
+    pub keep: &'a RetentionPolicy,
+    /// How long dropped and orphaned objects are kept: [`GRACE`] by default, and at least [`NAME_WITHIN`].
     pub grace: Duration,
     /// The node or command that does it.
     pub by: &'a str,
-    /// Also delete what was stored before the archive began, once the grace is over.
+    /// Also delete objects that predate the archive, after the grace period.
     pub lost: bool,
-    /// Only tell what would happen.
+    /// Report what would happen, and change nothing.
     pub dry_run: bool,
 }
 
-/// What a run has done, or would do.
+/// The result of a pruning run or a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pruned {
-    /// What was kept and why, and what was taken out of the archive by this run.
-    pub plan: Plan,
+pub struct PruneSummary {
+    /// The retained objects with their reasons, and the objects that this run dropped.
+    pub plan: RetentionPlan,
     /// What was deleted.
-    pub deleted: Vec<Listed>,
-    /// What belongs to nothing, and waits for the end of its grace.
-    pub waiting: Vec<Listed>,
-    /// What was stored before the archive began, and stays.
-    pub lost: Vec<Listed>,
+    pub deleted: Vec<ObjectInfo>,
+    /// Unlisted objects that are still in their grace period.
+    pub waiting: Vec<ObjectInfo>,
+    /// Objects that predate the archive, and were kept.
+    pub lost: Vec<ObjectInfo>,
     /// How many old manifests were deleted.
     pub manifests: usize,
-    /// How many old proofs were.
+    /// How many old reports were deleted.
     pub proofs: usize,
 }
 
@@ -110,15 +110,15 @@ pub enum PruneError {
     },
 }
 
-/// Keeps a proof that pruning is begun, and gives the time by the store's clock: by a clock that is wrong, what was stored
+/// Keeps a report that pruning is begun, and gives the time by the store's clock: by a clock that is wrong, what was stored
 /// just now would be old.
 ///
 /// # Errors
 /// [`StoreError`].
 pub async fn begin(repository: &Repository, cluster: ClusterId, by: &str) -> Result<WallTime, StoreError> {
     let now = clock::wall();
-    let proof = Proof::new(ProofKind::Prune, by, true, now, now);
-    let name = proof::write(repository, cluster, &proof).await?;
+    let report = StoredReport::new(ReportKind::Prune, by, true, now, now);
+    let name = report::write(repository, cluster, &report).await?;
     Ok(repository.head(&name).await?.stored_at)
 }
 
@@ -129,9 +129,9 @@ pub async fn begin(repository: &Repository, cluster: ClusterId, by: &str) -> Res
 pub async fn run(
     repository: &Repository,
     cluster: ClusterId,
-    how: How<'_>,
+    how: PruneOptions<'_>,
     now: WallTime,
-) -> Result<Pruned, PruneError> {
+) -> Result<PruneSummary, PruneError> {
     if how.grace < NAME_WITHIN {
         return Err(PruneError::Grace(how.grace));
     }
@@ -139,12 +139,14 @@ pub async fn run(
     let mut catalogue = Catalogue::read(repository, cluster).await?;
     let mut listed = verify::listed(repository, cluster).await?;
     let dropped = recently_dropped(repository, cluster, how.grace, now).await?;
-    let mut pruned =
-        Pruned { plan: drop_objects(repository, &mut catalogue, &mut listed, how, now).await?, ..Pruned::default() };
+    let mut pruned = PruneSummary {
+        plan: drop_objects(repository, &mut catalogue, &mut listed, how, now).await?,
+        ..PruneSummary::default()
+    };
     let gone: BTreeSet<&str> = pruned.plan.drops.iter().map(|object| object.name.as_str()).collect();
     let spared = how.grace.max(how.keep.object_lock);
-    let replaced = Replaced::of(cluster, listed.values().filter(|object| !is_older(object.stored_at, spared, now)));
-    let before = Before::of(repository, &catalogue, &listed, now).await?;
+    let replaced = RecentMerges::of(cluster, listed.values().filter(|object| !is_older(object.stored_at, spared, now)));
+    let before = PredatesArchive::of(repository, &catalogue, &listed, now).await?;
     for (name, object) in listed {
         // In a dry run the catalogue still has what would be dropped.
         if catalogue.object(&name).is_some() && !gone.contains(name.as_str()) {
@@ -170,7 +172,7 @@ pub async fn run(
         true => trim::look(repository, cluster, lock, now).await?.removed,
         false => trim::run(repository, cluster, lock, now).await?.removed,
     };
-    let proofs = old_proofs(repository, cluster, how.grace, now).await?;
+    let proofs = old_reports(repository, cluster, how.grace, now).await?;
     pruned.proofs = proofs.len();
     delete(repository, proofs, how.dry_run).await?;
     Ok(pruned)
@@ -180,10 +182,10 @@ pub async fn run(
 async fn drop_objects(
     repository: &Repository,
     catalogue: &mut Catalogue,
-    listed: &mut BTreeMap<String, Listed>,
-    how: How<'_>,
+    listed: &mut BTreeMap<String, ObjectInfo>,
+    how: PruneOptions<'_>,
     now: WallTime,
-) -> Result<Plan, PruneError> {
+) -> Result<RetentionPlan, PruneError> {
     for _ in 0..APPENDS_MAX {
         let plan = retention::plan(catalogue, how.keep, now);
         if plan.drops.is_empty() || how.dry_run {
@@ -199,8 +201,11 @@ async fn drop_objects(
         }
         let drops: Vec<String> = plan.drops.iter().map(|object| object.name.clone()).collect();
         // First, so that the grace is known even if nothing else comes to pass.
-        let note = Proof { drops: drops.clone(), ..Proof::new(ProofKind::Prune, how.by, true, now, clock::wall()) };
-        proof::write(repository, catalogue.cluster(), &note).await?;
+        let note = StoredReport {
+            drops: drops.clone(),
+            ..StoredReport::new(ReportKind::Prune, how.by, true, now, clock::wall())
+        };
+        report::write(repository, catalogue.cluster(), &note).await?;
         match catalogue.append(repository, how.by, Vec::new(), drops).await {
             Ok(()) => return Ok(plan),
             // A listing must be newer than the catalogue it is compared with.
@@ -223,30 +228,30 @@ async fn recently_dropped(
     now: WallTime,
 ) -> Result<BTreeSet<String>, PruneError> {
     let mut dropped = BTreeSet::new();
-    for told in proof::list(repository, cluster).await? {
-        if told.kind == ProofKind::Prune
-            && !is_older(told.stored_at, grace, now)
-            && let Some(proof) = proof::read(repository, &told.name).await?
+    for summary in report::list(repository, cluster).await? {
+        if summary.kind == ReportKind::Prune
+            && !is_older(summary.stored_at, grace, now)
+            && let Some(report) = report::read(repository, &summary.name).await?
         {
-            dropped.extend(proof.drops);
+            dropped.extend(report.drops);
         }
     }
     Ok(dropped)
 }
 
-/// What was stored before the archive began, and never belonged to it as far as anybody knows.
-struct Before {
+/// Identifies the objects that were stored before the archive began, and were never listed in it.
+struct PredatesArchive {
     /// Nothing if there is no archive: then all was.
     began: Option<WallTime>,
-    /// What was taken out of the archive, of what the proofs tell. Two nodes may both send a first full snapshot.
+    /// What was taken out of the archive, of what the reports tell. Two nodes may both send a first full snapshot.
     dropped: BTreeSet<String>,
 }
 
-impl Before {
+impl PredatesArchive {
     async fn of(
         repository: &Repository,
         catalogue: &Catalogue,
-        listed: &BTreeMap<String, Listed>,
+        listed: &BTreeMap<String, ObjectInfo>,
         now: WallTime,
     ) -> Result<Self, PruneError> {
         let mut before = Self { began: catalogue.began(repository).await?, dropped: BTreeSet::new() };
@@ -256,20 +261,20 @@ impl Before {
         Ok(before)
     }
 
-    fn holds(&self, object: &Listed) -> bool {
+    fn holds(&self, object: &ObjectInfo) -> bool {
         self.began.is_none_or(|began| object.stored_at < began) && !self.dropped.contains(&object.name)
     }
 }
 
-/// Which entries of the log were stored anew lately, so that other pieces with them may have been replaced by that.
-struct Replaced {
+/// The entry ranges of recently uploaded log objects, which may have replaced smaller ones.
+struct RecentMerges {
     layout: Layout,
     /// First entries, ascending, each with the last one of all that begin there or before.
     reach: Vec<(u64, u64)>,
 }
 
-impl Replaced {
-    fn of<'a>(cluster: ClusterId, lately: impl Iterator<Item = &'a Listed>) -> Self {
+impl RecentMerges {
+    fn of<'a>(cluster: ClusterId, lately: impl Iterator<Item = &'a ObjectInfo>) -> Self {
         let layout = Layout::new(cluster);
         let mut reach: Vec<(u64, u64)> = lately.filter_map(|object| layout.log_range(&object.name)).collect();
         reach.sort_unstable();
@@ -289,22 +294,22 @@ impl Replaced {
     }
 }
 
-/// The names of proofs beyond those that stay: the newest of each kind that passed or did not, and those that tell of a
-/// grace.
-async fn old_proofs(
+/// The names of the reports to delete. The newest passed and failed reports of each kind are kept, and so are those
+/// that record a running grace period.
+async fn old_reports(
     repository: &Repository,
     cluster: ClusterId,
     grace: Duration,
     now: WallTime,
 ) -> Result<Vec<String>, PruneError> {
     let mut old = Vec::new();
-    let told = proof::list(repository, cluster).await?;
-    for kind in [ProofKind::Verify, ProofKind::Drill, ProofKind::Prune] {
+    let summaries = report::list(repository, cluster).await?;
+    for kind in [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune] {
         // Apart: what did not pass matters until something as deep did, however often something shallower has.
         for passed in [true, false] {
-            let alike = told.iter().rev().filter(|told| told.kind == kind && told.passed == passed);
-            let over = alike.skip(PROOFS_MAX).filter(|told| is_older(told.at, grace, now));
-            old.extend(over.map(|told| told.name.clone()));
+            let alike = summaries.iter().rev().filter(|summary| summary.kind == kind && summary.passed == passed);
+            let over = alike.skip(REPORTS_MAX).filter(|summary| is_older(summary.at, grace, now));
+            old.extend(over.map(|summary| summary.name.clone()));
         }
     }
     Ok(old)
@@ -317,6 +322,10 @@ async fn delete(repository: &Repository, names: Vec<String>, dry_run: bool) -> R
     let deleting = stream::iter(names).map(|name| async move { repository.delete(&name).await });
     deleting.buffer_unordered(DELETES_AT_ONCE).try_collect().await
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{PruneOptions as How, PruneSummary as Pruned};
 
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use super::plan::Target;
+use super::plan::RestorePoint;
 use super::segment::StateMark;
 use super::stage::StageError;
 use crate::state::snapshot::{Draft, SnapshotError, SnapshotReader};
@@ -21,8 +21,8 @@ use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 /// Steps that were read and wait to be applied; each is at most as large as an entry of the log.
 const STEPS_WAITING: usize = 8;
 
-/// Memory of a [`Trial`] for what was applied and is not in its engine yet, in bytes.
-const TRIAL_OVERLAY_BYTES: usize = 128 * 1024 * 1024;
+/// The write buffer of a [`ScratchReplay`], in bytes.
+const SCRATCH_OVERLAY_BYTES: usize = 128 * 1024 * 1024;
 
 /// What is read behind the snapshot, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,22 +35,22 @@ pub enum Step {
     Before(LogIndex),
 }
 
-/// How far it has come.
+/// The point that a replay reached, and how much it applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reached {
+pub struct ReplaySummary {
     /// The last entry that was applied, if only in part; of the snapshot if there was none.
     pub position: LogPosition,
     /// The revision of the store.
     pub revision: Revision,
     /// The state hash.
     pub hash: u128,
-    /// Entries applied behind the snapshot.
+    /// Entries applied after the snapshot.
     pub entries: u64,
-    /// Commands applied behind the snapshot.
+    /// Commands applied after the snapshot.
     pub commands: u64,
-    /// Commands of the last entry that were left out, because they are behind the point.
+    /// Commands of the last entry that were skipped, because they come after the restore point.
     pub left_out: u64,
-    /// When the last command was proposed; `None` if there was none behind the snapshot.
+    /// When the last command was proposed; `None` if no command followed the snapshot.
     pub last_command_at: Option<WallTime>,
     /// How often the state was compared with that of the cluster, the snapshot's included.
     pub compared: u64,
@@ -121,7 +121,7 @@ pub enum RebuildError {
     #[error("{target} is not reached: the contiguous part of the archive ends at revision {revision}, index {index}")]
     Short {
         /// What was wanted.
-        target: Target,
+        target: RestorePoint,
         /// The revision that was reached.
         revision: Revision,
         /// The index that was reached.
@@ -133,7 +133,7 @@ pub enum RebuildError {
 }
 
 impl RebuildError {
-    /// Whether the data is damaged, rather than the machine or the request being at fault.
+    /// Whether the data is corrupt, rather than the machine or the request being at fault.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -189,9 +189,9 @@ pub fn load(
 pub fn replay(
     machine: &mut StateMachine,
     steps: impl Iterator<Item = Result<Step, StageError>> + Send,
-    target: Target,
+    target: RestorePoint,
     mut seen: impl FnMut(usize),
-) -> Result<Reached, RebuildError> {
+) -> Result<ReplaySummary, RebuildError> {
     let checkpointer = machine.checkpointer();
     let (ready, waiting) = mpsc::sync_channel(STEPS_WAITING);
     thread::scope(|scope| {
@@ -205,7 +205,7 @@ pub fn replay(
             }
         });
         let moving = {
-            let closing = Closing(checkpointer.clone());
+            let closing = CheckpointerGuard(checkpointer.clone());
             scope.spawn(move || {
                 closing.0.flush()?;
                 while closing.0.wait() {
@@ -214,60 +214,60 @@ pub fn replay(
                 Ok::<_, storage::Error>(())
             })
         };
-        let closing = Closing(checkpointer);
+        let closing = CheckpointerGuard(checkpointer);
         let mut replay = Replay::new(target);
         let applied = waiting.iter().try_for_each(|step| match replay.take(machine, step?, &mut seen)? {
-            Flow::On => Ok(()),
-            Flow::Over => Err(Stopped::There),
+            Flow::Continue => Ok(()),
+            Flow::Stop => Err(ReplayStop::TargetReached),
         });
         drop(waiting);
         drop(closing);
         // A failure of the disk explains whatever else has failed.
         moving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         match applied {
-            Ok(()) | Err(Stopped::There) => replay.finish(machine),
-            Err(Stopped::Failed(error)) => Err(error),
+            Ok(()) | Err(ReplayStop::TargetReached) => replay.finish(machine),
+            Err(ReplayStop::Failed(error)) => Err(error),
         }
     })
 }
 
-/// Ends the moving to the engine, and the wait for room there, however the thread ends that has it: by a panic, too.
-struct Closing(Checkpointer);
+/// Closes the checkpointer when dropped, so that the other thread stops waiting even after a panic.
+struct CheckpointerGuard(Checkpointer);
 
-impl Drop for Closing {
+impl Drop for CheckpointerGuard {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
-/// Why no more is applied.
-enum Stopped {
-    There,
+/// Why a replay stopped applying entries.
+enum ReplayStop {
+    TargetReached,
     Failed(RebuildError),
 }
 
-impl<E: Into<RebuildError>> From<E> for Stopped {
+impl<E: Into<RebuildError>> From<E> for ReplayStop {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
 }
 
 enum Flow {
-    On,
-    Over,
+    Continue,
+    Stop,
 }
 
-/// A step whose commands are decoded.
-enum Decoded {
+/// A [`Step`] whose commands are decoded.
+enum DecodedStep {
     Entry(LogPosition, Vec<Command>, usize),
     Mark(LogPosition, StateMark),
     Before(LogIndex),
 }
 
-fn decoded(step: Step) -> Result<Decoded, RebuildError> {
+fn decoded(step: Step) -> Result<DecodedStep, RebuildError> {
     let entry = match step {
-        Step::Before(index) => return Ok(Decoded::Before(index)),
-        Step::Mark(position, mark) => return Ok(Decoded::Mark(position, mark)),
+        Step::Before(index) => return Ok(DecodedStep::Before(index)),
+        Step::Mark(position, mark) => return Ok(DecodedStep::Mark(position, mark)),
         Step::Entry(entry) => entry,
     };
     let (commands, bytes) = match &entry.content {
@@ -277,42 +277,42 @@ fn decoded(step: Step) -> Result<Decoded, RebuildError> {
             (batch.decode().map_err(|source| RebuildError::Commands { index, source })?, batch.len())
         }
     };
-    Ok(Decoded::Entry(entry.position, commands, bytes))
+    Ok(DecodedStep::Entry(entry.position, commands, bytes))
 }
 
 /// Applies one step after the other.
 struct Replay {
-    target: Target,
+    target: RestorePoint,
     /// Up to this entry times don't matter.
     before: LogIndex,
-    reached: Reached,
+    reached: ReplaySummary,
 }
 
 impl Replay {
-    fn new(target: Target) -> Self {
+    fn new(target: RestorePoint) -> Self {
         // The snapshot's own hash was compared when it was loaded.
-        Self { target, before: LogIndex::ZERO, reached: Reached { compared: 1, ..Reached::default() } }
+        Self { target, before: LogIndex::ZERO, reached: ReplaySummary { compared: 1, ..ReplaySummary::default() } }
     }
 
     fn take(
         &mut self,
         machine: &mut StateMachine,
-        step: Decoded,
+        step: DecodedStep,
         seen: &mut impl FnMut(usize),
     ) -> Result<Flow, RebuildError> {
         match step {
-            Decoded::Mark(position, mark) => self.compare(machine, position, mark).map(|()| Flow::On),
-            Decoded::Before(index) => {
+            DecodedStep::Mark(position, mark) => self.compare(machine, position, mark).map(|()| Flow::Continue),
+            DecodedStep::Before(index) => {
                 self.before = index;
-                Ok(Flow::On)
+                Ok(Flow::Continue)
             }
-            Decoded::Entry(position, commands, bytes) => {
+            DecodedStep::Entry(position, commands, bytes) => {
                 let last = machine.applied().position.unwrap_or_default();
                 if position.index != last.index.next() || position < last {
                     return Err(RebuildError::Unrelated { last, found: position });
                 }
                 if self.is_over(machine, position) {
-                    return Ok(Flow::Over);
+                    return Ok(Flow::Stop);
                 }
                 seen(bytes);
                 self.apply(machine, position, &commands)
@@ -323,9 +323,9 @@ impl Replay {
     /// Whether the point lies before this entry.
     fn is_over(&self, machine: &StateMachine, next: LogPosition) -> bool {
         match self.target {
-            Target::Latest | Target::Time(_) => false,
-            Target::Index(index) => next.index > index,
-            Target::Revision(revision) => machine.applied().revision >= revision,
+            RestorePoint::Latest | RestorePoint::Time(_) => false,
+            RestorePoint::Index(index) => next.index > index,
+            RestorePoint::Revision(revision) => machine.applied().revision >= revision,
         }
     }
 
@@ -337,17 +337,19 @@ impl Replay {
     ) -> Result<Flow, RebuildError> {
         if !machine.wait_for_room() {
             // Why, the thread that makes room tells.
-            return Ok(Flow::Over);
+            return Ok(Flow::Stop);
         }
         let wanted = match self.target {
-            Target::Time(time) if position.index > self.before => {
+            RestorePoint::Time(time) if position.index > self.before => {
                 let later = commands.iter().position(|command| command.proposed_at > time);
                 later.unwrap_or(commands.len())
             }
-            Target::Latest | Target::Time(_) | Target::Index(_) | Target::Revision(_) => commands.len(),
+            RestorePoint::Latest | RestorePoint::Time(_) | RestorePoint::Index(_) | RestorePoint::Revision(_) => {
+                commands.len()
+            }
         };
         if wanted == 0 && !commands.is_empty() {
-            return Ok(Flow::Over);
+            return Ok(Flow::Stop);
         }
         let done = self.apply_commands(machine, position, &commands[..wanted])?;
         self.reached.entries += 1;
@@ -356,7 +358,7 @@ impl Replay {
         if let Some(last) = commands[..done].last() {
             self.reached.last_command_at = Some(last.proposed_at);
         }
-        Ok(if self.reached.left_out > 0 { Flow::Over } else { Flow::On })
+        Ok(if self.reached.left_out > 0 { Flow::Stop } else { Flow::Continue })
     }
 
     /// Applies commands of one entry, up to the revision if that is what is wanted; tells how many.
@@ -371,8 +373,8 @@ impl Replay {
             return Ok(0);
         }
         let room = match self.target {
-            Target::Revision(wanted) => wanted.get() - machine.applied().revision.get(),
-            Target::Latest | Target::Time(_) | Target::Index(_) => u64::MAX,
+            RestorePoint::Revision(wanted) => wanted.get() - machine.applied().revision.get(),
+            RestorePoint::Latest | RestorePoint::Time(_) | RestorePoint::Index(_) => u64::MAX,
         };
         // A command makes one revision at most.
         if room >= commands.len() as u64 {
@@ -407,13 +409,13 @@ impl Replay {
     }
 
     /// Looks whether the point was reached.
-    fn finish(mut self, machine: &mut StateMachine) -> Result<Reached, RebuildError> {
+    fn finish(mut self, machine: &mut StateMachine) -> Result<ReplaySummary, RebuildError> {
         let applied = machine.applied();
         let (position, revision) = (applied.position.unwrap_or_default(), applied.revision);
         let is_there = match self.target {
-            Target::Latest | Target::Time(_) => true,
-            Target::Index(index) => position.index == index,
-            Target::Revision(wanted) => revision == wanted,
+            RestorePoint::Latest | RestorePoint::Time(_) => true,
+            RestorePoint::Index(index) => position.index == index,
+            RestorePoint::Revision(wanted) => revision == wanted,
         };
         if !is_there {
             return Err(RebuildError::Short { target: self.target, revision, index: position.index.get() });
@@ -424,21 +426,21 @@ impl Replay {
     }
 }
 
-/// A state that is built to be looked at and thrown away, entry by entry.
-pub struct Trial {
+/// A replay into a temporary state, for verification.
+pub struct ScratchReplay {
     machine: StateMachine,
     replay: Replay,
 }
 
-impl Trial {
+impl ScratchReplay {
     /// Loads a snapshot file of this cluster into a new engine in `folder`, which must be empty or missing; blocks on the disk.
     ///
     /// # Errors
     /// [`RebuildError`].
     pub fn load(folder: &Path, cluster: ClusterId, snapshot: &Path) -> Result<Self, RebuildError> {
         let engine = Arc::from(storage::open(folder, &SledConfig::default())?);
-        let (machine, _) = load(engine, StateConfig::new(TRIAL_OVERLAY_BYTES, 0), cluster, snapshot, None)?;
-        Ok(Self { machine, replay: Replay::new(Target::Latest) })
+        let (machine, _) = load(engine, StateConfig::new(SCRATCH_OVERLAY_BYTES, 0), cluster, snapshot, None)?;
+        Ok(Self { machine, replay: Replay::new(RestorePoint::Latest) })
     }
 
     /// Applies the next entry; tells by `false` that it was applied already. Runs a checkpoint where there is no room, so it
@@ -469,6 +471,10 @@ impl Trial {
         Ok(position)
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ReplaySummary as Reached, ScratchReplay as Trial};
 
 #[cfg(test)]
 mod tests;

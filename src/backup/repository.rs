@@ -146,17 +146,17 @@ impl StoreError {
 
     fn of(name: &str, error: &object_store::Error) -> Self {
         use object_store::Error;
-        let told = told(error);
+        let message = describe(error);
         // A request URL may hold a signature, such as a SAS token of Azure.
-        let why = shortened(&redact_urls(&told));
-        let says = |codes: &[&str]| codes.iter().any(|code| told.contains(code));
+        let why = shortened(&redact_urls(&message));
+        let says = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
         match error {
             _ if says(&NO_BUCKET) => Self::NoBucket { why },
             _ if says(&OTHER_REGION) => Self::Region { why },
             _ if says(&CLOCK_DIFFERS) => Self::Clock { why },
             _ if says(&BAD_CREDENTIALS) => Self::Unauthenticated { why },
             _ if says(&NO_ROOM) => Self::NoRoom { why },
-            _ if is_conflict(&told) => Self::Failed { why },
+            _ if is_conflict(&message) => Self::Failed { why },
             _ if says(&NO_LINKS) => Self::Failed {
                 why: format!(
                     "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
@@ -227,8 +227,8 @@ fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, Sto
     each_in_time(name, pieces)
 }
 
-/// The error with its causes, on one line, each told once.
-fn told(error: &object_store::Error) -> String {
+/// The error and its distinct causes, on one line.
+fn describe(error: &object_store::Error) -> String {
     let mut out = error.to_string();
     let mut cause = std::error::Error::source(error);
     while let Some(next) = cause {
@@ -282,8 +282,8 @@ const NO_ROOM: [&str; 4] = ["No space left on device", "Disk quota exceeded", "Q
 
 /// Whether S3 says that two requests for one name were in each other's way and neither was done, with the status of an object
 /// that exists.
-fn is_conflict(told: &str) -> bool {
-    ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| told.contains(code))
+fn is_conflict(message: &str) -> bool {
+    ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| message.contains(code))
 }
 
 /// What S3's stores say of an upload to a bucket with a default object lock.
@@ -300,9 +300,9 @@ const NO_LINKS: [&str; 3] = [
 const WHY_CHARS_MAX: usize = 400;
 
 /// What a store says, without its page of XML around it.
-fn shortened(told: &str) -> String {
+fn shortened(message: &str) -> String {
     let tag = |name: &str| {
-        let (_, rest) = told.split_once(&format!("<{name}>"))?;
+        let (_, rest) = message.split_once(&format!("<{name}>"))?;
         rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
     };
     match (tag("Code"), tag("AuthenticationErrorDetail").or_else(|| tag("Message"))) {
@@ -310,16 +310,16 @@ fn shortened(told: &str) -> String {
             format!("{code}: {message}; set the option checksum_algorithm to sha256")
         }
         (Some(code), Some(message)) => format!("{code}: {message}"),
-        _ => told.to_owned(),
+        _ => message.to_owned(),
     }
     .chars()
     .take(WHY_CHARS_MAX)
     .collect()
 }
 
-/// An object in a listing.
+/// The name, size and upload time of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ObjectInfo {
     /// Its name, below the prefix.
     pub name: String,
     /// Its length.
@@ -336,7 +336,7 @@ pub struct Repository {
     /// What people are told; without secrets.
     url: Arc<str>,
     /// Large objects that are being taken back.
-    given_up: TaskTracker,
+    aborts: TaskTracker,
     /// What reading may take of the line.
     reading: Arc<ByteRateLimiter>,
 }
@@ -352,7 +352,7 @@ impl Repository {
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
         let reading = Arc::new(ByteRateLimiter::new(None));
-        Self { store, prefix, url: url.into(), given_up: TaskTracker::new(), reading }
+        Self { store, prefix, url: url.into(), aborts: TaskTracker::new(), reading }
     }
 
     /// Lets reading take no more than so many bytes a second, over any time but for what is read in one request.
@@ -364,8 +364,8 @@ impl Repository {
     /// Keeps track in `given_up` of large objects that are being taken back from the store because they were given up, so
     /// that whoever ends the runtime can wait for that.
     #[must_use]
-    pub fn tracked(self, given_up: TaskTracker) -> Self {
-        Self { given_up, ..self }
+    pub fn tracked(self, aborts: TaskTracker) -> Self {
+        Self { aborts, ..self }
     }
 
     /// What people are told of where it is; without secrets.
@@ -388,7 +388,7 @@ impl Repository {
             let put = self.store.put_opts(&path, PutPayload::from_bytes(content.clone()), options);
             // A store that hangs would not tell what became of it either.
             let Err(error) = answered(sending(content.len()), put).await? else { return Ok(()) };
-            match waits.next().filter(|_| is_conflict(&told(&error))) {
+            match waits.next().filter(|_| is_conflict(&describe(&error))) {
                 Some(wait) => tokio::time::sleep(wait).await,
                 None => break StoreError::of(name, &error),
             }
@@ -410,7 +410,7 @@ impl Repository {
         let path = self.path(name);
         let upload = answered(ANSWER_TIMEOUT, self.store.put_multipart(&path)).await?;
         let upload = upload.map_err(|error| StoreError::of(name, &error))?;
-        Ok(Upload { upload: Some(upload), sent: 0, name: name.to_owned(), given_up: self.given_up.clone() })
+        Ok(Upload { upload: Some(upload), sent: 0, name: name.to_owned(), aborts: self.aborts.clone() })
     }
 
     /// Reads a small object.
@@ -475,7 +475,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub async fn head(&self, name: &str) -> Result<Listed, StoreError> {
+    pub async fn head(&self, name: &str) -> Result<ObjectInfo, StoreError> {
         let path = self.path(name);
         let meta = answered(ANSWER_TIMEOUT, self.store.head(&path)).await?;
         meta.map(|meta| self.listed(&meta)).map_err(|error| StoreError::of(name, &error))
@@ -485,14 +485,14 @@ impl Repository {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, StoreError> {
+    pub async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<ObjectInfo>, StoreError> {
         let path = self.path(folder);
         let stream = match after {
             Some(after) => self.store.list_with_offset(Some(&path), &self.path(after)),
             None => self.store.list(Some(&path)),
         };
         let listed = each_in_time(folder, stream).map_ok(|meta| self.listed(&meta));
-        let mut listed: Vec<Listed> = listed.try_collect().await?;
+        let mut listed: Vec<ObjectInfo> = listed.try_collect().await?;
         listed.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
     }
@@ -529,9 +529,9 @@ impl Repository {
         Ok((listed.common_prefixes.iter().filter_map(name).collect(), objects))
     }
 
-    fn listed(&self, meta: &ObjectMeta) -> Listed {
+    fn listed(&self, meta: &ObjectMeta) -> ObjectInfo {
         let skip = if self.prefix.as_ref().is_empty() { 0 } else { self.prefix.as_ref().len() + 1 };
-        Listed {
+        ObjectInfo {
             name: meta.location.as_ref().get(skip..).unwrap_or_default().to_owned(),
             bytes: meta.size,
             stored_at: WallTime::new(u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0)),
@@ -563,7 +563,7 @@ pub struct Upload {
     /// Bytes of parts.
     sent: u64,
     name: String,
-    given_up: TaskTracker,
+    aborts: TaskTracker,
 }
 
 impl Upload {
@@ -596,7 +596,7 @@ impl Upload {
     /// Gives the object up.
     pub async fn abort(mut self) {
         if let Some(upload) = self.upload.take() {
-            take_back(upload, std::mem::take(&mut self.name)).await;
+            abort_upload(upload, std::mem::take(&mut self.name)).await;
         }
     }
 }
@@ -605,18 +605,22 @@ impl Drop for Upload {
     fn drop(&mut self) {
         // Without a runtime nobody is left who could ask the store for anything.
         if let (Some(upload), Ok(runtime)) = (self.upload.take(), Handle::try_current()) {
-            self.given_up.spawn_on(take_back(upload, std::mem::take(&mut self.name)), &runtime);
+            self.aborts.spawn_on(abort_upload(upload, std::mem::take(&mut self.name)), &runtime);
         }
     }
 }
 
-async fn take_back(mut upload: Box<dyn MultipartUpload>, object: String) {
+async fn abort_upload(mut upload: Box<dyn MultipartUpload>, object: String) {
     match answered(ANSWER_TIMEOUT, upload.abort()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(object, %error, "can't remove an aborted upload"),
         Err(error) => tracing::debug!(object, %error, "can't remove an aborted upload"),
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::ObjectInfo as Listed;
 
 #[cfg(test)]
 mod tests {
@@ -769,8 +773,8 @@ mod tests {
     #[tokio::test]
     async fn an_upload_that_is_dropped_is_taken_back_and_one_that_is_complete_is_not() {
         let (repository, faults) = Faults::repository();
-        let given_up = TaskTracker::new();
-        let repository = repository.tracked(given_up.clone());
+        let aborts = TaskTracker::new();
+        let repository = repository.tracked(aborts.clone());
         let mut upload = repository.upload("a/b").await.unwrap();
         upload.part("x".into()).await.unwrap();
         let sending = async {
@@ -782,8 +786,8 @@ mod tests {
         other.part("x".into()).await.unwrap();
         other.complete().await.unwrap();
         repository.upload("a/d").await.unwrap().abort().await;
-        given_up.close();
-        given_up.wait().await;
+        aborts.close();
+        aborts.wait().await;
         assert_eq!(faults.aborted(), 2);
         assert!(repository.head("a/c").await.is_ok());
     }

@@ -19,24 +19,24 @@ use crate::types::WallTime;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What is kept.
+/// Which snapshots and how much of the log an archive retains.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Keep {
-    /// Any point of this time back from now can be restored.
+pub struct RetentionPolicy {
+    /// The point-in-time recovery window: every point that is at most this old stays restorable.
     pub window: Duration,
-    /// Snapshots of so many hours.
+    /// The number of hourly snapshots.
     pub hourly: u32,
-    /// Of so many days, in UTC.
+    /// The number of daily snapshots. Days are in UTC.
     pub daily: u32,
-    /// Of so many weeks, which begin on Monday.
+    /// The number of weekly snapshots. Weeks begin on Monday.
     pub weekly: u32,
-    /// Of so many months.
+    /// The number of monthly snapshots.
     pub monthly: u32,
-    /// Nothing younger is taken away: the store would refuse.
+    /// The store's object lock period. Younger objects are never deleted.
     pub object_lock: Duration,
 }
 
-impl Default for Keep {
+impl Default for RetentionPolicy {
     /// Any point of 7 days; 24 hourly, 7 daily, 4 weekly and 12 monthly snapshots; no lock.
     fn default() -> Self {
         Self { window: 7 * DAY, hourly: 24, daily: 7, weekly: 4, monthly: 12, object_lock: Duration::ZERO }
@@ -78,16 +78,16 @@ impl Reason {
     }
 }
 
-/// What shall happen.
+/// The objects that a retention policy keeps and drops.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct RetentionPlan {
     /// What is kept, by name, and why.
     pub kept: BTreeMap<String, BTreeSet<Reason>>,
-    /// What is not, in the order of the log.
+    /// The objects to drop, in log order.
     pub drops: Vec<Object>,
 }
 
-impl Plan {
+impl RetentionPlan {
     fn keep(&mut self, object: &Object, reason: Reason) {
         self.kept.entry(object.name.clone()).or_default().insert(reason);
     }
@@ -95,8 +95,8 @@ impl Plan {
 
 /// Decides what is kept of an archive.
 #[must_use]
-pub fn plan(catalogue: &Catalogue, keep: &Keep, now: WallTime) -> Plan {
-    let (fulls, segments, mut plan) = (catalogue.fulls(), catalogue.segments(), Plan::default());
+pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> RetentionPlan {
+    let (fulls, segments, mut plan) = (catalogue.fulls(), catalogue.segments(), RetentionPlan::default());
     let back = |span: Duration| now.get().saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
     // Restoring the first point of the window begins with the last snapshot before it. With none that old, with all.
     // Looked for from the oldest on: a newer one that was stamped by a wrong clock is not taken for an old one.
@@ -167,13 +167,17 @@ fn period(reason: Reason, millis: u64) -> (i64, u32) {
     }
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{RetentionPlan as Plan, RetentionPolicy as Keep};
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
     use crate::backup::layout::Kind;
-    use crate::backup::manifest::{Place, Sha};
+    use crate::backup::manifest::{ManifestPosition, Sha};
     use crate::types::{ClusterId, LogPosition};
 
     const HOUR_MS: u64 = 3_600_000;
@@ -181,7 +185,7 @@ mod tests {
     const MONDAY: u64 = 1_699_833_600_000;
 
     fn object(kind: Kind, previous: Option<u64>, last: u64, at: Option<u64>) -> Object {
-        let place = |index| Place { term: 1, leader: 1, index };
+        let place = |index| ManifestPosition { term: 1, leader: 1, index };
         Object {
             name: format!("{kind}-{previous:?}-{last}"),
             kind,
@@ -203,8 +207,15 @@ mod tests {
         Duration::from_secs(hours * 3600)
     }
 
-    fn nothing() -> Keep {
-        Keep { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO }
+    fn nothing() -> RetentionPolicy {
+        RetentionPolicy {
+            window: Duration::ZERO,
+            hourly: 0,
+            daily: 0,
+            weekly: 0,
+            monthly: 0,
+            object_lock: Duration::ZERO,
+        }
     }
 
     /// A snapshot each `every` hours with ten entries between, and a segment behind each.
@@ -215,7 +226,7 @@ mod tests {
         (0..count).flat_map(|n| [full(n), log(n)]).collect()
     }
 
-    fn fulls_kept(plan: &Plan, catalogue: &Catalogue) -> Vec<u64> {
+    fn fulls_kept(plan: &RetentionPlan, catalogue: &Catalogue) -> Vec<u64> {
         let kept = |object: &&&Object| plan.kept.contains_key(&object.name);
         catalogue.fulls().iter().filter(kept).map(|object| object.last.index / 10).collect()
     }
@@ -224,7 +235,7 @@ mod tests {
     fn the_window_keeps_the_snapshot_before_it_and_all_behind() {
         let catalogue = catalogue(history(10, 1));
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &Keep { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
+        let plan = plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
         assert_eq!(fulls_kept(&plan, &catalogue), [6, 7, 8, 9]);
         let logs: Vec<u64> = plan.drops.iter().filter(|o| o.kind == Kind::Log).map(|o| o.last.index).collect();
         assert_eq!(logs, [10, 20, 30, 40, 50, 60]);
@@ -236,7 +247,7 @@ mod tests {
         objects.push(object(Kind::Full, None, 100, Some(0)));
         let catalogue = catalogue(objects);
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &Keep { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
+        let plan = plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
         assert_eq!(fulls_kept(&plan, &catalogue), [6, 7, 8, 9, 10]);
     }
 
@@ -245,22 +256,22 @@ mod tests {
         let catalogue = catalogue(history(24 * 60, 1));
         // A year later: nothing was written since.
         let now = WallTime::new(MONDAY + (24 * 60 + 8760) * HOUR_MS);
-        let kept = |keep: Keep| fulls_kept(&plan(&catalogue, &keep, now), &catalogue);
+        let kept = |keep: RetentionPolicy| fulls_kept(&plan(&catalogue, &keep, now), &catalogue);
         let last = 24 * 60 - 1;
         assert_eq!(kept(nothing()), [last]);
-        assert_eq!(kept(Keep { hourly: 3, ..nothing() }), [last - 2, last - 1, last]);
-        assert_eq!(kept(Keep { daily: 2, ..nothing() }), [last - 24, last]);
+        assert_eq!(kept(RetentionPolicy { hourly: 3, ..nothing() }), [last - 2, last - 1, last]);
+        assert_eq!(kept(RetentionPolicy { daily: 2, ..nothing() }), [last - 24, last]);
         // From a Monday on, day 59 is a Thursday; the week before ended with day 55.
-        assert_eq!(kept(Keep { weekly: 2, ..nothing() }), [56 * 24 - 1, last]);
+        assert_eq!(kept(RetentionPolicy { weekly: 2, ..nothing() }), [56 * 24 - 1, last]);
         // 13 November to 11 January.
-        assert_eq!(kept(Keep { monthly: 9, ..nothing() }), [18 * 24 - 1, 49 * 24 - 1, last]);
+        assert_eq!(kept(RetentionPolicy { monthly: 9, ..nothing() }), [18 * 24 - 1, 49 * 24 - 1, last]);
     }
 
     #[test]
     fn what_is_locked_stays() {
         let catalogue = catalogue(history(10, 1));
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &Keep { object_lock: hours(5), ..nothing() }, now);
+        let plan = plan(&catalogue, &RetentionPolicy { object_lock: hours(5), ..nothing() }, now);
         assert_eq!(plan.drops.iter().filter_map(|o| o.times).map(|(_, at)| at).max(), Some(MONDAY + 5 * HOUR_MS));
         assert_eq!(plan.drops.len(), 5 * 2 + 1);
     }
@@ -305,7 +316,7 @@ mod tests {
             (hourly, daily, weekly, monthly) in (0_u32..4, 0_u32..4, 0_u32..4, 0_u32..4),
             lock in 0_u64..100,
         ) {
-            let keep = Keep { window: hours(window), hourly, daily, weekly, monthly, object_lock: hours(lock) };
+            let keep = RetentionPolicy { window: hours(window), hourly, daily, weekly, monthly, object_lock: hours(lock) };
             let before = catalogue(objects.clone());
             let now = WallTime::new(MONDAY + objects.len() as u64 * 7 * HOUR_MS);
             let made = plan(&before, &keep, now);

@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use age::secrecy::ExposeSecret as _;
 
-use super::written;
+use super::text_file;
 use crate::codec::sha256::Sha256;
 
 /// Compression of what is archived. Blocks of snapshots are compressed already; on these it costs little.
@@ -118,11 +118,11 @@ impl Identities {
     /// # Errors
     /// [`KeyError`].
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
-        let text = written::read(path, IDENTITY_FILE_BYTES_MAX);
+        let text = text_file::read(path, IDENTITY_FILE_BYTES_MAX);
         let text = text.map_err(|error| KeyError::File { path: path.to_owned(), why: error.to_string() })?;
         let mut keys = Vec::new();
-        for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !written::is_comment(content)) {
-            let key = written::value(content).and_then(age::x25519::Identity::from_str);
+        for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {
+            let key = text_file::value(content).and_then(age::x25519::Identity::from_str);
             keys.push(key.map_err(|why| KeyError::Identity { path: path.to_owned(), line, why })?);
         }
         if keys.is_empty() { Err(KeyError::NoIdentity(path.to_owned())) } else { Ok(Self(keys)) }
@@ -181,9 +181,9 @@ impl fmt::Debug for Identities {
     }
 }
 
-/// What became of an object.
+/// The sizes and the digest of a compressed and optionally encrypted object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealSummary {
     /// Length as it is stored.
     pub bytes: u64,
     /// SHA-256 of what is stored.
@@ -192,14 +192,14 @@ pub struct Sealed {
     pub plain_bytes: u64,
 }
 
-/// Counts and hashes what passes.
-struct Hashed<W> {
+/// Counts and hashes the bytes written through it.
+struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
     bytes: u64,
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(buf)?;
         self.hash.update(&buf[..written]);
@@ -214,8 +214,8 @@ impl<W: Write> Write for Hashed<W> {
 
 /// With or without encryption.
 enum Cipher<W: Write> {
-    Plain(Hashed<W>),
-    Age(age::stream::StreamWriter<Hashed<W>>),
+    Plain(HashingWriter<W>),
+    Age(age::stream::StreamWriter<HashingWriter<W>>),
 }
 
 impl<W: Write> Write for Cipher<W> {
@@ -246,7 +246,7 @@ impl<W: Write> SealWriter<W> {
     /// # Errors
     /// `out` failed, or the encryption can't be set up.
     pub fn new(out: W, recipients: &Recipients) -> io::Result<Self> {
-        let hashed = Hashed { inner: out, hash: Sha256::new(), bytes: 0 };
+        let hashed = HashingWriter { inner: out, hash: Sha256::new(), bytes: 0 };
         let cipher = if recipients.is_empty() {
             Cipher::Plain(hashed)
         } else {
@@ -263,13 +263,13 @@ impl<W: Write> SealWriter<W> {
     ///
     /// # Errors
     /// The writer below failed.
-    pub fn finish(self) -> io::Result<(Sealed, W)> {
+    pub fn finish(self) -> io::Result<(SealSummary, W)> {
         let mut out = match self.zstd.finish()? {
             Cipher::Plain(out) => out,
             Cipher::Age(out) => out.finish()?,
         };
         out.flush()?;
-        let sealed = Sealed { bytes: out.bytes, sha256: out.hash.finalize(), plain_bytes: self.plain_bytes };
+        let sealed = SealSummary { bytes: out.bytes, sha256: out.hash.finalize(), plain_bytes: self.plain_bytes };
         Ok((sealed, out.inner))
     }
 }
@@ -298,7 +298,7 @@ pub enum OpenError {
          be right, its first bytes are corrupt"
     )]
     WrongIdentity,
-    /// It is not what its name says, or damaged.
+    /// It is not what its name says, or corrupt.
     #[error("corrupt: {0}")]
     Damaged(String),
     /// It can't be read.
@@ -346,6 +346,10 @@ impl<R: Read> Read for OpenReader<R> {
         }
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::SealSummary as Sealed;
 
 #[cfg(test)]
 mod tests {

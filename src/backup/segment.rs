@@ -64,7 +64,7 @@ pub enum SegmentError {
     /// Not a file of the archive.
     #[error("this is not a Quorate log segment")]
     Foreign,
-    /// Header or end are damaged or newer.
+    /// Header or end are corrupt or newer.
     #[error("its {part}: {source}")]
     Frame {
         /// Which of them.
@@ -73,7 +73,7 @@ pub enum SegmentError {
         #[source]
         source: FrameError,
     },
-    /// An entry is damaged, or does not follow the one before it.
+    /// An entry is corrupt, or does not follow the one before it.
     #[error("corrupt after entry {after}: {why}")]
     Damaged {
         /// The index of the last entry that was whole.

@@ -5,13 +5,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::care::Care;
 use super::credentials::Credentials;
+use super::maintenance::MaintenanceSettings;
 use super::schedule::Schedule;
 use super::seal::Recipients;
 use super::target::Options;
 
-/// One place for backups, and what goes there when.
+/// One backup target, and what goes there when.
 #[derive(Clone)]
 pub struct TargetSettings {
     /// Its name; the same on every node.
@@ -39,7 +39,7 @@ pub struct TargetSettings {
     /// Whether what is there counts for writes that ask for it.
     pub durable: bool,
     /// What is done for it beside filling it.
-    pub care: Care,
+    pub care: MaintenanceSettings,
     /// When a point of it is restored, started and read from by the node that archives; `None`: that is left to others.
     pub drill: Option<Schedule>,
 }
@@ -98,7 +98,7 @@ impl TargetSettings {
             merge_interval: Duration::ZERO,
             bandwidth: None,
             durable: true,
-            care: Care {
+            care: MaintenanceSettings {
                 verify: "0 5 * * *".parse().unwrap(),
                 level: super::verify::Level::Chain,
                 identity_file: None,

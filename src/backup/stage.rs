@@ -14,12 +14,12 @@ use backon::{ExponentialBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::manifest::Object;
-use super::plan::{Plan, Target};
+use super::plan::{Plan, RestorePoint};
+use super::point_in_time::{self, TimeLocator};
 use super::rebuild::Step;
 use super::repository::Repository;
 use super::seal::Identities;
 use super::segment::{SegmentError, SegmentReader};
-use super::times::{self, Weighing};
 use super::transfer::{FetchError, fetch};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
@@ -39,9 +39,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Bytes read from a file at once.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// What else is written while a state is built, as a multiple of the snapshot that is begun with: the state, and the
-/// snapshot of the new cluster.
-const ROOM_FOR_STATES: u64 = 2;
+/// The extra disk space that a restore needs, in multiples of the snapshot's size: one for the state, and one for the
+/// new cluster's snapshot.
+const STATE_COPIES: u64 = 2;
 
 /// Why a plan's objects are not all there.
 #[derive(Debug, thiserror::Error)]
@@ -111,9 +111,9 @@ pub enum Progress {
 #[derive(Debug, Clone)]
 pub struct Stage(PathBuf);
 
-/// All that a plan reads, here.
+/// The downloaded and unpacked files of a restore plan.
 #[derive(Debug, Clone)]
-pub struct Staged {
+pub struct StagedFiles {
     /// The cluster.
     pub cluster: ClusterId,
     /// The snapshot to begin with.
@@ -121,7 +121,7 @@ pub struct Staged {
     /// The last entry in it.
     pub(super) begin: LogPosition,
     pub(super) segments: Vec<(Object, PathBuf)>,
-    /// The time that is wanted, if it is one.
+    /// The requested time, for a restore to a time.
     pub(super) time: Option<WallTime>,
 }
 
@@ -146,12 +146,12 @@ impl Stage {
         plan: &Plan,
         identities: &Identities,
         seen: impl Fn(Progress),
-    ) -> Result<Staged, StageError> {
-        let missing = self.sort_out(plan)?;
-        self.look_for_room(plan, &missing)?;
+    ) -> Result<StagedFiles, StageError> {
+        let missing = self.remove_unneeded(plan)?;
+        self.check_free_space(plan, &missing)?;
         let (seen, cluster) = (&seen, plan.cluster);
         let bring = |object: Object| async move {
-            let path = self.place(&object);
+            let path = self.local_path(&object);
             if path.exists() && kept(&object, &path, cluster).await? {
                 seen(Progress::Kept(object.bytes));
                 return Ok(());
@@ -173,12 +173,12 @@ impl Stage {
         let objects: Vec<Object> = plan.objects().cloned().collect();
         stream::iter(objects.into_iter().map(bring)).buffer_unordered(FETCHES_AT_ONCE).try_collect::<()>().await?;
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
-        Ok(Staged {
+        Ok(StagedFiles {
             cluster,
-            snapshot: self.place(&plan.full),
+            snapshot: self.local_path(&plan.full),
             begin: plan.full.last.into(),
-            segments: plan.segments.iter().map(|object| (object.clone(), self.place(object))).collect(),
-            time: if let Target::Time(time) = plan.target { Some(time) } else { None },
+            segments: plan.segments.iter().map(|object| (object.clone(), self.local_path(object))).collect(),
+            time: if let RestorePoint::Time(time) = plan.target { Some(time) } else { None },
         })
     }
 
@@ -190,29 +190,29 @@ impl Stage {
         fs::remove_dir_all(&self.0).map_err(failed("remove", &self.0))
     }
 
-    /// Where an object lies. Names of objects are new for ever, so a file tells by its name what is in it.
-    fn place(&self, object: &Object) -> PathBuf {
+    /// The local file for an object. Object names are unique, so the file name identifies the content.
+    fn local_path(&self, object: &Object) -> PathBuf {
         let name = object.name.rsplit('/').next().unwrap_or_default();
         let name = name.strip_suffix(".age").unwrap_or(name);
         self.0.join(name.strip_suffix(".zst").unwrap_or(name))
     }
 
-    /// Removes what the plan does not need, and tells what of it is not here.
-    fn sort_out(&self, plan: &Plan) -> Result<Vec<Object>, StageError> {
-        let wanted: Vec<PathBuf> = plan.objects().map(|object| self.place(object)).collect();
+    /// Removes the files that the plan does not need, and returns the objects that are still missing.
+    fn remove_unneeded(&self, plan: &Plan) -> Result<Vec<Object>, StageError> {
+        let wanted: Vec<PathBuf> = plan.objects().map(|object| self.local_path(object)).collect();
         for entry in fs::read_dir(&self.0).map_err(failed("list", &self.0))? {
             let path = entry.map_err(failed("list", &self.0))?.path();
             if !wanted.contains(&path) {
                 fs::remove_file(&path).map_err(failed("remove", &path))?;
             }
         }
-        Ok(plan.objects().filter(|object| !self.place(object).exists()).cloned().collect())
+        Ok(plan.objects().filter(|object| !self.local_path(object).exists()).cloned().collect())
     }
 
-    fn look_for_room(&self, plan: &Plan, missing: &[Object]) -> Result<(), StageError> {
+    fn check_free_space(&self, plan: &Plan, missing: &[Object]) -> Result<(), StageError> {
         let free = rustix::fs::statvfs(&self.0).map_err(|error| failed("look at", &self.0)(error.into()))?;
         let free = free.f_bavail.saturating_mul(free.f_frsize);
-        let needed = plain_bytes(missing).saturating_add(ROOM_FOR_STATES.saturating_mul(plan.full.plain_bytes));
+        let needed = plain_bytes(missing).saturating_add(STATE_COPIES.saturating_mul(plan.full.plain_bytes));
         if free < needed {
             return Err(StageError::NoRoom { path: self.0.clone(), free, needed, plain: plain_bytes(plan.objects()) });
         }
@@ -251,25 +251,25 @@ async fn kept(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, 
     Ok(is_sound)
 }
 
-impl Staged {
+impl StagedFiles {
     /// The entries behind the snapshot, each once and in order, and what the archive tells of the states behind them; first,
     /// where a time is wanted, [`Step::Before`]. Ends behind an error. Blocks on the disk.
     pub fn steps(&self) -> impl Iterator<Item = Result<Step, StageError>> + Send + use<> {
         let before = self.time.map(|time| self.before(time));
-        before.into_iter().chain(self.steps_behind(self.begin, self.segments.clone()))
+        before.into_iter().chain(self.steps_after(self.begin, self.segments.clone()))
     }
 
-    fn steps_behind(&self, last: LogPosition, segments: Vec<(Object, PathBuf)>) -> Steps {
+    fn steps_after(&self, last: LogPosition, segments: Vec<(Object, PathBuf)>) -> Steps {
         Steps { cluster: self.cluster, last, left: segments.into_iter(), open: None }
     }
 
     /// Where a time lies, told by all times around it.
     fn before(&self, time: WallTime) -> Result<Step, StageError> {
-        let sure = self.segments.iter().take_while(|(object, _)| times::is_before(object, time)).count();
+        let sure = self.segments.iter().take_while(|(object, _)| point_in_time::is_before(object, time)).count();
         let (before, doubtful) = self.segments.split_at(sure);
         let last = before.last().map_or(self.begin, |(object, _)| object.last.into());
-        let mut weighing = Weighing::new(time, last.index);
-        for step in self.steps_behind(last, doubtful.to_vec()) {
+        let mut weighing = TimeLocator::new(time, last.index);
+        for step in self.steps_after(last, doubtful.to_vec()) {
             if let Step::Entry(entry) = step? {
                 weighing.see(&entry);
             }
@@ -277,7 +277,7 @@ impl Staged {
         Ok(Step::Before(weighing.sure()))
     }
 
-    /// Bytes of the pieces of the log, unpacked.
+    /// Bytes of the log segments, unpacked.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         plain_bytes(self.segments.iter().map(|(object, _)| object))
@@ -290,7 +290,7 @@ impl Staged {
     }
 }
 
-/// A piece of the log that is read.
+/// A log segment that is read.
 struct Segment {
     object: Arc<Object>,
     path: PathBuf,
@@ -402,3 +402,7 @@ impl Iterator for Steps {
         step.transpose()
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::StagedFiles as Staged;

@@ -18,18 +18,18 @@ use super::bucket::Cloud;
 use super::repository::Repository;
 use crate::tls;
 
-/// How stores are reached.
+/// Maps the URL of a backup target to an object store.
 #[derive(Debug, Clone, Default)]
-pub enum Stores {
-    /// By their URLs.
+pub enum StoreProvider {
+    /// Opens the store that the URL names.
     #[default]
     ByUrl,
-    /// All URLs mean this one.
+    /// Uses this store for every URL, in tests and simulations.
     Given(Arc<dyn ObjectStore>),
 }
 
 /// The same store, not an equal one.
-impl PartialEq for Stores {
+impl PartialEq for StoreProvider {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::ByUrl, Self::ByUrl) => true,
@@ -39,9 +39,9 @@ impl PartialEq for Stores {
     }
 }
 
-impl Eq for Stores {}
+impl Eq for StoreProvider {}
 
-impl Stores {
+impl StoreProvider {
     /// As [`open_existing`].
     ///
     /// # Errors
@@ -174,6 +174,10 @@ pub fn redacted(url: &str) -> String {
     address::redacted(url)
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::StoreProvider as Stores;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_for_backups_is_refused_with_those_that_are() {
+    fn what_is_no_target_for_backups_is_refused_with_those_that_are() {
         for url in ["backup", "./backup", "http://host/x", "s3:///prefix", "sftp://host/x", "s3://b/p?key=hunter2"] {
             let error = refused(url, &[]);
             assert!(matches!(error, TargetError::Url { .. }) && error.to_string().contains("s3://BUCKET"), "{error}");

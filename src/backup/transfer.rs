@@ -15,10 +15,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::layout::{Kind, Layout, is_encrypted};
 use super::manifest::{Object, Sha};
+use super::point_in_time;
 use super::repository::{PART_BYTES, Repository, StoreError, part_bytes};
-use super::seal::{Identities, OpenError, OpenReader, Recipients, SealWriter, Sealed};
+use super::seal::{Identities, OpenError, OpenReader, Recipients, SealSummary, SealWriter};
 use super::segment::{SegmentHeader, SegmentWriter, StateMark};
-use super::times;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::host;
@@ -95,7 +95,7 @@ pub async fn store_entries(
     state: Option<StateMark>,
     recipients: &Recipients,
 ) -> Result<Object, StoreDataError> {
-    let (first, times) = (entries.first().map_or(0, |entry| entry.position.index.get()), times::span(&entries));
+    let (first, times) = (entries.first().map_or(0, |entry| entry.position.index.get()), point_in_time::span(&entries));
     let keys = recipients.clone();
     let packing = host::blocking(move || {
         let sealing = SealWriter::new(Vec::new(), &keys)?;
@@ -132,13 +132,13 @@ async fn put(repository: &Repository, name: &str, bytes: Bytes) -> Result<(), St
 pub(super) fn object(
     name: String,
     kind: Kind,
-    sealed: Sealed,
+    sealed: SealSummary,
     last: LogPosition,
     state: Option<StateMark>,
     times: Option<(u64, u64)>,
-    previous: Option<super::manifest::Place>,
+    previous: Option<super::manifest::ManifestPosition>,
 ) -> Object {
-    let Sealed { bytes, sha256, plain_bytes } = sealed;
+    let SealSummary { bytes, sha256, plain_bytes } = sealed;
     let (sha256, last, state) = (Sha(sha256), last.into(), state.map(Into::into));
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
@@ -181,7 +181,7 @@ pub(super) async fn store_again(
             layout.log(first, what.last.index, host::random(), encrypted)
         }
     };
-    let Sealed { bytes, sha256, plain_bytes } =
+    let SealSummary { bytes, sha256, plain_bytes } =
         store_file(repository, &name, path, recipients, |_| std::future::ready(())).await?;
     Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..what.clone() })
 }
@@ -193,12 +193,12 @@ async fn store_file<F: Future<Output = ()>>(
     path: &Path,
     recipients: &Recipients,
     mut pace: impl FnMut(usize) -> F,
-) -> Result<Sealed, StoreDataError> {
+) -> Result<SealSummary, StoreDataError> {
     let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
     let (file, keys) = (path.to_owned(), recipients.clone());
     let part_bytes = part_bytes(sealed_bytes_max(fs::metadata(path)?.len()));
     let packing = host::blocking(move || {
-        let sealing = SealWriter::new(Parts::new(parts, part_bytes), &keys)?;
+        let sealing = SealWriter::new(PartWriter::new(parts, part_bytes), &keys)?;
         let mut sealing = BufWriter::with_capacity(PART_BYTES / 8, sealing);
         io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, DataFile::open(&file)?), &mut sealing)?;
         let (sealed, mut parts) = sealing.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
@@ -231,14 +231,14 @@ fn sealed_bytes_max(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 100).saturating_add(OPENING_BYTES as u64)
 }
 
-/// Hands what is written on, in parts of one size.
-pub(super) struct Parts {
+/// Splits the bytes written to it into upload parts of equal size, and sends them to a channel.
+pub(super) struct PartWriter {
     parts: mpsc::Sender<Bytes>,
     part_bytes: usize,
     filled: BytesMut,
 }
 
-impl Parts {
+impl PartWriter {
     pub(super) fn new(parts: mpsc::Sender<Bytes>, part_bytes: usize) -> Self {
         Self { parts, part_bytes, filled: BytesMut::new() }
     }
@@ -258,7 +258,7 @@ impl Parts {
     }
 }
 
-impl Write for Parts {
+impl Write for PartWriter {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let taken = buf.len().min(self.part_bytes - self.filled.len());
         self.filled.extend_from_slice(&buf[..taken]);
@@ -291,7 +291,7 @@ pub async fn fetch(
     }
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
     let (hashed, sha256) = oneshot::channel();
-    let arriving = Arriving { parts: arrived, rest: Bytes::new(), sha256 };
+    let arriving = DownloadReader { parts: arrived, rest: Bytes::new(), sha256 };
     let (what, keys, to) = (object.clone(), identities.clone(), path.to_owned());
     let unpacking = host::blocking(move || unpack(&what, arriving, &keys, &to));
     // Here, beside the thread that unpacks: on some processors it takes longer than all that one does.
@@ -342,7 +342,12 @@ fn local(path: &Path) -> impl FnOnce(io::Error) -> FetchError {
 }
 
 /// Unpacks what arrives into a file.
-fn unpack(object: &Object, mut arriving: Arriving, identities: &Identities, path: &Path) -> Result<(), FetchError> {
+fn unpack(
+    object: &Object,
+    mut arriving: DownloadReader,
+    identities: &Identities,
+    path: &Path,
+) -> Result<(), FetchError> {
     let name = || object.name.clone();
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
@@ -352,7 +357,7 @@ fn unpack(object: &Object, mut arriving: Arriving, identities: &Identities, path
     let opened = OpenReader::new(&mut arriving, is_encrypted(&object.name), identities);
     if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
         drop(opened);
-        // What it is encrypted to stands at its beginning, and may be what is damaged.
+        // What it is encrypted to stands at its beginning, and may be what is corrupt.
         is_whole(object, arriving)?;
         return Err(FetchError::Open { name: name(), source: OpenError::WrongIdentity });
     }
@@ -379,7 +384,7 @@ fn unpack(object: &Object, mut arriving: Arriving, identities: &Identities, path
 
 /// Reads what is left, and looks whether it is what the manifest tells of: what the packed formats did not need to read belongs
 /// to the object as well.
-fn is_whole(object: &Object, mut arriving: Arriving) -> Result<(), FetchError> {
+fn is_whole(object: &Object, mut arriving: DownloadReader) -> Result<(), FetchError> {
     io::copy(&mut arriving, &mut io::sink()).map_err(|error| damaged(object, error.to_string()))?;
     if arriving.sha256.blocking_recv().is_ok_and(|sha256| sha256 == object.sha256) {
         return Ok(());
@@ -387,15 +392,15 @@ fn is_whole(object: &Object, mut arriving: Arriving) -> Result<(), FetchError> {
     Err(damaged(object, "its SHA-256 is not that of the manifest".into()))
 }
 
-/// Bytes as they come from the store.
-struct Arriving {
+/// A blocking reader over the chunks of a download.
+struct DownloadReader {
     parts: mpsc::Receiver<Bytes>,
     rest: Bytes,
-    /// Of all of them, behind the last.
+    /// The digest of all chunks, sent after the last one.
     sha256: oneshot::Receiver<Sha>,
 }
 
-impl Read for Arriving {
+impl Read for DownloadReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
             match self.parts.blocking_recv() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::catalogue::{BASE_EVERY, Catalogue, CatalogueError, from_beginning, hole, lists_all, newest_run};
 use super::layout::Layout;
 use super::manifest::Manifest;
-use super::repository::{Listed, Repository, StoreError};
+use super::repository::{ObjectInfo, Repository, StoreError};
 use crate::types::{ClusterId, WallTime};
 
 /// Manifests stay for so long behind one that lists all: whoever reads the chain is done with it.
@@ -24,9 +24,9 @@ const STEP_MAX: usize = 16 * BASE_EVERY as usize;
 /// So many are removed in one go, and a step: the rest waits for the next.
 const REMOVED_MAX: usize = 100_000;
 
-/// What was removed, or would be.
+/// The numbers of manifests that were deleted and that remain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trimmed {
+pub struct TrimSummary {
     /// Manifests that are gone.
     pub removed: usize,
     /// Those that are left.
@@ -73,12 +73,12 @@ impl Chain {
         let listed = repository.list(&layout.chain(), None).await?;
         let newest = listed.iter().map(|object| object.stored_at).max().unwrap_or_default();
         let now = now.unwrap_or(newest);
-        let number = |object: &Listed| Some((layout.manifest_seq(&object.name)?, object.stored_at));
+        let number = |object: &ObjectInfo| Some((layout.manifest_seq(&object.name)?, object.stored_at));
         let stored: Vec<(u64, WallTime)> = listed.iter().filter_map(number).collect();
         let hole = hole(repository, cluster, &stored).await?;
         let mut walked = newest_run(stored.into_iter().map(|(seq, _)| seq).collect());
         let spared = GRACE.max(object_lock).as_millis();
-        let is_old = |object: &Listed| u128::from(now.get().saturating_sub(object.stored_at.get())) >= spared;
+        let is_old = |object: &ObjectInfo| u128::from(now.get().saturating_sub(object.stored_at.get())) >= spared;
         let old = listed.iter().filter(|object| is_old(object)).filter_map(|object| layout.manifest_seq(&object.name));
         let stays = old.filter(|seq| lists_all(*seq) && walked.binary_search(seq).is_ok()).max();
         walked.retain(|seq| Some(*seq) <= stays);
@@ -117,7 +117,7 @@ pub async fn run(
     cluster: ClusterId,
     object_lock: Duration,
     now: WallTime,
-) -> Result<Trimmed, TrimError> {
+) -> Result<TrimSummary, TrimError> {
     work(repository, cluster, object_lock, Some(now), false).await
 }
 
@@ -130,7 +130,7 @@ pub async fn run_before_newest(
     repository: &Repository,
     cluster: ClusterId,
     object_lock: Duration,
-) -> Result<Trimmed, TrimError> {
+) -> Result<TrimSummary, TrimError> {
     work(repository, cluster, object_lock, None, false).await
 }
 
@@ -143,7 +143,7 @@ pub async fn look(
     cluster: ClusterId,
     object_lock: Duration,
     now: WallTime,
-) -> Result<Trimmed, TrimError> {
+) -> Result<TrimSummary, TrimError> {
     work(repository, cluster, object_lock, Some(now), true).await
 }
 
@@ -153,7 +153,7 @@ async fn work(
     object_lock: Duration,
     now: Option<WallTime>,
     dry_run: bool,
-) -> Result<Trimmed, TrimError> {
+) -> Result<TrimSummary, TrimError> {
     let chain =
         Chain::list(repository, cluster, object_lock, now).await.map_err(|error| TrimError::Chain(error.into()))?;
     if let Some(seq) = chain.hole {
@@ -184,8 +184,12 @@ async fn work(
             break;
         }
     }
-    Ok(Trimmed { removed, left: all - removed })
+    Ok(TrimSummary { removed, left: all - removed })
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::TrimSummary as Trimmed;
 
 #[cfg(test)]
 mod tests;

@@ -17,7 +17,7 @@ use crate::backup::marker::{self, MarkerError};
 use crate::backup::plan::{Plan, PlanError, rfc3339};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::seal::{Identities, OpenError};
-use crate::backup::stage::{Progress, Stage, StageError, Staged};
+use crate::backup::stage::{Progress, Stage, StageError, StagedFiles};
 use crate::backup::target;
 use crate::backup::transfer::FetchError;
 use crate::config::{StoreOptions, credentials};
@@ -120,11 +120,11 @@ impl KeyArgs {
     }
 }
 
-/// A cluster, and what it has here, or why that can't be read.
-pub(super) type Archived = (ClusterId, Result<Catalogue, Failure>);
+/// A cluster and its catalogue, or the reason why the catalogue can't be read.
+pub(super) type ClusterArchive = (ClusterId, Result<Catalogue, Failure>);
 
 /// The clusters that have an archive here, oldest first by the last thing written, behind those that can't be read.
-pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<Archived>, Failure> {
+pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<ClusterArchive>, Failure> {
     let mut found = Vec::new();
     for cluster in clusters(repository).await? {
         found.push((cluster, read(repository, cluster).await));
@@ -170,7 +170,7 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
         _ => {
             // Told with their ages, so that whoever is in a hurry needs no second command to choose.
             let all = catalogues(repository).await?;
-            let told = all.iter().map(|(cluster, read)| {
+            let choices = all.iter().map(|(cluster, read)| {
                 let written = match read {
                     Ok(catalogue) => catalogue.head().map(|head| rfc3339(WallTime::new(head.written_at))),
                     Err(_) => return format!("{} (can't be read)", cluster_name(*cluster)),
@@ -180,7 +180,7 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
             Err(Failure::usage(format!(
                 "{url} holds the archives of {} clusters; choose one with --cluster: {}",
                 all.len(),
-                told.collect::<Vec<_>>().join(", ")
+                choices.collect::<Vec<_>>().join(", ")
             )))
         }
     }
@@ -283,7 +283,7 @@ pub(super) async fn fetch(
     plan: &Plan,
     identities: &Identities,
     folder: &Path,
-) -> Result<Staged, Failure> {
+) -> Result<StagedFiles, Failure> {
     let failed = |error| stage_failure(repository, &error);
     let bar = bytes_bar("fetching", plan.bytes());
     let stage = Stage::open(folder).map_err(failed)?;

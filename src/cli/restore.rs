@@ -23,9 +23,9 @@ use super::scratch::{Scratch, scratch};
 use super::{Failure, failure};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
-use crate::backup::plan::{self, Mark, Plan, Target, rfc3339};
+use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
+use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
-use crate::backup::times::Astray;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::{NewCluster, Restorable, RestoreDirectory, Restored};
@@ -119,12 +119,12 @@ fn parse_time(text: &str) -> Result<WallTime, String> {
 }
 
 impl PointArgs {
-    pub(super) fn target(&self) -> Target {
+    pub(super) fn target(&self) -> RestorePoint {
         match (self.to_revision, self.to_time, self.to_index) {
-            (Some(revision), ..) => Target::Revision(Revision::new(revision)),
-            (_, Some(time), _) => Target::Time(time),
-            (.., Some(index)) => Target::Index(LogIndex::new(index)),
-            (None, None, None) => Target::Latest,
+            (Some(revision), ..) => RestorePoint::Revision(Revision::new(revision)),
+            (_, Some(time), _) => RestorePoint::Time(time),
+            (.., Some(index)) => RestorePoint::Index(LogIndex::new(index)),
+            (None, None, None) => RestorePoint::Latest,
         }
     }
 }
@@ -146,14 +146,14 @@ impl Restore {
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
             // A plan needs no directory, and makes none that stays.
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
-            return self.of_file(folder.as_ref().map(Scratch::path))?.run(global).await;
+            return self.into_recover(folder.as_ref().map(Scratch::path))?.run(global).await;
         }
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
         let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
         if self.step == Step::Plan {
-            return self.look(global, &repository, &catalogue, &plan);
+            return self.print_plan(global, &repository, &catalogue, &plan);
         }
         let identities = self.keys.for_plan(&plan)?;
         if self.subtree.is_given() {
@@ -180,8 +180,8 @@ impl Restore {
                 return print(global, Vec::new(), recover::result(&founded), &founded, &node);
             }
         };
-        let told = self.fields(&repository, &catalogue, &plan);
-        self.confirm(global, &told, &(meaning(&plan) + encryption.notice()), asks).await?;
+        let fields = self.fields(&repository, &catalogue, &plan);
+        self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
         let staged = fetch(&repository, &plan, &identities, &emptied.stage()).await?;
@@ -200,13 +200,12 @@ impl Restore {
             ("fetch_ms", json!(u64::try_from(fetched.as_millis()).unwrap_or(u64::MAX))),
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
-        print(global, told, result, &founded, &node)
+        print(global, fields, result, &founded, &node)
     }
 
-    /// A snapshot file is what `recover --from` takes, too.
-    /// With a folder it is only looked at, in that one.
-    fn of_file(self, folder: Option<&Path>) -> Result<Recover, Failure> {
-        if self.point.target() != Target::Latest || self.subtree.is_given() {
+    /// Converts the restore of a snapshot file into `recover --from`. With `folder`, the file is only inspected there.
+    fn into_recover(self, folder: Option<&Path>) -> Result<Recover, Failure> {
+        if self.point.target() != RestorePoint::Latest || self.subtree.is_given() {
             return Err(Failure::usage(
                 "a snapshot file holds one point: --to-revision, --to-time, --to-index and --prefix are for repositories",
             ));
@@ -249,23 +248,29 @@ impl Restore {
         self.bump_revision.map_or_else(unseen, RevisionBump::By)
     }
 
-    /// Tells what a restore would do, and that is all.
-    fn look(&self, global: &Global, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Result<(), Failure> {
+    /// Prints what a restore would do.
+    fn print_plan(
+        &self,
+        global: &Global,
+        from: &Repository,
+        catalogue: &Catalogue,
+        plan: &Plan,
+    ) -> Result<(), Failure> {
         let mut out = global.out();
-        let told = self.fields(from, catalogue, plan);
+        let fields = self.fields(from, catalogue, plan);
         match out.format {
-            Format::Json => out.json(&fields::object(told))?,
+            Format::Json => out.json(&fields::object(fields))?,
             Format::Text => {
-                out.text(&text(&told))?;
-                out.text(&meaning(plan))?;
+                out.text(&text(&fields))?;
+                out.text(&explanation(plan))?;
             }
         }
         out.finish()
     }
 
     /// Tells what is to be done, and asks on the terminal whether to go on.
-    async fn confirm(&self, global: &Global, told: &[Field], meaning: &str, asks: bool) -> Result<(), Failure> {
-        let text = text(told) + meaning;
+    async fn confirm(&self, global: &Global, fields: &[Field], meaning: &str, asks: bool) -> Result<(), Failure> {
+        let text = text(fields) + meaning;
         if asks {
             return ask(&text).await;
         }
@@ -316,8 +321,8 @@ impl Restore {
 }
 
 /// The entries whose times can't be trusted.
-fn untrusted(astray: &Astray) -> [Field; 6] {
-    let revision = |mark: Mark| json!(mark.revision.map(Revision::get));
+fn untrusted(astray: &ClockAnomaly) -> [Field; 6] {
+    let revision = |mark: PointInfo| json!(mark.revision.map(Revision::get));
     [
         ("untrusted_index_min", json!(astray.from.index.get() + 1)),
         ("untrusted_index_max", json!(astray.to.index.get())),
@@ -328,15 +333,15 @@ fn untrusted(astray: &Astray) -> [Field; 6] {
     ]
 }
 
-fn text(told: &[Field]) -> String {
-    fields::lines(told, |value| match value {
+fn text(fields: &[Field]) -> String {
+    fields::lines(fields, |value| match value {
         Value::Array(lines) => lines.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
         other => other.to_string(),
     })
 }
 
-/// What the numbers mean, in sentences.
-fn meaning(plan: &Plan) -> String {
+/// Explains a plan in sentences.
+fn explanation(plan: &Plan) -> String {
     let mut lines = vec![format!(
         "Read: {} objects, {}, which are {} unpacked.",
         plan.objects().count(),
@@ -346,11 +351,11 @@ fn meaning(plan: &Plan) -> String {
     let (low, high) = (*plan.index.start(), *plan.index.end());
     let exact = low == high && plan.revision_max.is_none_or(|most| most == plan.revision_min);
     lines.push(match plan.target {
-        Target::Latest => format!("Reached: the end of the archive, index {high}."),
-        Target::Revision(revision) => format!("Reached: revision {revision}, at an index from {low} to {high}."),
-        Target::Index(index) => format!("Reached: index {index}."),
-        Target::Time(at) if exact => format!("Reached: index {low}, the last before {}.", rfc3339(at)),
-        Target::Time(at) => format!(
+        RestorePoint::Latest => format!("Reached: the end of the archive, index {high}."),
+        RestorePoint::Revision(revision) => format!("Reached: revision {revision}, at an index from {low} to {high}."),
+        RestorePoint::Index(index) => format!("Reached: index {index}."),
+        RestorePoint::Time(at) if exact => format!("Reached: index {low}, the last before {}.", rfc3339(at)),
+        RestorePoint::Time(at) => format!(
             "Reached: the last write before {} (by the leaders' clocks), from index {low} to {high}; the exact index is \
              known only after the restore.",
             rfc3339(at)
@@ -369,7 +374,7 @@ fn meaning(plan: &Plan) -> String {
 }
 
 /// What a clock that was wrong means for who wants a time, and what to ask for instead.
-fn warning(Astray { from, to, ahead_ms, until }: Astray) -> String {
+fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
     format!(
         "Warning: a leader's clock was wrong. The entries {} to {} are stamped up to {} later than the entries after them. \
          The restore considers all nearby timestamps, and reports the revision that it reached. To choose the point \
@@ -397,14 +402,14 @@ fn reached(restored: &Restored) -> [Field; 7] {
 
 fn print(
     global: &Global,
-    told: Vec<Field>,
+    fields: Vec<Field>,
     result: Vec<Field>,
     founded: &NewCluster,
     node: &NewNode,
 ) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&fields::object(told.into_iter().chain(result)))?,
+        Format::Json => out.json(&fields::object(fields.into_iter().chain(result)))?,
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
@@ -420,17 +425,20 @@ mod tests {
 
     #[test]
     fn who_wants_a_time_at_which_a_clock_was_wrong_is_told_the_revisions_to_choose_from() {
-        let mark =
-            |index, revision| Mark { index: LogIndex::new(index), revision: Some(Revision::new(revision)), at: None };
-        let astray = Astray { from: mark(10, 7), to: mark(14, 9), ahead_ms: 7_200_000, until: mark(90, 80) };
-        let told = warning(astray);
+        let mark = |index, revision| PointInfo {
+            index: LogIndex::new(index),
+            revision: Some(Revision::new(revision)),
+            at: None,
+        };
+        let astray = ClockAnomaly { from: mark(10, 7), to: mark(14, 9), ahead_ms: 7_200_000, until: mark(90, 80) };
+        let fields = warning(astray);
         for what in [
             "entries 11 to 14 are stamped up to 2h later",
             "before those entries it was revision 7, index 10",
             "after them revision 9, index 14",
             "the point is revision 80, index 90",
         ] {
-            assert!(told.contains(what), "{what}: {told}");
+            assert!(fields.contains(what), "{what}: {fields}");
         }
     }
 

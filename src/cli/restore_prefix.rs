@@ -19,7 +19,7 @@ use super::fields::{self, size};
 use super::prompt::ask;
 use super::scratch::scratch;
 use crate::backup::plan::Plan;
-use crate::backup::rebuild::Reached;
+use crate::backup::rebuild::ReplaySummary;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::client::{Client, ListOptions};
@@ -134,7 +134,7 @@ async fn there(client: &Client, range: &KeyRange) -> Result<u64, Failure> {
     Ok(client.list_page(range, None, options).await?.value.count)
 }
 
-fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: &Reached) -> Result<(), Failure> {
+fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: &ReplaySummary) -> Result<(), Failure> {
     if !answer.succeeded {
         return Err(Failure::refused(
             "a key with this prefix was created during the restore; nothing was changed. Run it again",

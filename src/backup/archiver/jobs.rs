@@ -9,20 +9,20 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::ArchiveError;
-use super::source::{LogSource, Reached, SourceError};
+use super::source::{AppliedState, LogSource, SourceError};
 use crate::backup::log_object::LogObject;
 use crate::backup::manifest::Object;
-use crate::backup::needed::Needed;
 use crate::backup::prune::NAME_WITHIN;
 use crate::backup::repository::Repository;
+use crate::backup::required::RequiredObjects;
 use crate::backup::settings::TargetSettings;
 use crate::backup::transfer::{store_entries, store_snapshot};
 use crate::clock::{self, Instant};
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
-/// What all jobs need.
-pub(super) struct Work<S> {
+/// The settings and resources that all jobs of one archiver share.
+pub(super) struct JobContext<S> {
     pub(super) cluster: ClusterId,
     pub(super) author: String,
     pub(super) settings: TargetSettings,
@@ -31,25 +31,25 @@ pub(super) struct Work<S> {
     pub(super) bandwidth: ByteRateLimiter,
 }
 
-/// New entries to be sent.
+/// A range of new log entries to upload.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Shipment {
+pub(super) struct LogUpload {
     /// The last entry that is archived.
     pub(super) after: Option<LogPosition>,
-    /// How far the log goes.
-    pub(super) upto: Reached,
-    /// When that was found.
+    /// The last entry to upload, and the state after it.
+    pub(super) upto: AppliedState,
+    /// When that entry was seen as applied.
     pub(super) at: Instant,
 }
 
-/// An object that is stored, and belongs to nothing yet.
-pub(super) struct Stored {
+/// An object that is in the store, but not yet in a manifest.
+pub(super) struct UploadedObject {
     pub(super) object: Object,
-    /// By a clock that goes on where this machine sleeps.
+    /// When the upload ended. This is wall-clock time, which keeps running while the machine is suspended.
     pub(super) at: WallTime,
 }
 
-impl Stored {
+impl UploadedObject {
     fn now(object: Object) -> Self {
         Self { object, at: clock::wall() }
     }
@@ -64,10 +64,10 @@ impl Stored {
     }
 }
 
-/// A job that has ended.
-pub(super) enum Done {
-    /// Entries are stored, perhaps not all of the shipment.
-    Shipped(Shipment, Stored),
+/// The result of a finished job.
+pub(super) enum JobOutcome {
+    /// Log entries were uploaded, possibly only the first part of the range.
+    Shipped(LogUpload, UploadedObject),
     /// Entries of a shipment are not in the log any more.
     Gone {
         /// The last entry before them, as the shipment had it.
@@ -75,72 +75,72 @@ pub(super) enum Done {
         /// The last entry that was removed.
         purged: LogPosition,
     },
-    /// A full snapshot is stored; nothing if the snapshot holds nothing.
-    Full(Stored),
+    /// A full snapshot was uploaded.
+    Full(UploadedObject),
     /// These objects may be replaced by one; `None` if the log does not have the entries any more.
-    Merged(Vec<String>, Option<Stored>),
-    /// It was looked for what must be there: that which is missing, if something is.
+    Merged(Vec<String>, Option<UploadedObject>),
+    /// The required objects were checked. Holds the name of a missing one.
     Checked(Option<String>),
 }
 
 /// A job under way.
-pub(super) type Job = BoxFuture<'static, Result<Done, ArchiveError>>;
+pub(super) type Job = BoxFuture<'static, Result<JobOutcome, ArchiveError>>;
 
-impl<S: LogSource> Work<S> {
+impl<S: LogSource> JobContext<S> {
     /// Sends the next entries of a shipment, about as many as one object holds.
-    pub(super) fn ship(self: &Arc<Self>, shipment: Shipment) -> Job {
-        let work = Arc::clone(self);
+    pub(super) fn ship(self: &Arc<Self>, shipment: LogUpload) -> Job {
+        let context = Arc::clone(self);
         Box::pin(async move {
-            let Shipment { after, upto, .. } = shipment;
-            let (settings, source) = (&work.settings, &work.source);
+            let LogUpload { after, upto, .. } = shipment;
+            let (settings, source) = (&context.settings, &context.source);
             let entries = match source.entries(after, upto.position.index, settings.flush_bytes).await {
                 Ok(entries) => entries,
-                Err(SourceError::Gone { purged }) => return Ok(Done::Gone { after, purged }),
+                Err(SourceError::Gone { purged }) => return Ok(JobOutcome::Gone { after, purged }),
                 Err(error) => return Err(error.into()),
             };
             let last = entries.last().map(|entry| entry.position);
             let state = (last == Some(upto.position)).then_some(upto.state);
-            let (repository, cluster) = (&work.repository, work.cluster);
+            let (repository, cluster) = (&context.repository, context.cluster);
             let object = store_entries(repository, cluster, after, entries, state, &settings.recipients).await?;
             // New entries don't wait for a limit: what they take, others do not get.
-            work.bandwidth.count(object.bytes);
-            Ok(Done::Shipped(shipment, Stored::now(object)))
+            context.bandwidth.count(object.bytes);
+            Ok(JobOutcome::Shipped(shipment, UploadedObject::now(object)))
         })
     }
 
     /// Sends a full snapshot.
     pub(super) fn full(self: &Arc<Self>) -> Job {
-        let work = Arc::clone(self);
+        let context = Arc::clone(self);
         Box::pin(async move {
-            let snapshot = work.source.snapshot().await?;
-            let limit = Arc::clone(&work);
+            let snapshot = context.source.snapshot().await?;
+            let limit = Arc::clone(&context);
             let pace = move |bytes: usize| {
                 let limit = Arc::clone(&limit);
                 async move { limit.bandwidth.turn(bytes as u64).await }
             };
-            let recipients = &work.settings.recipients;
-            let object = store_snapshot(&work.repository, &snapshot.path, &snapshot.meta, recipients, pace).await?;
-            Ok(Done::Full(Stored::now(object)))
+            let recipients = &context.settings.recipients;
+            let object = store_snapshot(&context.repository, &snapshot.path, &snapshot.meta, recipients, pace).await?;
+            Ok(JobOutcome::Full(UploadedObject::now(object)))
         })
     }
 
     /// Sends the entries of these objects, which follow each other, as one.
     pub(super) fn merge(self: &Arc<Self>, objects: &[&Object]) -> Job {
-        let work = Arc::clone(self);
+        let context = Arc::clone(self);
         let names: Vec<String> = objects.iter().map(|object| object.name.clone()).collect();
         let ends = objects.first().zip(objects.last());
         let ends = ends.map(|(first, last)| (first.previous.map(LogPosition::from), (*last).clone()));
         Box::pin(async move {
-            let Some((previous, last)) = ends else { return Ok(Done::Merged(names, None)) };
-            let recipients = &work.settings.recipients;
+            let Some((previous, last)) = ends else { return Ok(JobOutcome::Merged(names, None)) };
+            let recipients = &context.settings.recipients;
             let upto = LogPosition::from(last.last);
             let first = previous.map_or(0, |previous| previous.index.get() + 1);
             let object =
-                LogObject { cluster: work.cluster, previous, first, last: upto, state: last.state.map(Into::into) };
-            let mut sending = object.begin(&work.repository, recipients).await?;
+                LogObject { cluster: context.cluster, previous, first, last: upto, state: last.state.map(Into::into) };
+            let mut sending = object.begin(&context.repository, recipients).await?;
             let mut after = previous;
             while after.is_none_or(|after| after.index < upto.index) {
-                let read = work.source.entries(after, upto.index, work.settings.flush_bytes).await;
+                let read = context.source.entries(after, upto.index, context.settings.flush_bytes).await;
                 let entries = match read {
                     Ok(entries) if entries.is_empty() => Err(SourceError::Failed("entries are missing".into())),
                     read => read,
@@ -150,22 +150,22 @@ impl<S: LogSource> Work<S> {
                     Err(error) => {
                         sending.abort().await;
                         return match error {
-                            SourceError::Gone { .. } => Ok(Done::Merged(names, None)),
+                            SourceError::Gone { .. } => Ok(JobOutcome::Merged(names, None)),
                             SourceError::Failed(_) => Err(error.into()),
                         };
                     }
                 };
                 after = entries.last().map(|entry| entry.position);
                 let sent = sending.push(entries).await?;
-                work.bandwidth.turn(sent).await;
+                context.bandwidth.turn(sent).await;
             }
-            Ok(Done::Merged(names, Some(Stored::now(sending.finish().await?))))
+            Ok(JobOutcome::Merged(names, Some(UploadedObject::now(sending.finish().await?))))
         })
     }
 
     /// Looks whether all is there that a restore can't do without.
-    pub(super) fn check(self: &Arc<Self>, needed: Needed) -> Job {
-        let work = Arc::clone(self);
-        Box::pin(async move { Ok(Done::Checked(needed.missing(&work.repository).await?)) })
+    pub(super) fn check(self: &Arc<Self>, needed: RequiredObjects) -> Job {
+        let context = Arc::clone(self);
+        Box::pin(async move { Ok(JobOutcome::Checked(needed.missing(&context.repository).await?)) })
     }
 }

@@ -27,14 +27,14 @@ pub(super) fn due<'a>(
         (None, Some(_)) => false,
         (_, None) => true,
     };
-    let mut group = Group::default();
+    let mut group = MergeGroup::default();
     for object in segments.iter().copied().filter(|object| in_log(&object)) {
         let (begin, end) = object.times.unwrap_or((group.end, group.end));
         if !group.takes(object, end, interval) {
             if group.objects.len() > 1 {
                 return group.objects;
             }
-            group = Group::default();
+            group = MergeGroup::default();
         }
         if group.objects.is_empty() {
             group.begin = begin;
@@ -47,8 +47,9 @@ pub(super) fn due<'a>(
     if ended && group.objects.len() > 1 { group.objects } else { Vec::new() }
 }
 
+/// Consecutive log objects that will be merged into one.
 #[derive(Default)]
-struct Group<'a> {
+struct MergeGroup<'a> {
     objects: Vec<&'a Object>,
     bytes: u64,
     /// When its first command was proposed, in milliseconds since the epoch.
@@ -56,7 +57,7 @@ struct Group<'a> {
     end: u64,
 }
 
-impl Group<'_> {
+impl MergeGroup<'_> {
     /// Whether an object belongs to it. One that does not follow the last (two nodes archived at the same time, or something
     /// is missing) never does.
     fn takes(&self, object: &Object, end: u64, interval: u64) -> bool {
@@ -71,13 +72,13 @@ impl Group<'_> {
 mod tests {
     use super::*;
     use crate::backup::layout::Kind;
-    use crate::backup::manifest::{Place, Sha};
+    use crate::backup::manifest::{ManifestPosition, Sha};
     use crate::types::{LogIndex, NodeId, Term};
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn place(index: u64) -> Place {
-        Place { term: 1, leader: 1, index }
+    fn place(index: u64) -> ManifestPosition {
+        ManifestPosition { term: 1, leader: 1, index }
     }
 
     fn object(previous: u64, last: u64, times: (u64, u64), plain_bytes: u64) -> Object {

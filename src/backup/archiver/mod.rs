@@ -1,7 +1,7 @@
 //! Continuously archives this node's log to one backup target.
 //!
 //! Every node that knows the target runs an [`Archiver`], and `node` makes one of them active at a time. It uploads a
-//! full snapshot, then the later entries as they are applied, and publishes its status on its [`Desk`].
+//! full snapshot, then the later entries as they are applied, and publishes its status on its [`ArchiverHandle`].
 //!
 //! An archiver can be stopped, or replaced by another node's, at any point without leaving a gap. While the store is
 //! unavailable it retries with a backoff of up to [`PAUSE_MAX`]. CPU-heavy work runs on blocking threads, and the log
@@ -10,8 +10,8 @@
 mod jobs;
 mod merging;
 mod outcome;
-mod progress;
 mod source;
+mod status;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -23,15 +23,18 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 
-pub use progress::{Archived, Desk, EXPOSURE_BUCKETS, Failing, FullStatus, Gap, Lost, Sent, Status};
-pub use source::{LogSource, Reached, SourceError, SourceSnapshot};
+pub use source::{AppliedState, LogSource, SourceError, SourceSnapshot};
+pub use status::{
+    ArchiveLoss, ArchivedPosition, ArchiverFailure, ArchiverHandle, ArchiverStatus, EXPOSURE_BUCKETS, Gap,
+    SnapshotStatus, UploadStats,
+};
 
-use self::jobs::Work;
-use self::worker::{Absent, Worker};
+use self::jobs::JobContext;
+use self::worker::{MissingObject, Worker};
 use super::catalogue::{Catalogue, CatalogueError};
-use super::needed::Needed;
 use super::probe::{self, ProbeError, SKEW_MILLIS_MAX};
 use super::repository::{Repository, StoreError};
+use super::required::RequiredObjects;
 use super::settings::TargetSettings;
 use super::transfer::StoreDataError;
 use crate::clock;
@@ -78,8 +81,8 @@ pub enum ArchiveError {
 
 /// Keeps one archive up to date.
 pub struct Archiver<S> {
-    work: Arc<Work<S>>,
-    desk: Arc<Desk>,
+    context: Arc<JobContext<S>>,
+    handle: Arc<ArchiverHandle>,
 }
 
 impl<S: LogSource> Archiver<S> {
@@ -91,10 +94,10 @@ impl<S: LogSource> Archiver<S> {
         settings: TargetSettings,
         repository: Repository,
         source: Arc<S>,
-        desk: Arc<Desk>,
+        handle: Arc<ArchiverHandle>,
     ) -> Self {
         let bandwidth = ByteRateLimiter::new(settings.bandwidth);
-        Self { work: Arc::new(Work { cluster, author, settings, repository, source, bandwidth }), desk }
+        Self { context: Arc::new(JobContext { cluster, author, settings, repository, source, bandwidth }), handle }
     }
 
     /// Archives whenever `active` says so, for ever; ends when nobody can say so any more. Dropped at any point, it leaves
@@ -102,8 +105,8 @@ impl<S: LogSource> Archiver<S> {
     pub async fn run(self, mut active: latest_value::Receiver<bool>) {
         let (mut pauses, mut at_work) = (pauses(), false);
         let mut sent = 0;
-        while let Err(error) = self.look(&mut active, &mut at_work).await {
-            let sent_now = self.desk.status().borrow().sent_objects();
+        while let Err(error) = self.standby_and_archive(&mut active, &mut at_work).await {
+            let sent_now = self.handle.status().borrow().sent_objects();
             // Something went well since the last time.
             if std::mem::replace(&mut sent, sent_now) != sent_now {
                 pauses = self::pauses();
@@ -113,70 +116,74 @@ impl<S: LogSource> Archiver<S> {
         }
     }
 
-    /// Finds out whether the store can be used, waits for its turn and archives for as long as it has it. `at_work` is
-    /// whether it failed while it archived, the last time.
-    async fn look(&self, active: &mut latest_value::Receiver<bool>, at_work: &mut bool) -> Result<(), ArchiveError> {
+    /// Probes the store, waits until this node is chosen, and archives while it stays chosen. `at_work` is whether the
+    /// last failure happened while archiving.
+    async fn standby_and_archive(
+        &self,
+        active: &mut latest_value::Receiver<bool>,
+        at_work: &mut bool,
+    ) -> Result<(), ArchiveError> {
         loop {
             // Also by those that only wait, so that they know whether they could.
-            self.try_store().await?;
-            let mut chain = Catalogue::resume(&self.work.repository, self.work.cluster).await?;
+            self.probe_store().await?;
+            let mut chain = Catalogue::resume(&self.context.repository, self.context.cluster).await?;
             self.compare(&chain).await?;
-            self.usable(!*at_work);
+            self.mark_usable(!*at_work);
             loop {
                 let turn = async { active.wait_for(|active| *active).await.is_ok() };
                 match tokio::time::timeout(RECHECK_INTERVAL, turn).await {
                     Ok(true) => break,
                     Ok(false) => return Ok(()),
                     Err(_) => {
-                        self.try_store().await?;
-                        chain.refresh(&self.work.repository).await?;
+                        self.probe_store().await?;
+                        chain.refresh(&self.context.repository).await?;
                         self.compare(&chain).await?;
                         *at_work = false;
-                        self.usable(true);
+                        self.mark_usable(true);
                     }
                 }
             }
             *at_work = true;
-            chain.refresh(&self.work.repository).await?;
+            chain.refresh(&self.context.repository).await?;
             let absent = self.compare(&chain).await?;
-            tracing::info!(backup = self.work.settings.name, "this node is now the archiver");
+            tracing::info!(backup = self.context.settings.name, "this node is now the archiver");
             tokio::select! {
                 biased;
-                stopped = Worker::new(Arc::clone(&self.work), &self.desk, chain, absent).run() => {
+                stopped = Worker::new(Arc::clone(&self.context), &self.handle, chain, absent).run() => {
                     let Err(error): Result<Infallible, _> = stopped;
                     return Err(error);
                 }
                 other = async { active.wait_for(|active| !*active).await.is_ok() } => if !other { return Ok(()) },
             }
-            tracing::info!(backup = self.work.settings.name, "another node is now the archiver");
-            self.desk.tell(|status| status.full_under_way = false);
+            tracing::info!(backup = self.context.settings.name, "another node is now the archiver");
+            self.handle.update_status(|status| status.full_under_way = false);
         }
     }
 
     /// Refuses, once, an archive that has less than what was told as archived: it was emptied or replaced meanwhile. Gives what
     /// is not there that a restore of the newest state reads.
-    async fn compare(&self, chain: &Catalogue) -> Result<Option<Absent>, ArchiveError> {
-        let told = self.desk.status().borrow().archived.map(|archived| archived.position.index.get());
+    async fn compare(&self, chain: &Catalogue) -> Result<Option<MissingObject>, ArchiveError> {
+        let told = self.handle.status().borrow().archived.map(|archived| archived.position.index.get());
         let found = chain.objects().map(|object| object.last.index).max();
         if told > found {
             let name = format!("what was archived up to entry {}", told.unwrap_or_default());
             return Err(CatalogueError::Replaced { name }.into());
         }
         let Some(full) = chain.newest_full() else { return Ok(None) };
-        match Needed::of(chain, Some(full)).missing_data(&self.work.repository).await? {
+        match RequiredObjects::of(chain, Some(full)).missing_data(&self.context.repository).await? {
             None => Ok(None),
             Some(name) if told.is_some() => Err(CatalogueError::Replaced { name }.into()),
             Some(name) => {
                 let last = chain.object(&name).unwrap_or(full).last.index;
-                Ok(Some(Absent { full: full.clone(), name, last }))
+                Ok(Some(MissingObject { full: full.clone(), name, last }))
             }
         }
     }
 
-    /// Finds out whether the store can hold an archive, and whether this node may write there.
-    async fn try_store(&self) -> Result<(), ArchiveError> {
-        let probed = probe::probe(&self.work.repository).await?;
-        let backup = &self.work.settings.name;
+    /// Checks that the store can hold an archive, and that this node can write to it.
+    async fn probe_store(&self) -> Result<(), ArchiveError> {
+        let probed = probe::probe(&self.context.repository).await?;
+        let backup = &self.context.settings.name;
         if let Some(skew_ms) = probed.skew_millis.filter(|skew| skew.unsigned_abs() > SKEW_MILLIS_MAX) {
             tracing::warn!(
                 backup,
@@ -185,14 +192,14 @@ impl<S: LogSource> Archiver<S> {
             );
         }
         if probed.made {
-            tracing::info!(backup, url = self.work.repository.url(), "created a new backup repository");
+            tracing::info!(backup, url = self.context.repository.url(), "created a new backup repository");
         }
         Ok(())
     }
 
-    /// The store does what is asked of it; `surely` also where it failed last.
-    fn usable(&self, surely: bool) {
-        self.desk.tell(|status| {
+    /// Records that the store responds. `surely` also clears the last failure.
+    fn mark_usable(&self, surely: bool) {
+        self.handle.update_status(|status| {
             status.healthy = true;
             status.broken = None;
             if surely {
@@ -204,26 +211,26 @@ impl<S: LogSource> Archiver<S> {
     fn failed(&self, error: &ArchiveError) {
         let lost = matches!(error, ArchiveError::Chain(error) if error.is_loss());
         let broken = matches!(error, ArchiveError::Chain(error) if error.is_unreadable());
-        let (backup, error) = (&self.work.settings.name, error.to_string());
-        self.desk.tell(|status| {
+        let (backup, error) = (&self.context.settings.name, error.to_string());
+        self.handle.update_status(|status| {
             status.healthy = false;
             if lost {
                 let upto = status.archived.map(|archived| archived.position.index);
-                // Found again, as long as it is not mended, it is the same loss.
+                // Found again, as long as it is not repaired, it is the same loss.
                 if upto.is_some() || status.lost.is_none() {
-                    status.lost = Some(Lost { since: clock::wall(), what: error.clone(), upto });
+                    status.lost = Some(ArchiveLoss { since: clock::wall(), what: error.clone(), upto });
                 }
                 // Nobody may count on what is not there any more.
                 (status.archived, status.shipped, status.full, status.covered_at) = (None, None, None, None);
             }
             if broken {
                 let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);
-                status.broken = Some(Failing { since, error: error.clone() });
+                status.broken = Some(ArchiverFailure { since, error: error.clone() });
             }
             status.full_under_way = false;
             status.errors += 1;
             let since = status.failing.take().map_or_else(clock::wall, |failing| failing.since);
-            status.failing = Some(Failing { since, error: error.clone() });
+            status.failing = Some(ArchiverFailure { since, error: error.clone() });
         });
         tracing::warn!(backup, error, "archiving failed; retrying");
     }
@@ -239,3 +246,10 @@ impl From<io::Error> for ArchiveError {
         Self::Data(error.into())
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    AppliedState as Reached, ArchiveLoss as Lost, ArchivedPosition as Archived, ArchiverFailure as Failing,
+    ArchiverHandle as Desk, ArchiverStatus as Status, SnapshotStatus as FullStatus, UploadStats as Sent,
+};

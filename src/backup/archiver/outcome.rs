@@ -4,10 +4,10 @@
 //! the remaining work is computed again.
 
 use super::ArchiveError;
-use super::jobs::{Done, Shipment, Stored};
-use super::progress::{Archived, Gap, Sent};
+use super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::source::LogSource;
-use super::worker::{Farther as _, Worker, full_status};
+use super::status::{ArchivedPosition, Gap, UploadStats};
+use super::worker::{MaxByPosition as _, Worker, full_status};
 use crate::backup::catalogue::{Catalogue, CatalogueError};
 use crate::backup::manifest::Object;
 use crate::clock;
@@ -17,34 +17,34 @@ use crate::types::{LogPosition, Revision, WallTime};
 const APPEND_TRIES: u32 = 16;
 
 impl<S: LogSource> Worker<'_, S> {
-    pub(super) async fn finish(&mut self, done: Done) -> Result<(), ArchiveError> {
+    pub(super) async fn finish(&mut self, done: JobOutcome) -> Result<(), ArchiveError> {
         match done {
-            Done::Shipped(shipment, stored) => {
+            JobOutcome::Shipped(shipment, stored) => {
                 self.shipping = false;
-                self.shipped_some(shipment, &stored).await
+                self.record_log_upload(shipment, &stored).await
             }
-            Done::Gone { after, purged } => {
+            JobOutcome::Gone { after, purged } => {
                 self.shipping = false;
                 if self.shipped == after {
-                    self.gone(purged);
+                    self.handle_purged_log(purged);
                 } else {
                     // What another node has archived meanwhile may reach behind them.
                     self.urgent = true;
                 }
                 Ok(())
             }
-            Done::Full(stored) => {
+            JobOutcome::Full(stored) => {
                 self.sending_full = false;
                 self.add_full(stored).await
             }
-            Done::Merged(names, stored) => {
+            JobOutcome::Merged(names, stored) => {
                 self.merging = false;
                 match stored {
                     Some(stored) => self.replace(names, &stored).await,
                     None => Ok(()),
                 }
             }
-            Done::Checked(missing) => {
+            JobOutcome::Checked(missing) => {
                 self.checking = false;
                 self.checked(missing).await
             }
@@ -55,18 +55,18 @@ impl<S: LogSource> Worker<'_, S> {
     async fn checked(&mut self, missing: Option<String>) -> Result<(), ArchiveError> {
         if let Some(name) = missing {
             // Another one may have dropped it from the archive, or pruned the manifest: then it may be gone.
-            self.chain.refresh(&self.work.repository).await?;
+            self.chain.refresh(&self.context.repository).await?;
             if self.chain.object(&name).is_some() {
                 return Err(CatalogueError::Replaced { name }.into());
             }
             // As a whole: the chain may be broken where it is not looked at otherwise.
-            self.chain = Catalogue::read(&self.work.repository, self.work.cluster).await?;
-            self.look_again().await?;
+            self.chain = Catalogue::read(&self.context.repository, self.context.cluster).await?;
+            self.verify_and_sync().await?;
         }
         Ok(())
     }
 
-    async fn shipped_some(&mut self, shipment: Shipment, stored: &Stored) -> Result<(), ArchiveError> {
+    async fn record_log_upload(&mut self, shipment: LogUpload, stored: &UploadedObject) -> Result<(), ArchiveError> {
         let (sent, last) = (&stored.object, LogPosition::from(stored.object.last));
         match self.append(stored, Vec::new()).await {
             Err(ArchiveError::Chain(CatalogueError::Overtaken)) => {
@@ -82,35 +82,35 @@ impl<S: LogSource> Worker<'_, S> {
         if complete {
             self.archived = shipment.upto.state.revision;
         }
-        self.desk.tell(|status| {
+        self.handle.update_status(|status| {
             count(&mut status.sent_log, sent);
             (status.objects, status.object_bytes) = (status.objects + 1, status.object_bytes + sent.bytes);
             let known = complete.then_some(shipment.upto.state.revision);
             let revision = known.or(status.archived.map(|archived| archived.revision)).unwrap_or_default();
-            status.archived = Some(Archived { position: last, revision }).max_by_position(status.archived);
+            status.archived = Some(ArchivedPosition { position: last, revision }).max_by_position(status.archived);
             status.shipped = Some(last);
         });
-        self.all_is_well();
+        self.mark_healthy();
         if complete {
             let exposed = self.covered_at.map(|before| clock::now().saturating_duration_since(before));
             self.covered(shipment.at, exposed);
         } else {
             self.shipping = true;
-            self.jobs.push(self.work.ship(Shipment { after: Some(last), ..shipment }));
+            self.jobs.push(self.context.ship(LogUpload { after: Some(last), ..shipment }));
         }
         Ok(())
     }
 
-    /// The log does not have the next entries any more.
-    fn gone(&mut self, purged: LogPosition) {
+    /// Records a gap: the next entries were purged from the log before they were archived.
+    fn handle_purged_log(&mut self, purged: LogPosition) {
         let after = self.shipped.map_or(crate::types::LogIndex::ZERO, |shipped| shipped.index);
         let bridge = self.full.map(|(full, _)| full).filter(|full| full.index >= purged.index);
         let since = clock::wall();
-        self.desk.tell(|status| {
+        self.handle.update_status(|status| {
             let since = status.gap.filter(|gap| gap.after == after).map_or(since, |gap| gap.since);
             status.gap = Some(Gap { after, until: bridge.map(|bridge| bridge.index), since });
         });
-        let (backup, begins) = (&self.work.settings.name, purged.index.get() + 1);
+        let (backup, begins) = (&self.context.settings.name, purged.index.get() + 1);
         match bridge {
             Some(bridge) => {
                 tracing::warn!(
@@ -120,7 +120,7 @@ impl<S: LogSource> Worker<'_, S> {
                     "a full snapshot bridges a gap in the archive"
                 );
                 self.shipped = Some(bridge);
-                self.desk.tell(|status| status.shipped = Some(bridge));
+                self.handle.update_status(|status| status.shipped = Some(bridge));
                 self.urgent = true;
             }
             None => {
@@ -135,7 +135,7 @@ impl<S: LogSource> Worker<'_, S> {
         }
     }
 
-    async fn add_full(&mut self, stored: Stored) -> Result<(), ArchiveError> {
+    async fn add_full(&mut self, stored: UploadedObject) -> Result<(), ArchiveError> {
         // What is gone and was the same as this has no use any more; an older one has, should it be put back.
         let same = self.absent.as_ref().filter(|absent| absent.full.last == stored.object.last);
         let drops = same.filter(|same| same.name == same.full.name).map(|same| same.name.clone()).into_iter().collect();
@@ -145,12 +145,12 @@ impl<S: LogSource> Worker<'_, S> {
         self.full_name = self.chain.newest_full().map(|full| full.name.clone());
         self.bridging = false;
         self.urgent = true;
-        self.desk.full_done();
+        self.handle.clear_snapshot_request();
         if !is_named {
-            let (backup, position) = (&self.work.settings.name, object.last.index);
+            let (backup, position) = (&self.context.settings.name, object.last.index);
             tracing::info!(backup, position, "full snapshot skipped: another node has archived a newer one");
-            self.desk.tell(|status| status.full_under_way = false);
-            self.all_is_well();
+            self.handle.update_status(|status| status.full_under_way = false);
+            self.mark_healthy();
             return Ok(());
         }
         let newest = full_status(&object);
@@ -158,26 +158,26 @@ impl<S: LogSource> Worker<'_, S> {
         self.full = self.full.max(newest.map(|full| (full.position, full.revision)));
         // Behind its own time: the next one must not be due at once where it took long.
         let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
-        self.full_at = self.work.settings.full.next_after(made_at);
-        let (backup, position) = (&self.work.settings.name, object.last.index);
+        self.full_at = self.context.settings.full.next_after(made_at);
+        let (backup, position) = (&self.context.settings.name, object.last.index);
         tracing::info!(backup, position, bytes = object.bytes, "full snapshot archived");
         self.shipped = self.shipped.or(Some(object.last.into()));
         self.archived = self.archived.max(newest.map_or(Revision::ZERO, |full| full.revision));
-        self.desk.tell(|status| {
+        self.handle.update_status(|status| {
             count(&mut status.sent_full, &object);
             (status.objects, status.object_bytes) = (status.objects + 1, status.object_bytes + object.bytes);
             status.full_under_way = false;
             status.full = newest;
             let revision = newest.map_or(Revision::ZERO, |full| full.revision);
             status.archived =
-                Some(Archived { position: object.last.into(), revision }).max_by_position(status.archived);
+                Some(ArchivedPosition { position: object.last.into(), revision }).max_by_position(status.archived);
             status.shipped = self.shipped;
         });
-        self.all_is_well();
+        self.mark_healthy();
         Ok(())
     }
 
-    async fn replace(&mut self, names: Vec<String>, stored: &Stored) -> Result<(), ArchiveError> {
+    async fn replace(&mut self, names: Vec<String>, stored: &UploadedObject) -> Result<(), ArchiveError> {
         for _ in 0..APPEND_TRIES {
             // Another node may have merged them meanwhile: then this one is of no use.
             if names.iter().any(|name| self.chain.object(name).is_none()) {
@@ -189,7 +189,7 @@ impl<S: LogSource> Worker<'_, S> {
                     appended?;
                     let (objects, bytes) =
                         self.chain.objects().fold((0, 0), |(count, sum), one| (count + 1, sum + one.bytes));
-                    self.desk.tell(|status| {
+                    self.handle.update_status(|status| {
                         count(&mut status.sent_merged, &stored.object);
                         (status.objects, status.object_bytes) = (objects, bytes);
                     });
@@ -204,7 +204,7 @@ impl<S: LogSource> Worker<'_, S> {
 
     /// Names a full snapshot in the chain, unless there is a newer one: it came late, and the log that is sent follows the other
     /// one. Nothing would ever follow this one. Tells whether it is named.
-    async fn append_full(&mut self, stored: &Stored, drops: Vec<String>) -> Result<bool, ArchiveError> {
+    async fn append_full(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<bool, ArchiveError> {
         for _ in 0..APPEND_TRIES {
             if self.newest_full().is_some_and(|newest| newest.last.index > stored.object.last.index) {
                 return Ok(false);
@@ -219,22 +219,22 @@ impl<S: LogSource> Worker<'_, S> {
 
     /// Names an object in the chain. It and the newest full snapshot must be there then: without that the log behind it can't be
     /// restored.
-    async fn append(&mut self, stored: &Stored, drops: Vec<String>) -> Result<(), ArchiveError> {
+    async fn append(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<(), ArchiveError> {
         stored.check()?;
-        let (repository, author) = (&self.work.repository, &self.work.author);
+        let (repository, author) = (&self.context.repository, &self.context.author);
         let adds = vec![stored.object.clone()];
         let beside: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
         Ok(self.chain.append_beside(repository, author, adds, drops, &beside).await?)
     }
 
     async fn overtaken(&mut self) -> Result<(), ArchiveError> {
-        tracing::debug!(backup = self.work.settings.name, "another node has continued the archive");
-        self.desk.tell(|status| status.overtaken += 1);
-        self.look_again().await
+        tracing::debug!(backup = self.context.settings.name, "another node has continued the archive");
+        self.handle.update_status(|status| status.overtaken += 1);
+        self.verify_and_sync().await
     }
 }
 
-fn count(sent: &mut Sent, object: &Object) {
+fn count(sent: &mut UploadStats, object: &Object) {
     sent.objects += 1;
     sent.bytes += object.bytes;
     sent.plain_bytes += object.plain_bytes;

@@ -8,12 +8,12 @@ use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, LogPosition};
 
-/// How far the node has applied the log, and what its state amounts to there; all of one moment.
+/// The last entry that the node has applied, and its state at that moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reached {
+pub struct AppliedState {
     /// The last applied entry.
     pub position: LogPosition,
-    /// The state behind it.
+    /// The revision and state hash after that entry.
     pub state: StateMark,
 }
 
@@ -44,7 +44,7 @@ pub enum SourceError {
 /// A node whose log is archived.
 pub trait LogSource: Send + Sync + 'static {
     /// How far it has applied the log; `None` if nothing was applied yet. Cheap.
-    fn reached(&self) -> Option<Reached>;
+    fn reached(&self) -> Option<AppliedState>;
 
     /// The last entry that was removed from its log.
     fn log_begins_behind(&self) -> Option<LogPosition>;

@@ -6,10 +6,10 @@ use super::*;
 use crate::backup::faults::{Fault, Faults};
 use crate::backup::sample::{Archive, CLUSTER, Sample};
 use crate::backup::transfer::store_entries;
-use crate::backup::verify::{self, Level, Report, Scope, VerifyError};
+use crate::backup::verify::{self, Level, Report, VerifyError, VerifyOptions};
 
 async fn check(repository: &Repository, identities: &Identities, sample: &Sample) -> Report {
-    let scope = Scope { level: Level::Replay, identities, scratch: sample.folder.path() };
+    let scope = VerifyOptions { level: Level::Replay, identities, scratch: sample.folder.path() };
     let report = verify::verify(repository, CLUSTER, scope, &|_| {}).await.unwrap();
     assert!(report.passed(), "{:?}", report.findings);
     report
@@ -40,17 +40,17 @@ async fn a_copy_to_other_keys_opens_with_them_alone() {
     let (archive, mut sample) = Archive::filled(Faults::repository().0, old_recipients).await;
     let mut archive = archive;
     let (to, _) = Faults::repository();
-    let reseal = Some(Reseal { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
+    let reseal = Some(ReencryptOptions { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
     assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap().objects, 6);
     let original = check(&archive.repository, &old, &sample).await;
     assert_eq!(check(&to, &new, &sample).await.reached, original.reached);
-    let scope = Scope { level: Level::Content, identities: &old, scratch: sample.folder.path() };
+    let scope = VerifyOptions { level: Level::Content, identities: &old, scratch: sample.folder.path() };
     let shut = verify::verify(&to, CLUSTER, scope, &|_| {}).await;
     assert!(matches!(shut, Err(VerifyError::WrongIdentity)), "{shut:?}");
     // Done again it copies what is new, though the same objects have other names there.
     sample.grow(5);
     sample.archive_log(&mut archive, 70..=74).await;
-    let reseal = Some(Reseal { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
+    let reseal = Some(ReencryptOptions { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
     assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap().objects, 1);
     assert_eq!(check(&to, &new, &sample).await.reached.unwrap().0.index.get(), 74);
 }
@@ -65,7 +65,7 @@ async fn an_interrupted_copy_goes_on_with_what_is_missing() {
         sample.archive_log(&mut archive, first..=first + 1).await;
     }
     let (to, faults) = Faults::repository();
-    let interrupt = |done: Copied, _| {
+    let interrupt = |done: CopySummary, _| {
         if done.objects == 20 {
             faults.set(Fault::Unavailable);
         }
@@ -122,7 +122,7 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
         name,
         bytes: content.len() as u64,
         sha256: Sha::of(&content),
-        last: super::super::manifest::Place { index: 200, ..archive.catalogue.fulls()[1].last },
+        last: super::super::manifest::ManifestPosition { index: 200, ..archive.catalogue.fulls()[1].last },
         ..archive.catalogue.fulls()[1].clone()
     };
     archive.catalogue.append(&archive.repository, "n1", vec![large.clone()], vec![]).await.unwrap();
@@ -135,15 +135,15 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
     assert_eq!(to.get(&large.name, content.len()).await.unwrap(), content);
     // As if the manifest had not been written: the object is found to be the same.
     let now = clock::wall();
-    assert_eq!(as_it_is(&archive.repository, &to, CLUSTER, &large, now, false).await.unwrap().0, large);
+    assert_eq!(copy_verbatim(&archive.repository, &to, CLUSTER, &large, now, false).await.unwrap().0, large);
     let other = Object { sha256: Sha([0; 32]), ..large.clone() };
     assert!(matches!(
-        as_it_is(&archive.repository, &to, CLUSTER, &other, now, false).await,
+        copy_verbatim(&archive.repository, &to, CLUSTER, &other, now, false).await,
         Err(CopyError::TargetStore(StoreError::Exists { .. }))
     ));
     // So long ago that it may be about to be deleted, as left over.
     let later = WallTime::new(now.get() + 3_600_000);
-    let (anew, _) = as_it_is(&archive.repository, &to, CLUSTER, &large, later, false).await.unwrap();
+    let (anew, _) = copy_verbatim(&archive.repository, &to, CLUSTER, &large, later, false).await.unwrap();
     assert!(anew.name != large.name && anew.sha256 == large.sha256);
     assert_eq!(to.get(&anew.name, content.len()).await.unwrap(), content);
     drop(sample);
@@ -179,7 +179,7 @@ async fn killed_at_any_point_a_copy_restores_what_it_names_and_is_gone_on_with()
     for encrypted_anew in [false, true] {
         let recipients = if encrypted_anew { keys.1.clone() } else { Recipients::default() };
         let (none, scratch) = (Identities::default(), sample.folder.path());
-        let reseal = Reseal { identities: &none, recipients: &recipients, scratch };
+        let reseal = ReencryptOptions { identities: &none, recipients: &recipients, scratch };
         let reseal = Some(reseal).filter(|_| encrypted_anew);
         let (mut killed_after, mut done) = (0, false);
         while !done {

@@ -3,18 +3,18 @@
 use super::*;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{Kind, Layout};
-use crate::backup::manifest::{Place, Sha, State};
+use crate::backup::manifest::{ManifestPosition, ManifestState, Sha};
 use crate::backup::tests::history::{CLUSTER, repository};
 
 /// Minutes as milliseconds.
 const MINUTE: u64 = 60_000;
 
-fn place(index: u64) -> Place {
-    Place { term: 1, leader: 1, index }
+fn place(index: u64) -> ManifestPosition {
+    ManifestPosition { term: 1, leader: 1, index }
 }
 
-fn state(revision: u64) -> Option<State> {
-    Some(State { revision, hash: [1; 16] })
+fn state(revision: u64) -> Option<ManifestState> {
+    Some(ManifestState { revision, hash: [1; 16] })
 }
 
 /// A snapshot behind entry `last`, at revision ten times that and at minute `last`.
@@ -68,16 +68,16 @@ async fn with_gap() -> Catalogue {
     .await
 }
 
-fn to_index(index: u64) -> Target {
-    Target::Index(LogIndex::new(index))
+fn to_index(index: u64) -> RestorePoint {
+    RestorePoint::Index(LogIndex::new(index))
 }
 
-fn to_revision(revision: u64) -> Target {
-    Target::Revision(Revision::new(revision))
+fn to_revision(revision: u64) -> RestorePoint {
+    RestorePoint::Revision(Revision::new(revision))
 }
 
-fn to_minute(minute: u64) -> Target {
-    Target::Time(WallTime::new(minute * MINUTE))
+fn to_minute(minute: u64) -> RestorePoint {
+    RestorePoint::Time(WallTime::new(minute * MINUTE))
 }
 
 /// What is read: the last entries of the snapshot and of the pieces.
@@ -89,7 +89,7 @@ fn read(plan: &Plan) -> (u64, Vec<u64>) {
 async fn the_newest_snapshot_before_the_point_and_the_log_up_to_it_are_read() {
     let catalogue = with_gap().await;
     for (target, expected, index, revisions) in [
-        (Target::Latest, (90, vec![99]), 99..=99, (900, None)),
+        (RestorePoint::Latest, (90, vec![99]), 99..=99, (900, None)),
         (to_index(10), (10, vec![]), 10..=10, (100, Some(100))),
         (to_index(20), (10, vec![20]), 20..=20, (200, Some(200))),
         (to_index(25), (10, vec![20, 30]), 25..=25, (200, Some(300))),
@@ -130,14 +130,14 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
         let error = plan(&catalogue, target).unwrap_err();
         assert_eq!(error.to_string(), format!("{name} is outside the restorable range: {told}"));
     }
-    let future = Target::Time(WallTime::new(crate::clock::wall().get() + MINUTE));
+    let future = RestorePoint::Time(WallTime::new(crate::clock::wall().get() + MINUTE));
     assert!(matches!(plan(&catalogue, to_minute(9)), Err(PlanError::Outside { .. })));
     // Of what came behind the last write nothing is known, but when that was.
     let error = plan(&catalogue, future).unwrap_err();
     let end = WallTime::new(99 * MINUTE);
     assert!(matches!(error, PlanError::Beyond { end: at, .. } if at == end), "{error}");
     assert!(error.to_string().starts_with("the archive ends at 1970-01-01T01:39:00.000Z: it does not show"), "{error}");
-    assert_eq!(plan(&catalogue, Target::Time(end)).unwrap().index.end(), &99);
+    assert_eq!(plan(&catalogue, RestorePoint::Time(end)).unwrap().index.end(), &99);
     for (target, name) in [(to_index(61), "index 61"), (to_index(89), "index 89"), (to_revision(700), "revision 700")] {
         let error = plan(&catalogue, target).unwrap_err();
         let expected =
@@ -150,8 +150,8 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
 #[tokio::test]
 async fn an_archive_without_a_snapshot_says_what_is_missing() {
     let empty = Catalogue::empty(CLUSTER);
-    assert_eq!(plan(&empty, Target::Latest), Err(PlanError::Nothing));
-    let error = plan(&catalogue([piece(0, 5, true)]).await, Target::Latest).unwrap_err();
+    assert_eq!(plan(&empty, RestorePoint::Latest), Err(PlanError::Nothing));
+    let error = plan(&catalogue([piece(0, 5, true)]).await, RestorePoint::Latest).unwrap_err();
     assert!(error.to_string().contains("no snapshot to start from"), "{error}");
 }
 
@@ -159,11 +159,11 @@ async fn an_archive_without_a_snapshot_says_what_is_missing() {
 async fn what_is_not_known_begins_behind_the_last_entry_whoever_wrote_the_last_manifest() {
     // Nothing was archived for years, but the manifest was written now, as pruning does.
     let catalogue = catalogue([full(10), piece(11, 20, true)]).await;
-    let until = plan(&catalogue, Target::Latest).unwrap().archived_until;
+    let until = plan(&catalogue, RestorePoint::Latest).unwrap().archived_until;
     assert!(until < WallTime::new(catalogue.head().unwrap().written_at));
-    let at = plan(&catalogue, Target::Time(until)).unwrap();
+    let at = plan(&catalogue, RestorePoint::Time(until)).unwrap();
     assert_eq!((read(&at), at.index.clone()), ((10, vec![20]), 10..=20));
-    let later = plan(&catalogue, Target::Time(WallTime::new(until.get() + 1)));
+    let later = plan(&catalogue, RestorePoint::Time(WallTime::new(until.get() + 1)));
     assert!(matches!(later, Err(PlanError::Beyond { .. })), "{later:?}");
 }
 

@@ -9,18 +9,18 @@ use crate::backup::layout::{Kind, REPOSITORY};
 use crate::backup::sample::{Archive, BEGAN, CLUSTER, Sample};
 use crate::backup::seal::{Identities, Recipients};
 use crate::backup::transfer::{self, store_entries};
-use crate::backup::verify::{Level, Scope};
+use crate::backup::verify::{Level, VerifyOptions};
 
-const ONLY_NEWEST: Keep =
-    Keep { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
+const ONLY_NEWEST: RetentionPolicy =
+    RetentionPolicy { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
 
 /// The sample is some years old.
-const ALL: Keep = Keep { window: Duration::from_secs(100 * 365 * 24 * 60 * 60), ..ONLY_NEWEST };
+const ALL: RetentionPolicy = RetentionPolicy { window: Duration::from_secs(100 * 365 * 24 * 60 * 60), ..ONLY_NEWEST };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-fn how(keep: &Keep) -> How<'_> {
-    How { keep, grace: GRACE, by: "test", lost: false, dry_run: false }
+fn how(keep: &RetentionPolicy) -> PruneOptions<'_> {
+    PruneOptions { keep, grace: GRACE, by: "test", lost: false, dry_run: false }
 }
 
 async fn archive() -> (Archive, Sample, Arc<Faults>) {
@@ -50,7 +50,7 @@ async fn what_is_dropped_is_deleted_a_grace_later() {
     assert_eq!(archive.catalogue.refresh(&repository).await.unwrap(), 1);
     assert_eq!(archive.catalogue.objects().map(|object| &object.name).collect::<Vec<_>>(), [&newest]);
 
-    // The proof of the run was kept at the time of the real clock.
+    // The report of the run was kept at the time of the real clock.
     let again = run(&repository, CLUSTER, how(&ONLY_NEWEST), in_days(0)).await.unwrap();
     assert_eq!((again.plan.drops.len(), again.deleted.len(), again.waiting.len()), (0, 0, 5));
     let later = run(&repository, CLUSTER, how(&ONLY_NEWEST), in_days(2)).await.unwrap();
@@ -63,12 +63,12 @@ async fn what_is_dropped_is_deleted_a_grace_later() {
 async fn a_dry_run_tells_the_same_and_does_nothing() {
     let (mut archive, _, _) = archive().await;
     let (repository, all) = (archive.repository.clone(), names(&archive.repository).await);
-    let dry = How { dry_run: true, ..how(&ONLY_NEWEST) };
-    let told = run(&repository, CLUSTER, dry, in_days(2)).await.unwrap();
+    let dry = PruneOptions { dry_run: true, ..how(&ONLY_NEWEST) };
+    let summary = run(&repository, CLUSTER, dry, in_days(2)).await.unwrap();
     assert_eq!(names(&repository).await, all);
     assert_eq!(archive.catalogue.refresh(&repository).await.unwrap(), 0);
-    assert_eq!(proof::list(&repository, CLUSTER).await.unwrap(), []);
-    assert_eq!(run(&repository, CLUSTER, how(&ONLY_NEWEST), in_days(2)).await.unwrap(), told);
+    assert_eq!(report::list(&repository, CLUSTER).await.unwrap(), []);
+    assert_eq!(run(&repository, CLUSTER, how(&ONLY_NEWEST), in_days(2)).await.unwrap(), summary);
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn what_is_left_of_an_archive_whose_manifests_are_gone_stays_until_it_is_a
     let left = names(&repository).await;
     assert!(old.iter().all(|name| left.contains(name)), "with its manifests put back it can be restored");
     assert!(left.len() == old.len() + 1 && left.contains(&newest) && !left.contains(&first), "{left:?}");
-    let asked = How { lost: true, ..how(&ONLY_NEWEST) };
+    let asked = PruneOptions { lost: true, ..how(&ONLY_NEWEST) };
     assert_eq!(run(&repository, CLUSTER, asked, in_days(0)).await.unwrap().deleted, [], "not within the grace");
     assert_eq!(run(&repository, CLUSTER, asked, in_days(2)).await.unwrap().deleted.len(), old.len());
     assert_eq!(names(&repository).await, [newest]);
@@ -160,7 +160,7 @@ async fn what_is_under_an_object_lock_is_neither_dropped_nor_deleted() {
     let (archive, sample, _) = archive().await;
     let repository = &archive.repository;
     let now = WallTime::new(BEGAN + sample.last() * 1000 + 10 * DAY_MS);
-    let keep = Keep { object_lock: Duration::from_secs(11 * 24 * 3600), ..ONLY_NEWEST };
+    let keep = RetentionPolicy { object_lock: Duration::from_secs(11 * 24 * 3600), ..ONLY_NEWEST };
     assert_eq!(run(repository, CLUSTER, how(&keep), now).await.unwrap().plan.drops, []);
     let orphan = Layout::new(CLUSTER).full(99, 1, true);
     repository.create(&orphan, "x".into()).await.unwrap();
@@ -207,25 +207,25 @@ async fn a_deletion_that_fails_is_told_and_the_next_run_goes_on() {
 }
 
 #[tokio::test]
-async fn many_old_proofs_become_a_hundred_and_the_newest_good_one() {
+async fn many_old_reports_become_a_hundred_and_the_newest_good_one() {
     let (archive, _, _) = archive().await;
     let repository = &archive.repository;
-    let proof = |passed, at| Proof::new(ProofKind::Drill, "n1", passed, WallTime::new(at), WallTime::new(at));
+    let proof = |passed, at| StoredReport::new(ReportKind::Drill, "n1", passed, WallTime::new(at), WallTime::new(at));
     for at in 1..=150 {
-        proof::write(repository, CLUSTER, &proof(at == 5, at)).await.unwrap();
+        report::write(repository, CLUSTER, &proof(at == 5, at)).await.unwrap();
     }
     assert_eq!(run(repository, CLUSTER, how(&ALL), in_days(0)).await.unwrap().proofs, 49);
-    let newest = proof::newest(repository, CLUSTER, ProofKind::Drill, true).await.unwrap().unwrap();
-    assert_eq!((newest.at, proof::list(repository, CLUSTER).await.unwrap().len()), (5, 101));
+    let newest = report::newest(repository, CLUSTER, ReportKind::Drill, true).await.unwrap().unwrap();
+    assert_eq!((newest.at, report::list(repository, CLUSTER).await.unwrap().len()), (5, 101));
 }
 
 #[tokio::test]
 async fn a_grace_in_which_objects_may_still_be_named_is_refused() {
     let (archive, _, _) = archive().await;
-    let short = How { grace: NAME_WITHIN - Duration::from_secs(1), ..how(&ALL) };
+    let short = PruneOptions { grace: NAME_WITHIN - Duration::from_secs(1), ..how(&ALL) };
     let error = run(&archive.repository, CLUSTER, short, in_days(1)).await.unwrap_err();
     assert!(matches!(error, PruneError::Grace(_)) && error.to_string().contains("1h"), "{error}");
-    run(&archive.repository, CLUSTER, How { grace: NAME_WITHIN, ..short }, in_days(1)).await.unwrap();
+    run(&archive.repository, CLUSTER, PruneOptions { grace: NAME_WITHIN, ..short }, in_days(1)).await.unwrap();
 }
 
 #[tokio::test]
@@ -249,7 +249,7 @@ async fn pieces_of_the_log_that_were_replaced_lately_stay_however_old_they_are()
 /// Whatever is there restores to the newest state.
 async fn check(repository: &Repository, sample: &Sample) {
     let identities = Identities::default();
-    let scope = Scope { level: Level::Replay, identities: &identities, scratch: sample.folder.path() };
+    let scope = VerifyOptions { level: Level::Replay, identities: &identities, scratch: sample.folder.path() };
     let report = verify::verify(repository, CLUSTER, scope, &|_| {}).await.unwrap();
     assert!(report.passed(), "{:?}", report.findings);
     assert_eq!(report.reached.unwrap().0, sample.entries[69].position);
@@ -266,7 +266,7 @@ async fn killed_at_any_point_it_leaves_an_archive_that_restores_and_the_next_run
         }
         // The first run takes out, the second deletes.
         faults.set(Fault::KilledAfter(killed_after));
-        let mut ran = Ok(Pruned::default());
+        let mut ran = Ok(PruneSummary::default());
         for days in [0, 3] {
             if ran.is_ok() {
                 ran = run(repository, CLUSTER, how(&ONLY_NEWEST), in_days(days)).await;

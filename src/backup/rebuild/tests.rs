@@ -13,7 +13,7 @@ use crate::backup::layout::Kind;
 use crate::backup::plan::{self, PlanError};
 use crate::backup::repository::Repository;
 use crate::backup::seal::{Identities, Recipients};
-use crate::backup::stage::{Progress, Stage, StageError, Staged};
+use crate::backup::stage::{Progress, Stage, StageError, StagedFiles};
 use crate::backup::tests::history::{CLUSTER, Does, History, entries, put, repository};
 use crate::state::Txn;
 use crate::storage::{FaultPoint, MemoryEngine};
@@ -23,16 +23,16 @@ use crate::types::LogIndex;
 async fn stage(
     repository: &Repository,
     catalogue: &Catalogue,
-    target: Target,
+    target: RestorePoint,
     keys: &Identities,
-) -> Result<(TempDir, Staged), StageError> {
+) -> Result<(TempDir, StagedFiles), StageError> {
     let folder = tempfile::tempdir().unwrap();
     let plan = plan::plan(catalogue, target).unwrap();
     let staged = Stage::open(folder.path())?.fill(repository, &plan, keys, |_| ()).await?;
     Ok((folder, staged))
 }
 
-fn build(staged: &Staged, target: Target) -> Result<(StateMachine, Reached), RebuildError> {
+fn build(staged: &StagedFiles, target: RestorePoint) -> Result<(StateMachine, ReplaySummary), RebuildError> {
     // So little memory that the engine is used, too.
     let config = StateConfig { overlay_bytes_soft: 2_000, overlay_bytes_hard: 8_000, cache_bytes: 0 };
     let (mut machine, _) = load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None)?;
@@ -88,21 +88,21 @@ proptest! {
             let least = history.mark(begin).revision.get();
             let times: Vec<u64> = history.commands.iter().map(|(at, _)| at.get()).collect();
             let mut targets = vec![
-                Target::Latest,
-                Target::Index(LogIndex::new(pick(0, begin..=history.last()))),
-                Target::Index(LogIndex::new(begin)),
-                Target::Revision(Revision::new(pick(1, least..=history.mark(history.last()).revision.get()))),
-                Target::Revision(Revision::new(pick(2, least..=history.mark(history.last()).revision.get()))),
+                RestorePoint::Latest,
+                RestorePoint::Index(LogIndex::new(pick(0, begin..=history.last()))),
+                RestorePoint::Index(LogIndex::new(begin)),
+                RestorePoint::Revision(Revision::new(pick(1, least..=history.mark(history.last()).revision.get()))),
+                RestorePoint::Revision(Revision::new(pick(2, least..=history.mark(history.last()).revision.get()))),
             ];
             if !times.is_empty() {
-                targets.extend([3, 4, 5].map(|at| Target::Time(WallTime::new(times[picks[at].index(times.len())]))));
+                targets.extend([3, 4, 5].map(|at| RestorePoint::Time(WallTime::new(times[picks[at].index(times.len())]))));
             }
             for target in targets {
                 // A time before the first snapshot can't be restored, or one behind the last command, which a clock that
                 // went back has set earlier than others; whether it is one, the plan tells.
                 let planned = plan::plan(&catalogue, target);
                 let is_outside = matches!(planned, Err(PlanError::Outside { .. } | PlanError::Beyond { .. }));
-                if matches!(target, Target::Time(_)) && is_outside {
+                if matches!(target, RestorePoint::Time(_)) && is_outside {
                     continue;
                 }
                 let (_folder, staged) = stage(&repository, &catalogue, target, &keys).await.unwrap();
@@ -112,12 +112,12 @@ proptest! {
                 let snapshot = planned.as_ref().unwrap().full.last.index;
                 let holds_later =
                     |time| history.commands.iter().any(|(at, point)| *at > time && point.index <= snapshot);
-                if matches!(target, Target::Time(time) if holds_later(time)) {
+                if matches!(target, RestorePoint::Time(time) if holds_later(time)) {
                     continue;
                 }
                 assert_eq!(Some((reached.revision, reached.hash)), expected, "{target}");
                 let planned = planned.unwrap();
-                let is_time = matches!(target, Target::Time(_));
+                let is_time = matches!(target, RestorePoint::Time(_));
                 assert!(reached.position.index.get() <= *planned.index.end(), "{target}: {planned:?} {reached:?}");
                 if !is_time {
                     assert!(planned.index.contains(&reached.position.index.get()), "{target}: {planned:?} {reached:?}");
@@ -150,7 +150,7 @@ async fn a_revision_in_the_middle_of_an_entry_takes_the_commands_up_to_it() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
     // Entry 7 makes revisions 19 to 21.
-    let target = Target::Revision(Revision::new(20));
+    let target = RestorePoint::Revision(Revision::new(20));
     let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
     let (_, reached) = build(&staged, target).unwrap();
     assert_eq!((reached.position, reached.left_out), (history.position(7), 1));
@@ -158,7 +158,7 @@ async fn a_revision_in_the_middle_of_an_entry_takes_the_commands_up_to_it() {
     assert_eq!(Some((reached.revision, reached.hash)), history.state_at(target));
     assert_eq!(reached.last_command_at, Some(WallTime::new(1_000_200)));
     // And so does a time.
-    let target = Target::Time(WallTime::new(1_000_205));
+    let target = RestorePoint::Time(WallTime::new(1_000_205));
     let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
     assert_eq!(build(&staged, target).unwrap().1, reached);
 }
@@ -182,7 +182,7 @@ async fn a_clock_that_was_wrong_for_a_while_moves_no_point_outside_of_that() {
             let repository = repository();
             let catalogue = history.archive(&repository, pieces, &Recipients::default()).await;
             for entry in [5, 25] {
-                let target = Target::Time(WallTime::new(1_000_000 + 10_000 * entry));
+                let target = RestorePoint::Time(WallTime::new(1_000_000 + 10_000 * entry));
                 let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
                 let (_, reached) = build(&staged, target).unwrap();
                 assert_eq!(reached.position.index.get(), entry, "{off} ms off, in pieces {pieces:?}");
@@ -196,7 +196,7 @@ async fn a_clock_that_was_wrong_for_a_while_moves_no_point_outside_of_that() {
 async fn a_restore_that_was_cut_short_fetches_only_what_is_not_there_or_not_whole() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
-    let plan = plan::plan(&catalogue, Target::Latest).unwrap();
+    let plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
     let stage = Stage::open(&folder.path().join("stage")).unwrap();
     let fetched = async || {
         let kept = std::cell::Cell::new(0);
@@ -231,14 +231,16 @@ async fn a_restore_that_was_cut_short_fetches_only_what_is_not_there_or_not_whol
     std::fs::write(folder.path().join("stage/of-another-plan.log"), "x").unwrap();
     let (kept, staged) = fetched().await;
     assert_eq!((kept, names()), (1, files));
-    let (_, reached) = build(&staged, Target::Latest).unwrap();
-    assert_eq!((reached.revision, reached.hash), history.state_at(Target::Latest).unwrap());
+    let (_, reached) = build(&staged, RestorePoint::Latest).unwrap();
+    assert_eq!((reached.revision, reached.hash), history.state_at(RestorePoint::Latest).unwrap());
 }
 
 /// What a restore to the end fails with.
 async fn failure(repository: &Repository, catalogue: &Catalogue, keys: &Identities) -> String {
-    match stage(repository, catalogue, Target::Latest, keys).await {
-        Ok((_folder, staged)) => build(&staged, Target::Latest).map(|(_, reached)| reached).unwrap_err().to_string(),
+    match stage(repository, catalogue, RestorePoint::Latest, keys).await {
+        Ok((_folder, staged)) => {
+            build(&staged, RestorePoint::Latest).map(|(_, reached)| reached).unwrap_err().to_string()
+        }
         Err(error) => error.to_string(),
     }
 }
@@ -300,7 +302,7 @@ async fn a_revision_that_only_reading_shows_to_be_missing_is_told() {
     let history = History::new(folder.path(), &regular(), &[2]);
     let repository = repository();
     let catalogue = history.archive(&repository, &[(3, 9, false)], &Recipients::default()).await;
-    let target = Target::Revision(Revision::new(40));
+    let target = RestorePoint::Revision(Revision::new(40));
     let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
     let error = build(&staged, target).map(|(_, reached)| reached).unwrap_err();
     assert!(matches!(error, RebuildError::Short { index: 9, .. }), "{error}");
@@ -311,9 +313,9 @@ async fn a_revision_that_only_reading_shows_to_be_missing_is_told() {
 async fn objects_of_another_cluster_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
-    let (_folder, staged) = stage(&repository, &catalogue, Target::Latest, &Identities::default()).await.unwrap();
-    let other = Staged { cluster: ClusterId::new(CLUSTER.get() + 1), ..staged };
-    let error = build(&other, Target::Latest).map(|(_, reached)| reached).unwrap_err();
+    let (_folder, staged) = stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
+    let other = StagedFiles { cluster: ClusterId::new(CLUSTER.get() + 1), ..staged };
+    let error = build(&other, RestorePoint::Latest).map(|(_, reached)| reached).unwrap_err();
     assert!(matches!(error, RebuildError::OtherCluster { .. }), "{error}");
     let error = other.steps().next().unwrap().unwrap_err().to_string();
     assert!(error.contains("it is of cluster 171, not 172"), "{error}");
@@ -335,13 +337,14 @@ async fn objects_of_a_newer_program_are_told_as_such_and_not_as_damage() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     for of_log in [true, false] {
-        let (_folder, staged) = stage(&repository, &catalogue, Target::Latest, &Identities::default()).await.unwrap();
+        let (_folder, staged) =
+            stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
         if of_log {
             newer(&staged.segments[1].1, 12, *b"QLGH");
         } else {
             newer(&staged.snapshot, 16, *b"QSNH");
         }
-        let error = build(&staged, Target::Latest).map(|(_, reached)| reached).unwrap_err();
+        let error = build(&staged, RestorePoint::Latest).map(|(_, reached)| reached).unwrap_err();
         assert!(error.to_string().contains("newer") && !error.is_damage(), "{error}");
     }
     let commands = RebuildError::Commands { index: 1, source: BatchError::Newer(9) };
@@ -364,7 +367,7 @@ fn a_disk_that_can_not_be_read_is_no_damage() {
 async fn numbers_that_no_disk_has_room_for_are_told_and_not_added_up() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
-    let mut plan = plan::plan(&catalogue, Target::Latest).unwrap();
+    let mut plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
     plan.full.plain_bytes = u64::MAX;
     let stage = Stage::open(&folder.path().join("stage")).unwrap();
     let error = stage.fill(&repository, &plan, &Identities::default(), |_| ()).await.map(drop).unwrap_err();
@@ -375,7 +378,7 @@ async fn numbers_that_no_disk_has_room_for_are_told_and_not_added_up() {
 async fn what_was_loaded_is_on_disk_behind_a_replay_of_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
-    let (_folder, staged) = stage(&repository, &catalogue, Target::Latest, &Identities::default()).await.unwrap();
+    let (_folder, staged) = stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
     let loaded = || {
         let engine = Arc::new(MemoryEngine::new());
         let (machine, _) =
@@ -384,11 +387,11 @@ async fn what_was_loaded_is_on_disk_behind_a_replay_of_nothing() {
     };
     let (engine, mut machine) = loaded();
     assert!(engine.unflushed() > 0);
-    replay(&mut machine, std::iter::empty(), Target::Latest, |_| ()).unwrap();
+    replay(&mut machine, std::iter::empty(), RestorePoint::Latest, |_| ()).unwrap();
     assert_eq!(engine.unflushed(), 0);
     let (engine, mut machine) = loaded();
     engine.fail(FaultPoint::Flush, 1);
-    let refused = replay(&mut machine, std::iter::empty(), Target::Latest, |_| ()).unwrap_err();
+    let refused = replay(&mut machine, std::iter::empty(), RestorePoint::Latest, |_| ()).unwrap_err();
     assert!(matches!(refused, RebuildError::Storage(_)), "{refused}");
 }
 
@@ -414,7 +417,7 @@ fn panics(does: impl FnOnce() + Send + 'static) -> String {
 fn a_panic_while_entries_are_applied_ends_the_replay() {
     let said = panics(|| {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
-        drop(replay(&mut machine, blanks(1, 1_000), Target::Latest, |_| panic!("on purpose")));
+        drop(replay(&mut machine, blanks(1, 1_000), RestorePoint::Latest, |_| panic!("on purpose")));
     });
     assert_eq!(said, "on purpose");
 }
@@ -455,7 +458,7 @@ fn a_panic_while_what_was_applied_is_moved_to_the_engine_ends_the_replay() {
         let mut machine = StateMachine::open(Arc::new(Panics(MemoryEngine::new())), config).unwrap();
         machine.apply_membership(history.position(0), Bytes::from_static(b"members"));
         let steps = history.entries[1..].iter().map(|entry| Ok(Step::Entry(entry.clone())));
-        drop(replay(&mut machine, steps, Target::Latest, |_| ()));
+        drop(replay(&mut machine, steps, RestorePoint::Latest, |_| ()));
     });
     assert_eq!(said, "on purpose");
 }

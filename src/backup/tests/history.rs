@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use crate::backup::catalogue::Catalogue;
 use crate::backup::manifest::Object;
-use crate::backup::plan::Target;
+use crate::backup::plan::RestorePoint;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Recipients;
 use crate::backup::segment::StateMark;
@@ -184,7 +184,7 @@ impl History {
         store_snapshot(repository, path, meta, recipients, async |_| ()).await.unwrap()
     }
 
-    /// Archives the snapshots and these pieces of the log.
+    /// Archives the snapshots and these log segments.
     pub(crate) async fn archive(
         &self,
         repository: &Repository,
@@ -207,16 +207,16 @@ impl History {
 
     /// The state that a restore must give; `None` where no entry behind the snapshot at `begin` is needed to tell that it
     /// can't.
-    pub(crate) fn state_at(&self, target: Target) -> Option<(Revision, u128)> {
+    pub(crate) fn state_at(&self, target: RestorePoint) -> Option<(Revision, u128)> {
         let state = |point: &Point| (point.revision, point.hash);
         match target {
-            Target::Latest => self.behind.last().map(state),
-            Target::Index(index) => self.behind.get(usize::try_from(index.get()).unwrap()).map(state),
-            Target::Revision(revision) => {
+            RestorePoint::Latest => self.behind.last().map(state),
+            RestorePoint::Index(index) => self.behind.get(usize::try_from(index.get()).unwrap()).map(state),
+            RestorePoint::Revision(revision) => {
                 let all = self.behind.first().into_iter().chain(self.commands.iter().map(|(_, point)| point));
                 all.map(state).find(|(at, _)| *at == revision)
             }
-            Target::Time(time) => {
+            RestorePoint::Time(time) => {
                 let before = self.commands.iter().take_while(|(at, _)| *at <= time).last();
                 before.map(|(_, point)| point).or(self.behind.first()).map(state)
             }

@@ -29,7 +29,7 @@ fn in_hours(hours: u64) -> WallTime {
     WallTime::new(clock::wall().get() + hours * 3_600_000)
 }
 
-async fn trim(archive: &Archive, hours: u64) -> Result<Trimmed, TrimError> {
+async fn trim(archive: &Archive, hours: u64) -> Result<TrimSummary, TrimError> {
     run(&archive.repository, CLUSTER, Duration::ZERO, in_hours(hours)).await
 }
 
@@ -54,11 +54,11 @@ async fn superseded_manifests_go_after_a_grace_and_a_lock_and_the_archive_stays_
     assert_eq!(seqs(&archive).await.len() as u64, 2 * BASE_EVERY + 3, "it only looks");
     assert_eq!(trim(&archive, 1).await.unwrap(), told);
     assert_eq!((told.removed as u64, told.left), (2 * BASE_EVERY - 1, 4));
-    assert_eq!(trim(&archive, 1).await.unwrap(), Trimmed { removed: 0, left: 4 });
+    assert_eq!(trim(&archive, 1).await.unwrap(), TrimSummary { removed: 0, left: 4 });
     check(&archive).await;
     // And on from there.
     lengthen(&mut archive, 4 * BASE_EVERY).await;
-    assert_eq!(trim(&archive, 1).await.unwrap(), Trimmed { removed: 2 * BASE_EVERY as usize, left: 1 });
+    assert_eq!(trim(&archive, 1).await.unwrap(), TrimSummary { removed: 2 * BASE_EVERY as usize, left: 1 });
     check(&archive).await;
     lengthen(&mut archive, 4 * BASE_EVERY + 1).await;
     check(&archive).await;
@@ -67,7 +67,7 @@ async fn superseded_manifests_go_after_a_grace_and_a_lock_and_the_archive_stays_
 #[tokio::test]
 async fn a_short_chain_stays_whole() {
     let (archive, _) = archive(BASE_EVERY - 1).await;
-    assert_eq!(trim(&archive, 999).await.unwrap(), Trimmed { removed: 0, left: BASE_EVERY as usize - 1 });
+    assert_eq!(trim(&archive, 999).await.unwrap(), TrimSummary { removed: 0, left: BASE_EVERY as usize - 1 });
     check(&archive).await;
 }
 
@@ -137,6 +137,6 @@ async fn a_writer_that_slept_while_all_it_knew_was_superseded_is_not_told_that_i
     check(&archive).await;
     stray.refresh(&archive.repository).await.unwrap();
     assert_eq!(stray, archive.catalogue);
-    assert_eq!(trim(&archive, 1).await.unwrap(), Trimmed { removed: 2, left: 3 });
+    assert_eq!(trim(&archive, 1).await.unwrap(), TrimSummary { removed: 2, left: 3 });
     check(&archive).await;
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::super::catalogue::{Catalogue, CatalogueError};
 use super::super::layout::Layout;
-use super::super::manifest::{Object, Place, State};
+use super::super::manifest::{ManifestPosition, ManifestState, Object};
 use super::super::probe::SKEW_MILLIS_MAX;
-use super::super::repository::{Listed, Repository, StoreError};
+use super::super::repository::{ObjectInfo, Repository, StoreError};
 use super::{Finding, Level, Report, VerifyError};
 use crate::types::WallTime;
 
@@ -85,7 +85,7 @@ fn broken(error: CatalogueError) -> Result<Finding, StoreError> {
 /// Level 1.
 pub(super) fn existence(
     catalogue: &Catalogue,
-    listed: &BTreeMap<String, Listed>,
+    listed: &BTreeMap<String, ObjectInfo>,
     began: Option<WallTime>,
     report: &mut Report,
 ) {
@@ -143,7 +143,7 @@ pub(super) async fn clock(
 
 /// Level 2: all that the catalogue says of one point of the log agrees.
 pub(super) fn consistency(catalogue: &Catalogue, report: &mut Report) {
-    let mut points: BTreeMap<u64, (Place, Option<State>, &Object)> = BTreeMap::new();
+    let mut points: BTreeMap<u64, (ManifestPosition, Option<ManifestState>, &Object)> = BTreeMap::new();
     for object in catalogue.objects() {
         let ends = [object.previous.map(|place| (place, None)), Some((object.last, object.state))];
         for (place, state) in ends.into_iter().flatten() {

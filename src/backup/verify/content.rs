@@ -16,12 +16,12 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::super::catalogue::Catalogue;
 use super::super::layout::{Kind, is_encrypted};
 use super::super::manifest::Object;
-use super::super::rebuild::{RebuildError, Trial};
+use super::super::rebuild::{RebuildError, ScratchReplay};
 use super::super::repository::{Repository, StoreError};
 use super::super::seal::OpenError;
 use super::super::segment::{SegmentError, SegmentReader, StateMark};
 use super::super::transfer::{self, FetchError};
-use super::{Finding, Level, Progress, Report, Run, Scope, VerifyError};
+use super::{Finding, Level, Progress, Report, RestorableRange, VerifyError, VerifyOptions};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
@@ -63,8 +63,8 @@ impl Drop for Scratch {
     }
 }
 
-/// An object on the local disk, removed when it is let go; or why it is not there.
-struct Fetched<'a> {
+/// A downloaded object, or the finding that explains why the download failed.
+struct FetchedObject<'a> {
     object: &'a Object,
     file: Result<LocalFile, Finding>,
 }
@@ -80,7 +80,7 @@ impl Drop for LocalFile {
 
 struct Fetcher<'a> {
     repository: &'a Repository,
-    scope: Scope<'a>,
+    scope: VerifyOptions<'a>,
     scratch: &'a Scratch,
     bytes: AtomicU64,
     bytes_total: u64,
@@ -91,7 +91,7 @@ struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
-    async fn fetch<'a>(&self, object: &'a Object) -> Result<Fetched<'a>, VerifyError> {
+    async fn fetch<'a>(&self, object: &'a Object) -> Result<FetchedObject<'a>, VerifyError> {
         let path = self.scratch.0.join(format!("{:016x}", rand::random::<u64>()));
         let seen = |part: usize| {
             let bytes = self.bytes.fetch_add(part as u64, Ordering::Relaxed) + part as u64;
@@ -118,7 +118,7 @@ impl Fetcher<'_> {
             }
             Err(FetchError::Damaged { why, .. }) => Err(Finding::damage(Some(&object.name), why, DAMAGED)),
         };
-        Ok(Fetched { object, file })
+        Ok(FetchedObject { object, file })
     }
 }
 
@@ -126,7 +126,7 @@ impl Fetcher<'_> {
 pub(super) async fn check(
     repository: &Repository,
     catalogue: &Catalogue,
-    scope: Scope<'_>,
+    scope: VerifyOptions<'_>,
     report: &mut Report,
     progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<(), VerifyError> {
@@ -143,7 +143,7 @@ pub(super) async fn check(
     }
     let others: Vec<&Object> = catalogue.objects().filter(|object| !replayed.contains(&object.name)).collect();
     let mut fetched = stream::iter(others).map(|object| fetcher.fetch(object)).buffer_unordered(FETCHES_AT_ONCE);
-    while let Some(Fetched { object, file }) = fetched.try_next().await? {
+    while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
         let (what, cluster) = (object.clone(), report.cluster);
         let file = match file {
             Ok(file) => file,
@@ -177,17 +177,17 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     done.map_err(|error| VerifyError::Scratch { path: PathBuf::new(), source: std::io::Error::other(error) })
 }
 
-/// Why an object did not do.
-enum Broken {
-    /// It is not what it should be.
+/// Why an object could not be decoded or replayed.
+enum DecodeFailure {
+    /// The object is corrupt.
     Content(String),
-    /// Only a newer program reads it.
+    /// A newer version wrote the object.
     Newer(String),
-    /// Replaying it failed here.
+    /// The replay failed for a local reason.
     Replay(RebuildError),
 }
 
-impl From<SegmentError> for Broken {
+impl From<SegmentError> for DecodeFailure {
     fn from(error: SegmentError) -> Self {
         match error {
             SegmentError::Frame { source: FrameError::Newer { .. }, .. } => Self::Newer(error.to_string()),
@@ -196,7 +196,7 @@ impl From<SegmentError> for Broken {
     }
 }
 
-impl From<SnapshotError> for Broken {
+impl From<SnapshotError> for DecodeFailure {
     fn from(error: SnapshotError) -> Self {
         match error {
             SnapshotError::Newer { .. } | SnapshotError::NewerSection { .. } => Self::Newer(error.to_string()),
@@ -205,7 +205,7 @@ impl From<SnapshotError> for Broken {
     }
 }
 
-impl Broken {
+impl DecodeFailure {
     /// What is told of it, where it says something of the archive.
     fn finding(self, object: &Object) -> Result<Finding, VerifyError> {
         match self {
@@ -222,8 +222,8 @@ fn decode_segment(
     object: &Object,
     cluster: ClusterId,
     mut seen: impl FnMut(&LogEntry) -> Result<(), RebuildError>,
-) -> Result<u64, Broken> {
-    let broken = |error: &dyn std::fmt::Display| Broken::Content(error.to_string());
+) -> Result<u64, DecodeFailure> {
+    let broken = |error: &dyn std::fmt::Display| DecodeFailure::Content(error.to_string());
     let file = DataFile::open(path).map_err(|error| broken(&error))?;
     let mut reader = SegmentReader::new(BufReader::with_capacity(1 << 20, file))?;
     if reader.header().cluster != cluster {
@@ -236,10 +236,10 @@ fn decode_segment(
         if let LogContent::Commands(batch) = &entry.content {
             batch.decode().map_err(|error| {
                 let why = format!("entry {}: {error}", entry.position);
-                if error.is_newer() { Broken::Newer(why) } else { Broken::Content(why) }
+                if error.is_newer() { DecodeFailure::Newer(why) } else { DecodeFailure::Content(why) }
             })?;
         }
-        seen(&entry).map_err(Broken::Replay)?;
+        seen(&entry).map_err(DecodeFailure::Replay)?;
     }
     let end = reader.end().expect("a reader that has read all knows the end");
     if end.last != object.last.into() || end.state != object.state.map(Into::into) {
@@ -249,8 +249,8 @@ fn decode_segment(
 }
 
 /// Reads a snapshot file to its end; gives the number of records.
-fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, Broken> {
-    let broken = |error: &dyn std::fmt::Display| Broken::Content(error.to_string());
+fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, DecodeFailure> {
+    let broken = |error: &dyn std::fmt::Display| DecodeFailure::Content(error.to_string());
     let summary = SnapshotReader::open(path).and_then(SnapshotReader::finish)?;
     let meta = &summary.meta;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
@@ -263,14 +263,14 @@ fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, 
     Ok(summary.records)
 }
 
-/// What the archive says of the states of a run, by the index of the entry in front of it.
-type Marks = BTreeMap<u64, (StateMark, String)>;
+/// The states recorded in the archive, with the object that records each, by log index.
+type RecordedStates = BTreeMap<u64, (StateMark, String)>;
 
 /// Replays a run from its snapshot to its end, as far as it goes.
 async fn replay(
     fetcher: &Fetcher<'_>,
     catalogue: &Catalogue,
-    run: &Run,
+    run: &RestorableRange,
     report: &mut Report,
 ) -> Result<(), VerifyError> {
     let objects = std::iter::once(&run.full).chain(&run.segments);
@@ -278,11 +278,11 @@ async fn replay(
         let state = object.state?;
         Some((object.last.index, (state.into(), object.name.clone())))
     });
-    let marks: Marks = known.collect();
+    let marks: RecordedStates = known.collect();
     let mut fetched = stream::iter(objects).map(|object| fetcher.fetch(object)).buffered(FETCHES_AT_ONCE);
-    let mut player = Player { trial: None, marks, compared: 0, reached: None, findings: Vec::new(), stopped: false };
+    let mut player = Replayer { trial: None, marks, compared: 0, reached: None, findings: Vec::new(), stopped: false };
     let (folder, cluster) = (fetcher.scratch.0.join(format!("{:020}-engine", run.full.last.index)), report.cluster);
-    while let Some(Fetched { object, file }) = fetched.try_next().await? {
+    while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
         let file = match file {
             Ok(file) => file,
             Err(finding) => {
@@ -315,10 +315,10 @@ async fn replay(
     Ok(())
 }
 
-/// A replay, and what came of it.
-struct Player {
-    trial: Option<Trial>,
-    marks: Marks,
+/// The state and findings of a replay in progress.
+struct Replayer {
+    trial: Option<ScratchReplay>,
+    marks: RecordedStates,
     compared: u64,
     /// The last state that was as it should be.
     reached: Option<(LogPosition, StateMark)>,
@@ -327,7 +327,7 @@ struct Player {
     stopped: bool,
 }
 
-impl Player {
+impl Replayer {
     /// Loads a snapshot, or applies entries; gives itself back with the numbers of entries and records.
     fn play(
         mut self,
@@ -335,7 +335,7 @@ impl Player {
         object: &Object,
         cluster: ClusterId,
         folder: &Path,
-    ) -> (Self, Result<(u64, u64), Broken>) {
+    ) -> (Self, Result<(u64, u64), DecodeFailure>) {
         let done = match object.kind {
             Kind::Full => self.load(file, object, cluster, folder).map(|records| (0, records)),
             Kind::Log => {
@@ -345,16 +345,22 @@ impl Player {
         (self, done)
     }
 
-    fn load(&mut self, file: &LocalFile, object: &Object, cluster: ClusterId, folder: &Path) -> Result<u64, Broken> {
+    fn load(
+        &mut self,
+        file: &LocalFile,
+        object: &Object,
+        cluster: ClusterId,
+        folder: &Path,
+    ) -> Result<u64, DecodeFailure> {
         let records = decode_full(&file.0, object, cluster)?;
-        match Trial::load(folder, cluster, &file.0) {
+        match ScratchReplay::load(folder, cluster, &file.0) {
             Ok(trial) => {
                 self.trial = Some(trial);
                 self.compare(object.last.index);
                 Ok(records)
             }
-            Err(error) if error.is_damage() => Err(Broken::Content(error.to_string())),
-            Err(error) => Err(Broken::Replay(error)),
+            Err(error) if error.is_damage() => Err(DecodeFailure::Content(error.to_string())),
+            Err(error) => Err(DecodeFailure::Replay(error)),
         }
     }
 

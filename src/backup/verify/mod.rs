@@ -9,7 +9,7 @@
 //!
 //! A fault in the archive is a finding, with advice on what to do. An error means that the check could not run (the
 //! store is unavailable, the disk is full, a key is missing), and is never reported as corruption. Verification does
-//! not change the repository; `proof` stores its result.
+//! not change the repository; `report` stores its result.
 
 mod chain;
 mod content;
@@ -24,9 +24,9 @@ use super::catalogue::{Catalogue, Head};
 use super::layout::{self, Kind, Layout, is_encrypted};
 use super::manifest::Object;
 use super::marker::{self, MarkerError};
-use super::proof::{Proof, ProofKind};
 use super::rebuild::RebuildError;
-use super::repository::{Listed, Repository, StoreError};
+use super::report::{ReportKind, StoredReport};
+use super::repository::{ObjectInfo, Repository, StoreError};
 use super::seal::Identities;
 use super::segment::StateMark;
 use crate::types::{ClusterId, LogPosition, WallTime};
@@ -64,14 +64,15 @@ impl Level {
     }
 }
 
-/// What to check, and with what.
+/// The options of one verification.
 #[derive(Debug, Clone, Copy)]
-pub struct Scope<'a> {
-    /// How deep.
+pub struct VerifyOptions<'a> {
+    /// The verification level.
     pub level: Level,
     /// Private keys; needed from level 3 on where the archive is encrypted.
     pub identities: &'a Identities,
-    /// A folder with room for a few objects, unpacked, and at level 4 for a full snapshot. What is put there is removed.
+    /// A directory with free space for a few unpacked objects, and at level 4 for the state. Temporary files are
+    /// removed afterwards.
     pub scratch: &'a Path,
 }
 
@@ -125,12 +126,12 @@ impl std::fmt::Display for Finding {
     }
 }
 
-/// A stretch of the log of which every point can be restored.
+/// A range of the log in which every point can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub struct RestorableRange {
     /// The snapshot it begins with.
     pub full: Object,
-    /// The pieces of the log behind it that are needed, in order.
+    /// The log segments after that snapshot, in order.
     pub segments: Vec<Object>,
     /// The last point.
     pub end: LogPosition,
@@ -152,11 +153,11 @@ pub struct Report {
     /// Their bytes.
     pub bytes: u64,
     /// What can be restored, oldest first. Between two runs lie points that can't be.
-    pub runs: Vec<Run>,
+    pub runs: Vec<RestorableRange>,
     /// Objects that belong to nothing; pruning removes them.
-    pub orphans: Vec<Listed>,
+    pub orphans: Vec<ObjectInfo>,
     /// Objects that were stored before the archive began: of another one, whose manifests are gone. Pruning leaves them.
-    pub lost: Vec<Listed>,
+    pub lost: Vec<ObjectInfo>,
     /// Entries that were decoded, from level 3 on.
     pub entries: u64,
     /// Records of snapshots that were decoded, from level 3 on.
@@ -170,7 +171,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether nothing is damaged.
+    /// Whether nothing is corrupt.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.findings.iter().all(|finding| finding.severity < Severity::Damage)
@@ -178,7 +179,7 @@ impl Report {
 
     /// What is kept beside the archive of a check that `by` has made.
     #[must_use]
-    pub fn proof(&self, by: &str, began: WallTime, ended: WallTime) -> Proof {
+    pub fn proof(&self, by: &str, began: WallTime, ended: WallTime) -> StoredReport {
         let figures = [
             ("objects", self.objects),
             ("read_bytes", if self.level >= Level::Content { self.bytes } else { 0 }),
@@ -186,14 +187,14 @@ impl Report {
             ("records", self.records),
             ("states_compared", self.compared),
         ];
-        Proof {
+        StoredReport {
             level: Some(self.level.number()),
             manifest: self.head.map(|head| head.seq),
             reached: self.reached.map(|(position, _)| position.into()),
             state: self.reached.map(|(_, mark)| mark.into()),
             figures: figures.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
             findings: self.findings.iter().map(ToString::to_string).collect(),
-            ..Proof::new(ProofKind::Verify, by, self.passed(), began, ended)
+            ..StoredReport::new(ReportKind::Verify, by, self.passed(), began, ended)
         }
     }
 
@@ -272,7 +273,7 @@ pub enum VerifyError {
 pub async fn verify(
     repository: &Repository,
     cluster: ClusterId,
-    scope: Scope<'_>,
+    scope: VerifyOptions<'_>,
     progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<Report, VerifyError> {
     exists(repository, cluster).await?;
@@ -317,7 +318,7 @@ async fn exists(repository: &Repository, cluster: ClusterId) -> Result<(), Verif
 pub(super) async fn listed(
     repository: &Repository,
     cluster: ClusterId,
-) -> Result<BTreeMap<String, Listed>, StoreError> {
+) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
     let layout = Layout::new(cluster);
     let mut found = BTreeMap::new();
     for kind in [Kind::Log, Kind::Full] {
@@ -329,14 +330,18 @@ pub(super) async fn listed(
 
 /// What of an archive can be restored, oldest first: the stretches of the log without a gap that begin with a snapshot.
 #[must_use]
-pub fn runs(catalogue: &Catalogue) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
+pub fn runs(catalogue: &Catalogue) -> Vec<RestorableRange> {
+    let mut runs: Vec<RestorableRange> = Vec::new();
     for full in catalogue.fulls() {
         if runs.last().is_some_and(|run| full.last.index <= run.end.index.get()) {
             continue;
         }
         let (end, segments) = catalogue.follow(full.last.into());
-        runs.push(Run { full: full.clone(), segments: segments.into_iter().cloned().collect(), end });
+        runs.push(RestorableRange { full: full.clone(), segments: segments.into_iter().cloned().collect(), end });
     }
     runs
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{RestorableRange as Run, VerifyOptions as Scope};

@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::*;
 use crate::backup::faults::{Fault, Faults};
-use crate::backup::manifest::{Manifest, Sha, State};
+use crate::backup::manifest::{Manifest, ManifestState, Sha};
 use crate::backup::sample::{Archive, CLUSTER, Sample};
 use crate::backup::seal::Recipients;
 use crate::backup::transfer::store_entries;
@@ -33,7 +33,7 @@ async fn setup(encrypted: bool) -> Setup {
 impl Setup {
     async fn check(&self, level: Level) -> Result<Report, VerifyError> {
         let scratch = self.sample.folder.path().join("scratch");
-        let scope = Scope { level, identities: &self.identities, scratch: &scratch };
+        let scope = VerifyOptions { level, identities: &self.identities, scratch: &scratch };
         let report = verify(&self.archive.repository, CLUSTER, scope, &|_| {}).await;
         if let Ok(left) = std::fs::read_dir(&scratch) {
             assert_eq!(left.count(), 0, "something was left in the scratch folder");
@@ -198,7 +198,7 @@ async fn two_histories_under_one_id_are_found_at_level_2() {
     let mark = object.state.unwrap();
     let other = Object {
         name: Layout::new(CLUSTER).log(40, object.last.index, 9, false),
-        state: Some(State { hash: [9; 16], ..mark }),
+        state: Some(ManifestState { hash: [9; 16], ..mark }),
         ..object.clone()
     };
     let bytes = setup.archive.repository.get(&object.name, 1 << 20).await.unwrap();
@@ -273,7 +273,8 @@ async fn what_could_not_be_checked_is_an_error_and_not_damage() {
         assert!(matches!(setup.check(level).await, Err(VerifyError::WrongIdentity)), "level {level:?}");
     }
     setup.identities = keys;
-    let scope = Scope { level: Level::Exist, identities: &setup.identities, scratch: setup.sample.folder.path() };
+    let scope =
+        VerifyOptions { level: Level::Exist, identities: &setup.identities, scratch: setup.sample.folder.path() };
     let error = verify(&setup.archive.repository, ClusterId::new(8), scope, &|_| {}).await.unwrap_err();
     assert!(error.to_string().contains("it holds 0000000000000007"), "{error}");
 }
@@ -364,7 +365,8 @@ async fn an_archive_without_a_snapshot_does_not_pass() {
 async fn progress_ends_with_every_byte() {
     let setup = setup(true).await;
     let (seen, total) = (AtomicU64::new(0), AtomicU64::new(0));
-    let scope = Scope { level: Level::Replay, identities: &setup.identities, scratch: setup.sample.folder.path() };
+    let scope =
+        VerifyOptions { level: Level::Replay, identities: &setup.identities, scratch: setup.sample.folder.path() };
     let progress = |progress: Progress| {
         seen.fetch_max(progress.bytes, Ordering::Relaxed);
         total.store(progress.bytes_total, Ordering::Relaxed);

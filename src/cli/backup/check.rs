@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use crate::backup::proof::{self, Proof};
+use crate::backup::report::{self, StoredReport};
 use crate::backup::repository::Repository;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::interrupt::interruptible;
@@ -76,12 +76,12 @@ impl CheckArgs {
         scratch(self.scratch.as_ref())
     }
 
-    /// Keeps a proof beside the archive, if it is wanted.
-    pub(super) async fn keep(&self, repository: &Repository, cluster: ClusterId, proof: &Proof) {
+    /// Stores a report in the repository, unless `--no-proof` was given.
+    pub(super) async fn store_report(&self, repository: &Repository, cluster: ClusterId, report: &StoredReport) {
         if self.no_proof {
             return;
         }
-        if let Err(error) = proof::write(repository, cluster, proof).await {
+        if let Err(error) = report::write(repository, cluster, report).await {
             failure::note(&format!("can't store the verification report: {error}"));
         }
     }

@@ -16,9 +16,9 @@ use super::resources;
 use crate::api::ApiConfig;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::cluster_name;
-use crate::backup::plan::{self, Plan, Target, Window};
-use crate::backup::proof::{Proof, ProofKind};
-use crate::backup::rebuild::Reached;
+use crate::backup::plan::{self, Plan, RestorePoint, Window};
+use crate::backup::rebuild::ReplaySummary;
+use crate::backup::report::{ReportKind, StoredReport};
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::segment::StateMark;
@@ -53,7 +53,7 @@ const SERVE_PAUSE: Duration = Duration::from_millis(20);
 /// How long one look, or one request, may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who it was, in the proof.
+/// Who it was, in the report.
 const AUTHOR: &str = "quorate backup drill";
 
 /// The node's name, in a cluster of its own.
@@ -80,8 +80,8 @@ pub(in crate::cli) struct Drill {
 
 /// What came of it.
 struct DrillResult {
-    told: Vec<Field>,
-    reached: Reached,
+    fields: Vec<Field>,
+    reached: ReplaySummary,
 }
 
 impl Drill {
@@ -98,15 +98,15 @@ impl Drill {
         let (repository, cluster) = self.check.open().await?;
         let (begun_at, begun) = (clock::wall(), clock::now());
         let author = self.by_node.as_deref().unwrap_or(AUTHOR);
-        let proof = |passed, manifest| Proof {
+        let report = |passed, manifest| StoredReport {
             manifest,
-            ..Proof::new(ProofKind::Drill, author, passed, begun_at, clock::wall())
+            ..StoredReport::new(ReportKind::Drill, author, passed, begun_at, clock::wall())
         };
         let failed = async |error: Failure, doing: &str, manifest| {
             // Any other failure says nothing about the archive, but about this machine or the store.
             if matches!(error, Failure::Line(Exit::Integrity, _)) {
-                let proof = Proof { findings: vec![format!("{doing}: {error}")], ..proof(false, manifest) };
-                self.check.keep(&repository, cluster, &proof).await;
+                let report = StoredReport { findings: vec![format!("{doing}: {error}")], ..report(false, manifest) };
+                self.check.store_report(&repository, cluster, &report).await;
             }
             Err(error)
         };
@@ -115,26 +115,26 @@ impl Drill {
             Err(error) => return failed(error, "reading the manifests", None).await,
         };
         let target = match self.point.target() {
-            Target::Latest => any_point(&catalogue),
+            RestorePoint::Latest => random_point(&catalogue),
             given => given,
         };
         let plan = plan::plan(&catalogue, target).map_err(|error| archive::plan_failure(&error))?;
         let identities = self.check.keys.for_plan(&plan)?;
         let manifest = catalogue.head().map(|head| head.seq);
-        let DrillResult { mut told, reached } = match self.drill(&repository, &plan, &identities).await {
+        let DrillResult { mut fields, reached } = match self.drill(&repository, &plan, &identities).await {
             Ok(drilled) => drilled,
             Err(error) => return failed(error, &format!("restoring {}", plan.target), manifest).await,
         };
-        let figures = told.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_u64()?)));
-        let passed = Proof {
+        let figures = fields.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_u64()?)));
+        let passed = StoredReport {
             reached: Some(reached.position.into()),
             state: Some(StateMark { revision: reached.revision, hash: reached.hash }.into()),
             figures: figures.chain([("plain_bytes".to_owned(), plan.plain_bytes())]).collect(),
-            ..proof(true, manifest)
+            ..report(true, manifest)
         };
-        self.check.keep(&repository, cluster, &passed).await;
-        told.push(("total_ms", json!(begun.elapsed().as_millis())));
-        fields::print(global, told)
+        self.check.store_report(&repository, cluster, &passed).await;
+        fields.push(("total_ms", json!(begun.elapsed().as_millis())));
+        fields::print(global, fields)
     }
 
     async fn drill(
@@ -165,11 +165,11 @@ impl Drill {
         let server = Server::open(config(data_dir, member, by_node)).await;
         let server =
             server.map_err(|error| Failure::unavailable(format!("the restored cluster can't be started: {error}")))?;
-        let asked = ask(&server, &restored, hash).await;
+        let asked = start_and_check(&server, &restored, hash).await;
         server.stop().await;
         let (served_at, read_keys) = asked?;
         let reached = restored.reached;
-        let told = vec![
+        let fields = vec![
             ("cluster", json!(cluster_name(plan.cluster))),
             ("target", json!(plan.target.to_string())),
             ("full", json!(plan.full.name)),
@@ -186,12 +186,12 @@ impl Drill {
             ("serve_ms", json!((served_at - built_at).as_millis())),
             ("read_ms", json!(served_at.elapsed().as_millis())),
         ];
-        Ok(DrillResult { told, reached })
+        Ok(DrillResult { fields, reached })
     }
 }
 
-/// A point of the archive, drawn by chance: each entry that can be restored is as likely.
-fn any_point(catalogue: &Catalogue) -> Target {
+/// A random restorable point. Every restorable entry is equally likely.
+fn random_point(catalogue: &Catalogue) -> RestorePoint {
     let windows = plan::windows(catalogue);
     // The numbers of manifests are anybody's, so they need not fit.
     let size = |window: &Window| window.to.index.get().saturating_sub(window.from.index.get()).saturating_add(1);
@@ -202,11 +202,11 @@ fn any_point(catalogue: &Catalogue) -> Target {
     };
     for window in &windows {
         if drawn < size(window) {
-            return Target::Index(LogIndex::new(window.from.index.get() + drawn));
+            return RestorePoint::Index(LogIndex::new(window.from.index.get() + drawn));
         }
         drawn -= size(window);
     }
-    Target::Latest
+    RestorePoint::Latest
 }
 
 /// A member as `serve` would run it, on any free ports of loopback; `sparing` of memory beside a node.
@@ -246,13 +246,13 @@ async fn sign_in(server: &Server) -> Result<String, String> {
     Ok(new.text)
 }
 
-/// The failure for a restored cluster that serves something else than was restored.
-fn wrong(what: &str) -> Failure {
+/// The failure for a restored cluster that serves different data than was restored.
+fn mismatch(what: &str) -> Failure {
     Failure::integrity(format!("the restored cluster {what}"))
 }
 
-/// Starts the node and asks it; tells when it served, and how many keys were read one by one.
-async fn ask(server: &Server, restored: &Restored, hash: u128) -> Result<(Instant, usize), Failure> {
+/// Starts the restored node and checks its state. Returns when it became ready, and how many keys were read.
+async fn start_and_check(server: &Server, restored: &Restored, hash: u128) -> Result<(Instant, usize), Failure> {
     // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
     let here = |what: String| {
         Failure::unavailable(format!("the restored cluster {what}; the cause may be this machine, not the archive"))
@@ -286,7 +286,7 @@ fn check_hash(status: &NodeStatus, made: &Recovered, hash: u128) -> Result<(), F
     let is_unchanged = status.applied_index <= Some(made.position.index.next());
     let expected = format!("{hash:032x}");
     if is_unchanged && status.state_hash != expected {
-        return Err(wrong(&format!("has the state hash {}, not {expected}", status.state_hash)));
+        return Err(mismatch(&format!("has the state hash {}, not {expected}", status.state_hash)));
     }
     Ok(())
 }
@@ -298,13 +298,13 @@ async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Failure
     let options = ListOptions { read: read(), page_records: Some(SAMPLE_MAX), ..ListOptions::default() };
     let page = client.list_page(&KeyRange::all(), None, options).await?.value;
     if page.count != made.keys {
-        return Err(wrong(&format!("lists {} keys, not {}", page.count, made.keys)));
+        return Err(mismatch(&format!("lists {} keys, not {}", page.count, made.keys)));
     }
     for record in &page.items {
-        let key = Key::new(record.key.clone()).map_err(|error| wrong(&format!("lists an invalid key: {error}")))?;
+        let key = Key::new(record.key.clone()).map_err(|error| mismatch(&format!("lists an invalid key: {error}")))?;
         let found = client.get(&key, read()).await?.value;
         if found.is_none_or(|found| (found.value, found.mod_revision) != (record.value.clone(), record.mod_revision)) {
-            return Err(wrong(&format!("returns different values for {key} in a get and in a listing")));
+            return Err(mismatch(&format!("returns different values for {key} in a get and in a listing")));
         }
     }
     Ok(page.items.len())
@@ -315,7 +315,7 @@ async fn check_write(client: &Client, made: &Recovered) -> Result<(), Failure> {
     let probe = Key::new("quorate-drill").expect("it is a valid key");
     match client.put(&probe, Bytes::from_static(b"drill"), WriteOptions::default()).await {
         Ok(written) if written.value.mod_revision <= made.revision.get() => {
-            Err(wrong(&format!("reuses revision {}", written.value.mod_revision)))
+            Err(mismatch(&format!("reuses revision {}", written.value.mod_revision)))
         }
         Ok(_) => Ok(()),
         // A mirror owns the key, or its quota is full: the original cluster refused such a write as well.

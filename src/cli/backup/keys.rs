@@ -79,7 +79,7 @@ impl Check {
         let ends = segments.first().into_iter().chain(segments.last()).copied();
         let mut found = Vec::new();
         for object in catalogue.fulls().into_iter().chain(ends) {
-            found.push((object.name.clone(), look(&repository, object, &identities).await?));
+            found.push((object.name.clone(), decryption_status(&repository, object, &identities).await?));
         }
         found.dedup();
         let shut = found.iter().filter(|(_, state)| state != "opens" && state != "not encrypted").count();
@@ -105,7 +105,11 @@ impl Check {
     }
 }
 
-async fn look(repository: &Repository, object: &Object, identities: &Identities) -> Result<String, Failure> {
+async fn decryption_status(
+    repository: &Repository,
+    object: &Object,
+    identities: &Identities,
+) -> Result<String, Failure> {
     if !is_encrypted(&object.name) {
         return Ok("not encrypted".to_owned());
     }

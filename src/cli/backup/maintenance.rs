@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use crate::backup::address::normal;
-use crate::backup::copy::{self, Copied, CopyError, Reseal};
+use crate::backup::copy::{self, CopyError, CopySummary, ReencryptOptions};
 use crate::backup::layout::cluster_name;
 use crate::backup::probe::ProbeError;
-use crate::backup::prune::{self, How, PruneError, Pruned};
+use crate::backup::prune::{self, PruneError, PruneOptions, PruneSummary};
 use crate::backup::repository::Repository;
-use crate::backup::retention::{Keep, Reason};
+use crate::backup::retention::{Reason, RetentionPolicy};
 use crate::backup::seal::Recipients;
 use crate::backup::transfer::StoreDataError;
 use crate::backup::trim::TrimError;
@@ -27,7 +27,7 @@ use crate::cli::{Failure, secret_file};
 use crate::clock;
 use crate::config::Span;
 
-/// Who it was, in manifests and proofs.
+/// Who it was, in manifests and reports.
 const PRUNER: &str = "quorate backup prune";
 const COPIER: &str = "quorate backup copy";
 
@@ -84,7 +84,7 @@ impl Prune {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let repository = self.store.open(&self.repository)?;
         let cluster = archive::cluster(&repository, &self.cluster).await?;
-        let keep = Keep {
+        let keep = RetentionPolicy {
             window: self.window.0,
             hourly: self.hourly,
             daily: self.daily,
@@ -92,7 +92,7 @@ impl Prune {
             monthly: self.monthly,
             object_lock: self.object_lock.0,
         };
-        let how = How { keep: &keep, grace: self.grace.0, by: PRUNER, lost: self.lost, dry_run: self.dry_run };
+        let how = PruneOptions { keep: &keep, grace: self.grace.0, by: PRUNER, lost: self.lost, dry_run: self.dry_run };
         if how.grace < prune::NAME_WITHIN {
             return Err(prune_failure(&repository, &PruneError::Grace(how.grace)));
         }
@@ -121,14 +121,15 @@ fn prune_failure(repository: &Repository, error: &PruneError) -> Failure {
     }
 }
 
-fn print(global: &Global, pruned: &Pruned, dry_run: bool) -> Result<(), Failure> {
+fn print(global: &Global, pruned: &PruneSummary, dry_run: bool) -> Result<(), Failure> {
     let mut out = global.out();
-    let bytes = |objects: &[crate::backup::repository::Listed]| objects.iter().map(|object| object.bytes).sum::<u64>();
+    let bytes =
+        |objects: &[crate::backup::repository::ObjectInfo]| objects.iter().map(|object| object.bytes).sum::<u64>();
     let reasons =
         |reasons: &std::collections::BTreeSet<Reason>| reasons.iter().map(|reason| reason.name()).collect::<Vec<_>>();
     match out.format {
         Format::Json => {
-            let names = |objects: &[crate::backup::repository::Listed]| {
+            let names = |objects: &[crate::backup::repository::ObjectInfo]| {
                 objects.iter().map(|object| object.name.clone()).collect::<Vec<_>>()
             };
             let kept: serde_json::Map<String, Value> =
@@ -227,10 +228,10 @@ impl Copy {
         let identities = self.keys.identities()?;
         let recipients = Recipients::parse(&self.recipient).map_err(|error| Failure::usage(error.to_string()))?;
         let folder = scratch(self.scratch.as_ref())?;
-        let reseal = Reseal { identities: &identities, recipients: &recipients, scratch: folder.path() };
+        let reseal = ReencryptOptions { identities: &identities, recipients: &recipients, scratch: folder.path() };
         let reseal = Some(reseal).filter(|_| !recipients.is_empty());
         let bar = archive::bytes_bar("copying", 0);
-        let seen = |done: Copied, bytes_total| {
+        let seen = |done: CopySummary, bytes_total| {
             bar.set_length(bytes_total);
             bar.set_position(done.bytes);
         };

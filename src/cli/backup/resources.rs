@@ -17,8 +17,8 @@ use crate::raft::lower_thread_priority;
 /// snapshot of that.
 const COPIES: u64 = 3;
 
-/// What is needed beside that, in bytes: logs, and what a node takes when it is empty.
-const SMALL_CHANGE: u64 = 64 * 1024 * 1024;
+/// The disk space for logs and for an empty node, in bytes.
+const OVERHEAD_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A drill beside a node leaves one part of so many of the disk free.
 const SPARED_PART: u64 = 10;
@@ -51,7 +51,7 @@ pub(super) fn check(folder: &Path, plan: &Plan, by_node: bool) -> Result<(), Fai
 
 /// By how many bytes the room is too small.
 fn enough(plain_bytes: u64, available: u64, spared: u64) -> Result<(), u64> {
-    let needed = plain_bytes.saturating_mul(COPIES).saturating_add(SMALL_CHANGE).saturating_add(spared);
+    let needed = plain_bytes.saturating_mul(COPIES).saturating_add(OVERHEAD_BYTES).saturating_add(spared);
     match needed.saturating_sub(available) {
         0 => Ok(()),
         lacking => Err(lacking),

@@ -8,9 +8,9 @@ use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::Object;
 use crate::backup::plan;
-use crate::backup::proof::{self, Proof, ProofKind};
+use crate::backup::report::{self, ReportKind, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::archive::{self, Archived, ClusterArg, StoreArgs};
+use crate::cli::archive::{self, ClusterArchive, ClusterArg, StoreArgs};
 use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
 use crate::cli::fields::{self, Field, size, time};
@@ -62,7 +62,7 @@ impl List {
             }
         }
         out.finish()?;
-        // What is damaged is told in its row; what the store did not tell may be anything.
+        // What is corrupt is told in its row; what the store did not tell may be anything.
         match clusters.into_iter().find_map(|(_, read)| read.err().filter(is_unavailable)) {
             Some(failure) => Err(failure),
             None => Ok(()),
@@ -75,7 +75,7 @@ fn is_unavailable(failure: &Failure) -> bool {
 }
 
 /// What is known of a cluster's archive, or why nothing is.
-fn listed((cluster, read): &Archived) -> Vec<Field> {
+fn listed((cluster, read): &ClusterArchive) -> Vec<Field> {
     match read {
         Ok(catalogue) => of(catalogue),
         Err(failure) => vec![
@@ -99,7 +99,7 @@ fn windows(catalogue: &Catalogue) -> Vec<String> {
     plan::windows(catalogue).iter().map(ToString::to_string).collect()
 }
 
-fn row((cluster, read): &Archived) -> Vec<String> {
+fn row((cluster, read): &ClusterArchive) -> Vec<String> {
     let catalogue = match read {
         Ok(catalogue) => catalogue,
         Err(failure) => {
@@ -139,27 +139,27 @@ impl Show {
         let repository = self.store.open(&self.repository)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
         let gaps = gaps(&catalogue);
-        let proofs = proofs(&repository, catalogue.cluster()).await?;
+        let reports = latest_reports(&repository, catalogue.cluster()).await?;
         let mut out = global.out();
         match out.format {
             Format::Json => {
-                let mut told = fields::object(of(&catalogue));
-                told.insert("gaps".into(), json!(gaps));
-                told.insert("proofs".into(), json!(proofs));
-                told.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
-                out.json(&told)?;
+                let mut fields = fields::object(of(&catalogue));
+                fields.insert("gaps".into(), json!(gaps));
+                fields.insert("proofs".into(), json!(reports));
+                fields.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
+                out.json(&fields)?;
             }
-            Format::Text => text(&mut out, &catalogue, &gaps, &proofs)?,
+            Format::Text => text(&mut out, &catalogue, &gaps, &reports)?,
         }
         out.finish()
     }
 }
 
-/// The newest verification and the newest drill.
-async fn proofs(repository: &Repository, cluster: ClusterId) -> Result<Vec<Proof>, Failure> {
+/// The newest verification report and the newest drill report.
+async fn latest_reports(repository: &Repository, cluster: ClusterId) -> Result<Vec<StoredReport>, Failure> {
     let mut found = Vec::new();
-    for kind in [ProofKind::Verify, ProofKind::Drill] {
-        let newest = proof::newest(repository, cluster, kind, false).await;
+    for kind in [ReportKind::Verify, ReportKind::Drill] {
+        let newest = report::newest(repository, cluster, kind, false).await;
         found.extend(newest.map_err(|error| archive::store(repository, &error))?);
     }
     Ok(found)
@@ -172,7 +172,7 @@ fn gaps(catalogue: &Catalogue) -> Vec<(u64, u64)> {
     between.collect()
 }
 
-fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], proofs: &[Proof]) -> Result<(), Failure> {
+fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], reports: &[StoredReport]) -> Result<(), Failure> {
     let plain = |value: &Value| match value {
         Value::Array(lines) if lines.is_empty() => "nothing can be restored".to_owned(),
         Value::Array(lines) => lines.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
@@ -182,11 +182,11 @@ fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], proofs: &[
     for (first, last) in gaps {
         out.line(&format!("gap:          log entries {first} to {last} were not archived"))?;
     }
-    for proof in proofs {
-        let passed = if proof.passed { "passed" } else { "FAILED" };
-        let level = proof.level.map(|level| format!(" of level {level}")).unwrap_or_default();
-        let at = time(WallTime::new(proof.at));
-        out.line(&format!("{:<13} {passed} at {at}{level}", format!("{}:", proof.kind.name())))?;
+    for report in reports {
+        let passed = if report.passed { "passed" } else { "FAILED" };
+        let level = report.level.map(|level| format!(" of level {level}")).unwrap_or_default();
+        let at = time(WallTime::new(report.at));
+        out.line(&format!("{:<13} {passed} at {at}{level}", format!("{}:", report.kind.name())))?;
     }
     out.line("")?;
     let mut rows = vec![["FULL", "INDEX", "REVISION", "WRITTEN", "BYTES"].map(str::to_owned).to_vec()];

@@ -15,8 +15,8 @@ use crate::wire::{BackupInfo, TroubleInfo};
 /// After this time the node that is asked has heard from the one that archives that it took the order.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether the new state is archived.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often `--wait` checks whether the snapshot is archived.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Show the status of each backup target
 ///
@@ -82,7 +82,7 @@ impl Status {
     }
 }
 
-/// What is not as it should be with a place.
+/// What is not as it should be with a target.
 fn remarks(backup: &BackupInfo) -> Vec<String> {
     let name = &backup.name;
     let mut remarks: Vec<String> = backup.idle.iter().map(|why| format!("{name}: {why}")).collect();
@@ -130,12 +130,12 @@ fn row(backup: &BackupInfo) -> Vec<String> {
 impl Run {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
-        let standing = async || {
+        let snapshot_status = async || {
             let backups = client.backups().await?.value.backups;
             let found = backups.into_iter().find(|backup| backup.name == self.name);
             Ok::<_, Failure>(found.map_or((None, false), |backup| (backup.full, backup.full_under_way)))
         };
-        let before = standing().await?.0.map(|full| full.time_unix_ms);
+        let before = snapshot_status().await?.0.map(|full| full.time_unix_ms);
         let mut out = global.out();
         let taken = client.run_backup(&self.name).await?.value;
         if !self.wait {
@@ -149,7 +149,7 @@ impl Run {
         }
         let (deadline, settled) = (clock::now() + self.patience.0, clock::now() + SETTLED_AFTER);
         loop {
-            let (full, under_way) = standing().await?;
+            let (full, under_way) = snapshot_status().await?;
             // Where nothing was written since, the same snapshot is sent again.
             let done = |at: u64| Some(at) > before || !under_way && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
@@ -164,7 +164,7 @@ impl Run {
             if clock::now() >= deadline {
                 return Err(Failure::unavailable("the full snapshot is not archived yet; see 'quorate backup status'"));
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

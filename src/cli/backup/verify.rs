@@ -8,7 +8,7 @@ use super::check::CheckArgs;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
-use crate::backup::verify::{self, Level, Report, Scope, Severity, VerifyError};
+use crate::backup::verify::{self, Level, Report, Severity, VerifyError, VerifyOptions};
 use crate::cli::Failure;
 use crate::cli::archive;
 use crate::cli::connect::Global;
@@ -18,7 +18,7 @@ use crate::cli::output::Format;
 use crate::clock;
 use crate::types::ClusterId;
 
-/// Who it was, in the proof.
+/// Who it was, in the report.
 const AUTHOR: &str = "quorate backup verify";
 
 /// Check an archive for missing or corrupt data
@@ -64,7 +64,7 @@ impl Verify {
         let level = self.level.and_then(Level::of).unwrap_or(deepest);
         let began = clock::wall();
         let report = self.report(&repository, cluster, level, &identities).await?;
-        self.check.keep(&repository, cluster, &report.proof(AUTHOR, began, clock::wall())).await;
+        self.check.store_report(&repository, cluster, &report.proof(AUTHOR, began, clock::wall())).await;
         print(global, &report)?;
         if report.passed() {
             Ok(())
@@ -82,7 +82,7 @@ impl Verify {
     ) -> Result<Report, Failure> {
         let folder = self.check.scratch()?;
         let bar = archive::bytes_bar("checking", 0);
-        let scope = Scope { level, identities, scratch: folder.path() };
+        let scope = VerifyOptions { level, identities, scratch: folder.path() };
         let seen = |progress: verify::Progress| {
             bar.set_length(progress.bytes_total);
             bar.set_position(progress.bytes);
@@ -127,7 +127,7 @@ fn fields_of(report: &Report) -> Vec<Field> {
 
 fn print(global: &Global, report: &Report) -> Result<(), Failure> {
     let mut out = global.out();
-    let told = fields_of(report);
+    let fields = fields_of(report);
     match out.format {
         Format::Json => {
             let findings = report.findings.iter().map(|finding| {
@@ -138,12 +138,12 @@ fn print(global: &Global, report: &Report) -> Result<(), Failure> {
                     "advice": finding.advice,
                 })
             });
-            let mut told = fields::object(told);
-            told.insert("findings".into(), Value::Array(findings.collect()));
-            out.json(&told)?;
+            let mut fields = fields::object(fields);
+            fields.insert("findings".into(), Value::Array(findings.collect()));
+            out.json(&fields)?;
         }
         Format::Text => {
-            out.text(&fields::lines(&told, Value::to_string))?;
+            out.text(&fields::lines(&fields, Value::to_string))?;
             let waste = report.orphans.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
             if waste > 0 {
                 out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;

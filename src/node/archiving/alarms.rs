@@ -1,15 +1,15 @@
 //! Detects the conditions for the backup alarms.
 //!
 //! Each condition is reported for as long as it holds, with the action to take. `node::alarms` raises and clears the alarms;
-//! `gossip` and `api` report them.
+//! `status_exchange` and `api` report them.
 
 use std::time::Duration;
 
-use super::declared::{Idle, Why};
-use super::news::Trouble;
-use super::place::Place;
-use crate::backup::archiver::{Failing, Gap, Lost, Status};
-use crate::backup::care::Health;
+use super::declared::{IdleReason, IdleTarget};
+use super::messages::ArchivingFailure;
+use super::target::BackupTarget;
+use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, Gap};
+use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
 use crate::node::alarms::{Cause, Causes};
@@ -21,11 +21,11 @@ const FAILING_GRACE: Duration = Duration::from_secs(3);
 /// A store that says nothing at all for so long is taken for one that hangs.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// A gap is told for this long behind its bridge.
-const GAP_TOLD: Duration = Duration::from_secs(24 * 3_600);
+/// How long the alarm for a gap stays active.
+const GAP_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// And so is the loss of what was archived.
-const LOST_TOLD: Duration = Duration::from_secs(24 * 3_600);
+/// How long the alarm for lost objects stays active.
+const LOST_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// Entries may stand on the nodes' disks alone for this long, and ten flush intervals, before that is an alarm.
 const BEHIND_MAX: Duration = Duration::from_secs(60);
@@ -35,18 +35,18 @@ const BEHIND_FLUSHES_MAX: u32 = 10;
 const UNVERIFIED_MAX: Duration = Duration::from_secs(3 * 24 * 3_600);
 const UNDRILLED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 
-/// All that places give cause for now. `rpo` is the age of the oldest entry that is not archived, where it is known.
-/// `idle` are the declared places that are none for this node.
-pub(super) fn found<'a>(
-    places: impl Iterator<Item = (&'a Place, Option<Duration>, Vec<String>)>,
-    idle: &[(String, Idle)],
+/// The current alarm conditions. Each target comes with its RPO, if known, and with the peers that use its name for a
+/// different store. `idle` lists the declared targets that this node does not archive to.
+pub(super) fn detect<'a>(
+    targets: impl Iterator<Item = (&'a BackupTarget, Option<Duration>, Vec<String>)>,
+    idle: &[(String, IdleTarget)],
 ) -> Causes {
-    let of_places = places.flat_map(|(place, rpo, others)| {
-        let causes = causes(place, rpo, &others).into_iter();
-        causes.map(|cause| (place.settings.name.clone(), cause))
+    let of_targets = targets.flat_map(|(target, rpo, others)| {
+        let causes = causes(target, rpo, &others).into_iter();
+        causes.map(|cause| (target.settings.name.clone(), cause))
     });
     let unused = idle.iter().map(|(name, idle)| (name.clone(), unused(idle)));
-    of_places.chain(unused).collect()
+    of_targets.chain(unused).collect()
 }
 
 fn age(since: WallTime) -> Duration {
@@ -54,35 +54,35 @@ fn age(since: WallTime) -> Duration {
 }
 
 /// What a store gives cause for that does not do what this node asks of it.
-fn failing(place: &Place, status: &Status) -> Option<Cause> {
-    let trouble = place.trouble(status);
+fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
+    let trouble = target.failure(status);
     // That it is broken is told as such.
     let is_broken = |error: &String| status.broken.as_ref().is_some_and(|broken| broken.error == *error);
-    if let Some(Trouble { since, error }) = &trouble
+    if let Some(ArchivingFailure { since, error }) = &trouble
         && age(*since) >= FAILING_GRACE
         && !is_broken(error)
     {
         return Some(Cause {
             name: "backup_failing",
             since: Some(*since),
-            detail: format!("this node cannot archive to {}: {error}", place.url),
+            detail: format!("this node cannot archive to {}: {error}", target.url),
             action: "restore this node's access to the object store; writes made in the meantime are then archived",
         });
     }
     let is_silent = !status.healthy && status.failing.is_none() && trouble.is_none();
-    (is_silent && place.began.elapsed() > SILENT_MAX).then(|| Cause {
+    (is_silent && target.began.elapsed() > SILENT_MAX).then(|| Cause {
         name: "backup_failing",
         since: None,
-        detail: format!("{} has not responded to this node's requests", place.url),
+        detail: format!("{} has not responded to this node's requests", target.url),
         action: "check that the object store, or the disk mounted at that path, responds",
     })
 }
 
-fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause> {
-    let status: Status = place.status();
-    let settings = &place.settings;
-    let mut causes: Vec<Cause> = failing(place, &status).into_iter().collect();
-    if let Some(Gap { after, until, since }) = status.gap.filter(|gap| age(gap.since) < GAP_TOLD) {
+fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Vec<Cause> {
+    let status: ArchiverStatus = target.status();
+    let settings = &target.settings;
+    let mut causes: Vec<Cause> = failing(target, &status).into_iter().collect();
+    if let Some(Gap { after, until, since }) = status.gap.filter(|gap| age(gap.since) < GAP_ALARM_FOR) {
         let end = until.map_or("the full snapshot that is being uploaded".to_owned(), |until| format!("entry {until}"));
         causes.push(Cause {
             name: "backup_gap",
@@ -94,7 +94,7 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
             action: "keep the object store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
         });
     }
-    causes.extend(gone(status.broken.as_ref(), status.lost.as_ref(), &place.url));
+    causes.extend(broken_or_lost(status.broken.as_ref(), status.lost.as_ref(), &target.url));
     let bound = BEHIND_MAX.max(settings.flush_interval * BEHIND_FLUSHES_MAX);
     if let Some(rpo) = rpo.filter(|rpo| settings.log && *rpo > bound) {
         causes.push(Cause {
@@ -105,14 +105,14 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
         });
     }
     let drills_here = settings.drill.is_some();
-    if let Some(health) = place.health.borrow().as_ref() {
-        causes.extend(unproven(health, &settings.care.verify, &place.url, drills_here));
-        causes.extend(unpruned(health, &place.url));
+    if let Some(health) = target.health.borrow().as_ref() {
+        causes.extend(failed_or_overdue_check(health, &settings.care.verify, &target.url, drills_here));
+        causes.extend(unpruned(health, &target.url));
     }
-    causes.extend(place.drill_trouble().filter(|_| drills_here).map(|Trouble { since, error }| Cause {
+    causes.extend(target.drill_failure().filter(|_| drills_here).map(|ArchivingFailure { since, error }| Cause {
         name: "backup_drill_failing",
         since: Some(since),
-        detail: format!("a restore drill of the archive in {} could not run on this node: {error}", place.url),
+        detail: format!("a restore drill of the archive in {} could not run on this node: {error}", target.url),
         action: "fix the reported cause; the drill runs again at its next scheduled time, or run 'quorate backup drill' now",
     }));
     if !others.is_empty() {
@@ -126,9 +126,9 @@ fn causes(place: &Place, rpo: Option<Duration>, others: &[String]) -> Vec<Cause>
     causes
 }
 
-/// What an archive gives cause for that can't be read any more, or that is not what it was.
-fn gone(broken: Option<&Failing>, lost: Option<&Lost>, url: &str) -> Option<Cause> {
-    if let Some(Failing { since, error }) = broken {
+/// The alarm for an archive that is unreadable, or has lost objects.
+fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, url: &str) -> Option<Cause> {
+    if let Some(ArchiverFailure { since, error }) = broken {
         return Some(Cause {
             name: "backup_broken",
             since: Some(*since),
@@ -136,7 +136,7 @@ fn gone(broken: Option<&Failing>, lost: Option<&Lost>, url: &str) -> Option<Caus
             action: "put that manifest back, from an older object version in the bucket or from a copy; archiving then resumes. No new archive is started at this prefix: if the manifest cannot be recovered, archive to another prefix",
         });
     }
-    let Lost { since, what, upto } = lost.filter(|lost| age(lost.since) < LOST_TOLD)?;
+    let ArchiveLoss { since, what, upto } = lost.filter(|lost| age(lost.since) < LOST_ALARM_FOR)?;
     let upto = upto.map_or(String::new(), |upto| format!(" (up to entry {upto})"));
     Some(Cause {
         name: "backup_lost",
@@ -147,7 +147,7 @@ fn gone(broken: Option<&Failing>, lost: Option<&Lost>, url: &str) -> Option<Caus
 }
 
 /// What is to be removed from an archive, and is not.
-fn unpruned(health: &Health, url: &str) -> Option<Cause> {
+fn unpruned(health: &ArchiveHealth, url: &str) -> Option<Cause> {
     let (since, why) = health.unpruned.as_ref()?;
     Some(Cause {
         name: "backup_unpruned",
@@ -164,21 +164,21 @@ fn unverified_max(schedule: &Schedule, since: WallTime) -> Duration {
     UNVERIFIED_MAX.max(Duration::from_millis(span))
 }
 
-/// What a declared place gives cause for that is none for this node.
-fn unused(idle: &Idle) -> Cause {
+/// What a declared target gives cause for that is none for this node.
+fn unused(idle: &IdleTarget) -> Cause {
     let (name, action) = match idle.why {
-        Why::Suspended(_) => (
+        IdleReason::Suspended(_) => (
             "backup_suspended",
             "run 'quorate backup set NAME' to resume archiving, into a separate folder for this cluster, or 'quorate backup remove NAME' to remove the target",
         ),
-        Why::Unreadable(_) => (
+        IdleReason::Unreadable(_) => (
             "backup_unreadable",
             "run the same version on all nodes, allow what the target refers to in backup_declare_allow on every node, or declare the target again",
         ),
-        Why::SameStore(_) => {
+        IdleReason::SameStore(_) => {
             ("backup_mismatch", "remove this target with 'quorate backup remove NAME', or give it its own store")
         }
-        Why::Shadowed(_) => (
+        IdleReason::Shadowed(_) => (
             "backup_mismatch",
             "remove the target from the configuration, or remove the declared one with 'quorate backup remove NAME'",
         ),
@@ -186,8 +186,8 @@ fn unused(idle: &Idle) -> Cause {
     Cause { name, since: None, detail: idle.why.to_string(), action }
 }
 
-/// What the proofs beside an archive give cause for: the worst alone.
-fn unproven(health: &Health, schedule: &Schedule, url: &str, drills_here: bool) -> Option<Cause> {
+/// The most severe alarm that follows from the verification and drill reports.
+fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &str, drills_here: bool) -> Option<Cause> {
     let days = |at: WallTime| age(at).as_secs() / (24 * 3_600);
     let old = |at: Option<WallTime>, most: Duration| {
         let at = at.unwrap_or(health.since);
@@ -232,36 +232,46 @@ mod tests {
 
     #[test]
     fn a_broken_chain_is_told_as_one_that_nobody_begins_anew() {
-        let failing = Failing { since: days_ago(9), error: "manifest 7 is missing".to_owned() };
-        let lost = Lost { since: days_ago(0), what: "manifest 7 is missing".to_owned(), upto: None };
-        let told = |broken, lost| gone(broken, lost, "file:///b").map(|cause| (cause.name, cause.since, cause.action));
+        let failing = ArchiverFailure { since: days_ago(9), error: "manifest 7 is missing".to_owned() };
+        let lost = ArchiveLoss { since: days_ago(0), what: "manifest 7 is missing".to_owned(), upto: None };
+        let told = |broken, lost| {
+            broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name, cause.since, cause.action))
+        };
         let (name, since, action) = told(Some(&failing), Some(&lost)).unwrap();
         assert_eq!((name, since), ("backup_broken", Some(failing.since)), "as long as it is");
         assert!(action.contains("put that manifest back") && action.contains("another prefix"), "{action}");
         assert_eq!(told(None, Some(&lost)).unwrap().0, "backup_lost");
-        assert_eq!(told(None, Some(&Lost { since: days_ago(2), ..lost.clone() })), None);
+        assert_eq!(told(None, Some(&ArchiveLoss { since: days_ago(2), ..lost.clone() })), None);
     }
 
     #[test]
     fn an_archive_that_nobody_proves_is_an_alarm_in_time() {
         let nightly: Schedule = "0 5 * * *".parse().unwrap();
-        let name = |health: &Health| unproven(health, &nightly, "file:///b", false).map(|cause| cause.name);
-        let fresh = Health { since: days_ago(0), ..Health::default() };
+        let name = |health: &ArchiveHealth| {
+            failed_or_overdue_check(health, &nightly, "file:///b", false).map(|cause| cause.name)
+        };
+        let fresh = ArchiveHealth { since: days_ago(0), ..ArchiveHealth::default() };
         assert_eq!(name(&fresh), None, "there was no time yet");
-        let proven =
-            Health { since: days_ago(90), verified: Some(days_ago(1)), drilled: Some(days_ago(6)), ..fresh.clone() };
+        let proven = ArchiveHealth {
+            since: days_ago(90),
+            verified: Some(days_ago(1)),
+            drilled: Some(days_ago(6)),
+            ..fresh.clone()
+        };
         assert_eq!(name(&proven), None);
-        assert_eq!(name(&Health { since: days_ago(4), ..fresh.clone() }), Some("backup_unverified"));
-        assert_eq!(name(&Health { verified: Some(days_ago(4)), ..proven.clone() }), Some("backup_unverified"));
-        assert_eq!(name(&Health { drilled: Some(days_ago(9)), ..proven.clone() }), Some("backup_undrilled"));
-        assert_eq!(name(&Health { drilled: None, ..proven.clone() }), Some("backup_undrilled"));
+        assert_eq!(name(&ArchiveHealth { since: days_ago(4), ..fresh.clone() }), Some("backup_unverified"));
+        assert_eq!(name(&ArchiveHealth { verified: Some(days_ago(4)), ..proven.clone() }), Some("backup_unverified"));
+        assert_eq!(name(&ArchiveHealth { drilled: Some(days_ago(9)), ..proven.clone() }), Some("backup_undrilled"));
+        assert_eq!(name(&ArchiveHealth { drilled: None, ..proven.clone() }), Some("backup_undrilled"));
         let monthly: Schedule = "0 5 1 * *".parse().unwrap();
-        let old = |days| Health { verified: Some(days_ago(days)), ..proven.clone() };
-        let name_monthly = |health: &Health| unproven(health, &monthly, "file:///b", false).map(|cause| cause.name);
+        let old = |days| ArchiveHealth { verified: Some(days_ago(days)), ..proven.clone() };
+        let name_monthly = |health: &ArchiveHealth| {
+            failed_or_overdue_check(health, &monthly, "file:///b", false).map(|cause| cause.name)
+        };
         assert_eq!((name_monthly(&old(27)), name_monthly(&old(63))), (None, Some("backup_unverified")));
         let failed = Some((days_ago(1), "verify: x is missing".to_owned()));
-        assert_eq!(name(&Health { failed, ..proven.clone() }), Some("backup_damaged"));
-        let refused = Health { unpruned: Some((days_ago(2), "AccessDenied".to_owned())), ..proven };
+        assert_eq!(name(&ArchiveHealth { failed, ..proven.clone() }), Some("backup_damaged"));
+        let refused = ArchiveHealth { unpruned: Some((days_ago(2), "AccessDenied".to_owned())), ..proven };
         assert_eq!(name(&refused), None, "it is proven all the same");
         let told = unpruned(&refused, "file:///b").unwrap();
         assert!(told.name == "backup_unpruned" && told.detail.contains("AccessDenied"), "{}", told.detail);

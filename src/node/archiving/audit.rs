@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::thread::Author;
+use super::thread::ArchiverContext;
 use crate::audit::AuditLog;
 use crate::backup::layout::Layout;
 use crate::backup::marker::{self, MarkerError};
@@ -27,21 +27,21 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const OBJECT_BYTES: usize = 8 * 1024 * 1024;
 
 /// Copies what there is and what comes, for ever.
-pub(super) async fn run(author: &Author, keys: &Recipients, repository: &Repository) {
-    let Some(log) = &author.audit else { return pending().await };
-    let (folder, mut copied) = (Layout::new(author.cluster).audit(&author.name, log.id()), None);
-    let mut told = String::new();
+pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository: &Repository) {
+    let Some(log) = &context.audit else { return pending().await };
+    let (folder, mut copied) = (Layout::new(context.cluster).audit(&context.name, log.id()), None);
+    let mut last_error = String::new();
     loop {
         match copy(log, &folder, keys, repository, &mut copied).await {
-            Ok(()) => told.clear(),
-            Err(error) if error == told => {}
+            Ok(()) => last_error.clear(),
+            Err(error) if error == last_error => {}
             Err(error) => {
                 tracing::warn!(
                     url = repository.url(),
                     error,
                     "cannot copy the audit log to the backup target; retrying"
                 );
-                told = error;
+                last_error = error;
             }
         }
         tokio::time::sleep(if copied.is_some() { INTERVAL } else { RETRY_INTERVAL }).await;
@@ -56,7 +56,7 @@ async fn copy(
     repository: &Repository,
     copied: &mut Option<u64>,
 ) -> Result<(), String> {
-    let told = |error: &dyn std::fmt::Display| error.to_string();
+    let to_text = |error: &dyn std::fmt::Display| error.to_string();
     // Behind an error it is looked again what is there: the answer may have been lost alone.
     let mut last = match copied.take() {
         Some(last) => last,
@@ -64,22 +64,22 @@ async fn copy(
             match marker::check(repository).await {
                 // The archiver is about to make it one.
                 Err(MarkerError::Empty { .. }) => return Ok(()),
-                checked => checked.map_err(|error| told(&error))?,
+                checked => checked.map_err(|error| to_text(&error))?,
             }
-            let there = repository.list(folder, None).await.map_err(|error| told(&error))?;
+            let there = repository.list(folder, None).await.map_err(|error| to_text(&error))?;
             there.iter().filter_map(|object| Layout::audited(&object.name)).max().unwrap_or_default()
         }
     };
-    let mut place = log.behind(last).await.map_err(|error| told(&error))?;
+    let mut cursor = log.behind(last).await.map_err(|error| to_text(&error))?;
     loop {
         let mut text = BytesMut::new();
         while text.len() < OBJECT_BYTES {
-            let (page, next) = log.page(place).await.map_err(|error| told(&error))?;
+            let (page, next) = log.page(cursor).await.map_err(|error| to_text(&error))?;
             if page.is_empty() {
                 break;
             }
             text.extend_from_slice(&page);
-            place = next;
+            cursor = next;
         }
         let count = text.iter().filter(|byte| **byte == b'\n').count() as u64;
         if count == 0 {
@@ -97,9 +97,9 @@ async fn copy(
             writer.write_all(&text)?;
             writer.finish().map(|(_, bytes)| Bytes::from(bytes))
         });
-        let sealed = sealing.await.map_err(|error| told(&error))?.map_err(|error| told(&error))?;
+        let sealed = sealing.await.map_err(|error| to_text(&error))?.map_err(|error| to_text(&error))?;
         let name = Layout::audit_object(folder, first, last, !keys.is_empty());
-        repository.create(&name, sealed).await.map_err(|error| told(&error))?;
+        repository.create(&name, sealed).await.map_err(|error| to_text(&error))?;
     }
 }
 

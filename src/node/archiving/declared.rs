@@ -6,7 +6,7 @@
 //!
 //! The store is tested before it is declared. Concurrent requests for one name are serialized by `state`. If concurrent requests
 //! declare one store twice, every node uses the target whose name sorts first and reports the other as idle. A declaration
-//! contains no secrets. `config` supplies the parser for target settings ([`Declare`]).
+//! contains no secrets. `config` supplies the parser for target settings ([`DeclarationParser`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::gossip;
-use super::place::{self, Place};
-use super::{Archiving, BackupError, PlaceStatus};
+use super::status_exchange;
+use super::target::{self, BackupTarget};
+use super::{Archiving, BackupError, BackupTargetStatus};
 use crate::backup::address::normal;
 use crate::backup::layout::{cluster_name, cluster_of};
-pub use crate::backup::probe::Probed as Tried;
+use crate::backup::probe::ProbeResult;
 use crate::backup::probe::{self, SKEW_MILLIS_MAX};
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::{Stores, redacted};
+use crate::backup::target::{StoreProvider, redacted};
 use crate::clock::{self, Instant};
 use crate::node::Node;
 use crate::node::request::WriteError;
@@ -32,31 +32,31 @@ use crate::state::{TargetChange, Targets};
 /// The newest form of what is declared.
 const FORMAT: u32 = 1;
 
-/// How long a store may take to be tried.
-const TRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time limit for testing a store.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// So much of the time that there is stays for the order itself.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// The part of a request's deadline that is reserved for committing the change.
+const COMMIT_RESERVE: Duration = Duration::from_secs(1);
 
 /// After an order was carried out, this node may take so long to see it before it answers all the same.
 const SEEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads a block, as it would stand in the configuration, from JSON.
+/// Parses the JSON form of a `[[backup]]` block.
 #[derive(Debug, Clone)]
-pub struct Declare {
-    /// Does so: the block, and [`Self::allow`].
+pub struct DeclarationParser {
+    /// The parser. Its arguments are the block and [`Self::allow`].
     pub read: fn(&str, &[String]) -> Result<TargetSettings, String>,
-    /// What of this node a block may refer to, by the configuration of the node: files, variables, other hosts.
+    /// The files, variables and hosts that a declaration may refer to (`backup_declare_allow`).
     pub allow: Vec<String>,
 }
 
-impl Declare {
+impl DeclarationParser {
     fn settings(&self, block: &str) -> Result<TargetSettings, String> {
         (self.read)(block, &self.allow)
     }
 }
 
-impl Default for Declare {
+impl Default for DeclarationParser {
     /// For nodes that shall archive nowhere but where their configuration says.
     fn default() -> Self {
         Self {
@@ -66,16 +66,16 @@ impl Default for Declare {
     }
 }
 
-impl PartialEq for Declare {
+impl PartialEq for DeclarationParser {
     /// Who reads it is no setting.
     fn eq(&self, other: &Self) -> bool {
         self.allow == other.allow
     }
 }
 
-impl Eq for Declare {}
+impl Eq for DeclarationParser {}
 
-/// Where a place for backups comes from.
+/// Where a backup target comes from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BackupOrigin {
     /// It stands in the configuration of nodes.
@@ -88,11 +88,11 @@ pub enum BackupOrigin {
 /// A change of what is declared.
 #[derive(Debug, Clone, PartialEq)]
 pub enum BackupChange {
-    /// Declares a place.
+    /// Declares a target.
     Add(Map<String, Value>),
-    /// Changes a place: fields that are given replace those that are there, `null` takes one out.
+    /// Changes a target: fields that are given replace those that are there, `null` takes one out.
     Update(String, Map<String, Value>),
-    /// Forgets a place; what is archived there stays.
+    /// Forgets a target; what is archived there stays.
     Remove(String),
 }
 
@@ -105,16 +105,16 @@ pub struct BackupChangeOptions {
     pub force: bool,
 }
 
-/// What came of a change.
+/// The result of adding, updating or removing a backup target.
 #[derive(Debug, Clone, PartialEq)]
-pub struct BackupChanged {
-    /// The place.
+pub struct BackupChangeResult {
+    /// The name of the target.
     pub name: String,
-    /// What is declared, as JSON; `None` if nothing is any more.
+    /// The declaration as JSON; `None` after a removal.
     pub declared: Option<String>,
-    /// What was found of the store, if it was tried and can be used.
-    pub tried: Option<Tried>,
-    /// What somebody should know.
+    /// The result of testing the store, if it was tested and is usable.
+    pub tried: Option<ProbeResult>,
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
@@ -134,11 +134,11 @@ impl Declaration {
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Form {
+        struct FormatHeader {
             format: u32,
         }
         let malformed = |error: serde_json::Error| format!("the declaration cannot be read: {error}");
-        let Form { format } = serde_json::from_slice(bytes).map_err(malformed)?;
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT {
             return Err(format!(
                 "the declaration has format {format}, but this node reads only up to {FORMAT}; a newer version of Quorate wrote it"
@@ -152,9 +152,9 @@ impl Declaration {
     }
 }
 
-/// Why a declared place is none for this node.
+/// Why this node does not archive to a declared target.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(super) enum Why {
+pub(super) enum IdleReason {
     #[error(
         "archiving is suspended: the target was declared in cluster {0}, from which this cluster was restored or recovered, and \
          which may still be running"
@@ -168,90 +168,97 @@ pub(super) enum Why {
     SameStore(String),
 }
 
-/// A declared place that is none for this node.
+/// A declared target that this node does not archive to.
 #[derive(Debug, Clone)]
-pub(super) struct Idle {
-    pub(super) why: Why,
-    told: Box<PlaceStatus>,
+pub(super) struct IdleTarget {
+    pub(super) why: IdleReason,
+    status: Box<BackupTargetStatus>,
 }
 
 impl Archiving {
-    /// Takes over what is declared: places that are new are archived to, those that are gone are not any more.
+    /// Takes over what is declared: targets that are new are archived to, those that are gone are not any more.
     pub(super) fn adopt(&self) {
         let mut adopted = self.0.adopted.lock();
-        let targets: Targets = self.0.raft.targets().borrow().clone();
-        if adopted.as_ref() == Some(&targets) {
+        let declarations: Targets = self.0.raft.targets().borrow().clone();
+        if adopted.as_ref() == Some(&declarations) {
             return;
         }
         let before = self.list();
-        let mut places = self.0.configured.clone();
+        let mut targets = self.0.configured.clone();
         let mut idle = std::collections::BTreeMap::new();
-        for (name, declaration) in targets.iter() {
-            match self.read(name, declaration, &places[self.0.configured.len()..]) {
+        for (name, declaration) in declarations.iter() {
+            match self.read(name, declaration, &targets[self.0.configured.len()..]) {
                 Ok(settings) => {
-                    let same = before.iter().find(|place| place.declared.as_ref() == Some(declaration));
-                    let new = || Arc::new(Place::declared(settings, self.0.exposure.of(name), declaration.clone()));
-                    places.push(same.map_or_else(new, Arc::clone));
+                    let same = before.iter().find(|target| target.declared.as_ref() == Some(declaration));
+                    let new =
+                        || Arc::new(BackupTarget::declared(settings, self.0.exposure.of(name), declaration.clone()));
+                    targets.push(same.map_or_else(new, Arc::clone));
                 }
                 Err(one) => {
                     idle.insert(name.to_owned(), one);
                 }
             }
         }
-        for gone in before.iter().filter(|place| !places.iter().any(|other| Arc::ptr_eq(place, other))) {
+        for gone in before.iter().filter(|target| !targets.iter().any(|other| Arc::ptr_eq(target, other))) {
             gone.active.send_replace(false);
         }
         *self.0.idle.lock() = idle;
-        self.0.places.send_replace(Arc::new(places));
-        *adopted = Some(targets);
+        self.0.targets.send_replace(Arc::new(targets));
+        *adopted = Some(declarations);
     }
 
-    /// What a declaration means to this node. `earlier` are the declared places whose names come before this one: where two were
+    /// What a declaration means to this node. `earlier` are the declared targets whose names come before this one: where two were
     /// declared for one store at the same time, the first one counts, on every node.
-    fn read(&self, name: &str, declaration: &[u8], earlier: &[Arc<Place>]) -> Result<TargetSettings, Idle> {
-        let idle = |why: Why, told: PlaceStatus| {
+    fn read(
+        &self,
+        name: &str,
+        declaration: &[u8],
+        earlier: &[Arc<BackupTarget>],
+    ) -> Result<TargetSettings, IdleTarget> {
+        let idle = |why: IdleReason, status: BackupTargetStatus| {
             let (name, origin, idle) = (name.to_owned(), BackupOrigin::Api, Some(why.to_string()));
-            Idle { why, told: Box::new(PlaceStatus { name, origin, idle, ..told }) }
+            IdleTarget { why, status: Box::new(BackupTargetStatus { name, origin, idle, ..status }) }
         };
-        let declaration =
-            Declaration::decode(declaration).map_err(|error| idle(Why::Unreadable(error), PlaceStatus::default()))?;
+        let declaration = Declaration::decode(declaration)
+            .map_err(|error| idle(IdleReason::Unreadable(error), BackupTargetStatus::default()))?;
         let json = declaration.json();
         let settings = self.0.declare.settings(&json);
-        let mut told = PlaceStatus { declared: Some(json), ..PlaceStatus::default() };
-        let settings = settings.map_err(|error| idle(Why::Unreadable(error), told.clone()))?;
-        let same = |place: &&Arc<Place>| place.settings.name == name || place.is_at(&settings.url);
+        let mut status = BackupTargetStatus { declared: Some(json), ..BackupTargetStatus::default() };
+        let settings = settings.map_err(|error| idle(IdleReason::Unreadable(error), status.clone()))?;
+        let same = |target: &&Arc<BackupTarget>| target.settings.name == name || target.is_at(&settings.url);
         let why = if cluster_of(&declaration.cluster) != Some(self.0.cluster) {
-            Why::Suspended(declaration.cluster)
+            IdleReason::Suspended(declaration.cluster)
         } else if settings.name != name {
-            Why::Unreadable(format!("the declaration is for a target named {}", settings.name))
+            IdleReason::Unreadable(format!("the declaration is for a target named {}", settings.name))
         } else if let Some(other) = self.0.configured.iter().find(same) {
-            Why::Shadowed(other.settings.name.clone())
+            IdleReason::Shadowed(other.settings.name.clone())
         } else if let Some(other) = earlier.iter().find(same) {
-            Why::SameStore(other.settings.name.clone())
+            IdleReason::SameStore(other.settings.name.clone())
         } else {
             return Ok(settings);
         };
-        told.url = redacted(&settings.url);
-        (told.encrypted, told.durable) = (!settings.recipients.is_empty(), settings.durable);
-        Err(idle(why, told))
+        status.url = redacted(&settings.url);
+        (status.encrypted, status.durable) = (!settings.recipients.is_empty(), settings.durable);
+        Err(idle(why, status))
     }
 
-    /// Adds where places come from, and those that nobody archives to.
-    pub(super) fn tell_origins(&self, all: &mut Vec<PlaceStatus>) {
-        for place in self.list().iter() {
-            let Some(declaration) = &place.declared else { continue };
-            let same = |status: &&mut PlaceStatus| status.name == place.settings.name && place.is_at(&status.url);
+    /// Marks the declared targets as such, and appends the idle ones.
+    pub(super) fn add_origins(&self, all: &mut Vec<BackupTargetStatus>) {
+        for target in self.list().iter() {
+            let Some(declaration) = &target.declared else { continue };
+            let same =
+                |status: &&mut BackupTargetStatus| status.name == target.settings.name && target.is_at(&status.url);
             if let Some(status) = all.iter_mut().find(same) {
                 status.origin = BackupOrigin::Api;
                 status.declared = Declaration::decode(declaration).ok().map(|declaration| declaration.json());
             }
         }
-        all.extend(self.0.idle.lock().values().map(|idle| PlaceStatus::clone(&idle.told)));
+        all.extend(self.0.idle.lock().values().map(|idle| BackupTargetStatus::clone(&idle.status)));
     }
 
     /// The command for a change, and what is declared then.
     fn command(&self, change: BackupChange) -> Result<(TargetChange, Option<Declaration>), BackupError> {
-        let targets = self.0.raft.targets().borrow().clone();
+        let declarations = self.0.raft.targets().borrow().clone();
         let of_this_cluster = |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.cluster), block };
         let (command, declaration) = match change {
             BackupChange::Add(block) => {
@@ -260,40 +267,40 @@ impl Archiving {
                 (TargetChange::Add { name, declaration: declaration.encode() }, Some(declaration))
             }
             BackupChange::Update(name, patch) => {
-                let was = targets.get(&name).cloned().ok_or_else(|| self.not_declared(&name))?;
+                let was = declarations.get(&name).cloned().ok_or_else(|| self.not_declared(&name))?;
                 let mut block = Declaration::decode(&was).map_err(BackupError::Conflict)?.block;
                 merge(&mut block, patch);
                 if block.get("name").and_then(Value::as_str) != Some(&name) {
-                    let what = "a backup target cannot be renamed; remove it and declare it again".to_owned();
-                    return Err(BackupError::Invalid(what));
+                    let reason = "a backup target cannot be renamed; remove it and declare it again".to_owned();
+                    return Err(BackupError::Invalid(reason));
                 }
                 let declaration = of_this_cluster(block);
                 (TargetChange::Replace { name, was, declaration: declaration.encode() }, Some(declaration))
             }
-            BackupChange::Remove(name) if targets.get(&name).is_none() => return Err(self.not_declared(&name)),
+            BackupChange::Remove(name) if declarations.get(&name).is_none() => return Err(self.not_declared(&name)),
             BackupChange::Remove(name) => (TargetChange::Remove { name }, None),
         };
         // Before a store is tried, and in a dry run as well.
-        targets.check(&command).map_err(WriteError::Rejected)?;
+        declarations.check(&command).map_err(WriteError::Rejected)?;
         Ok((command, declaration))
     }
 
     fn not_declared(&self, name: &str) -> BackupError {
-        let places = self.places();
-        if places.iter().any(|place| place.name == name) {
-            let what =
+        let targets = self.target_statuses();
+        if targets.iter().any(|target| target.name == name) {
+            let reason =
                 format!("backup target {name} is defined in the configuration of one or more nodes; change it there");
-            return BackupError::Conflict(what);
+            return BackupError::Conflict(reason);
         }
-        let known: Vec<_> = places.iter().map(|place| place.name.as_str()).collect();
+        let known: Vec<_> = targets.iter().map(|target| target.name.as_str()).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         BackupError::Unknown { name: name.to_owned(), known }
     }
 
-    /// Refuses what has the name or the store of another place.
+    /// Refuses what has the name or the store of another target.
     fn check_others(&self, settings: &TargetSettings) -> Result<(), BackupError> {
         let same_store = |url: &str| normal(url) == normal(&settings.url);
-        for other in self.places() {
+        for other in self.target_statuses() {
             let named = other.name == settings.name;
             if named && other.origin == BackupOrigin::Config {
                 return Err(BackupError::Conflict(format!(
@@ -312,13 +319,17 @@ impl Archiving {
     }
 }
 
-/// Tries a store as an archiver does. An empty place becomes a repository.
-async fn attempt(stores: &Stores, settings: &TargetSettings, deadline: Instant) -> Result<Tried, String> {
+/// Tests a store as an archiver does. An empty location is initialized as a repository.
+async fn probe_store(
+    stores: &StoreProvider,
+    settings: &TargetSettings,
+    deadline: Instant,
+) -> Result<ProbeResult, String> {
     let begun = clock::now();
-    let time = TRY_TIMEOUT.min(deadline.saturating_duration_since(begun).saturating_sub(ANSWER_TIME));
+    let time = PROBE_TIMEOUT.min(deadline.saturating_duration_since(begun).saturating_sub(COMMIT_RESERVE));
     let trying = async {
-        let options = place::options(settings).await?;
-        let repository = place::open(stores, settings, options).await?;
+        let options = target::options(settings).await?;
+        let repository = target::open(stores, settings, options).await?;
         probe::probe(&repository).await.map_err(|error| error.to_string())
     };
     let late = || {
@@ -331,8 +342,8 @@ async fn attempt(stores: &Stores, settings: &TargetSettings, deadline: Instant) 
     tokio::time::timeout(time, trying).await.map_err(|_| late())?
 }
 
-/// What an operator should know of a place that can be used.
-fn warnings(settings: &TargetSettings, probed: Option<&Tried>) -> Vec<String> {
+/// What an operator should know of a target that can be used.
+fn warnings(settings: &TargetSettings, probed: Option<&ProbeResult>) -> Vec<String> {
     let mut warnings = Vec::new();
     if settings.recipients.is_empty() {
         warnings.push(
@@ -344,8 +355,8 @@ fn warnings(settings: &TargetSettings, probed: Option<&Tried>) -> Vec<String> {
         warnings.push("the credentials do not allow deleting objects, so nothing can be pruned".to_owned());
     }
     if let Some(skew) = probed.skew_millis.filter(|skew| skew.unsigned_abs() > SKEW_MILLIS_MAX) {
-        let what = format!("the clocks of the store and of this node differ by {} s; synchronize them", skew / 1_000);
-        warnings.push(what);
+        let reason = format!("the clocks of the store and of this node differ by {} s; synchronize them", skew / 1_000);
+        warnings.push(reason);
     }
     warnings
 }
@@ -367,7 +378,7 @@ fn merge(object: &mut Map<String, Value>, patch: Map<String, Value>) {
 }
 
 impl Node {
-    /// Changes which places for backups are declared to the cluster; returns once that is so, and this node has seen it.
+    /// Changes which backup targets are declared to the cluster; returns once that is so, and this node has seen it.
     ///
     /// # Errors
     /// [`BackupError`]; only an outcome that is unknown leaves open whether it was or will be done.
@@ -376,14 +387,14 @@ impl Node {
         change: BackupChange,
         options: BackupChangeOptions,
         deadline: Instant,
-    ) -> Result<BackupChanged, BackupError> {
+    ) -> Result<BackupChangeResult, BackupError> {
         let archiving = self.archiving().map_err(BackupError::NotReady)?;
         // What others have in their configuration, and whether they know of declarations at all.
-        let silent = gossip::ask_all(archiving).await;
+        let silent = status_exchange::poll_peers(archiving).await;
         // What was declared through another node a moment ago.
         archiving.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
         let (command, declaration) = archiving.command(change)?;
-        let mut changed = BackupChanged {
+        let mut changed = BackupChangeResult {
             name: command.name().to_owned(),
             declared: declaration.as_ref().map(Declaration::json),
             tried: None,
@@ -392,7 +403,7 @@ impl Node {
         if let Some(json) = &changed.declared {
             let settings = archiving.0.declare.settings(json).map_err(BackupError::Invalid)?;
             archiving.check_others(&settings)?;
-            match attempt(&archiving.0.stores, &settings, deadline).await {
+            match probe_store(&archiving.0.stores, &settings, deadline).await {
                 Ok(tried) => changed.tried = Some(tried),
                 Err(why) if !options.force => return Err(BackupError::Unusable(why)),
                 Err(why) => changed.warnings.push(format!("this node cannot use the store at present: {why}")),
@@ -412,7 +423,9 @@ impl Node {
             // Who asks this node next shall see it.
             let _ = archiving.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
             archiving.adopt();
-            if let Some(Idle { why: why @ Why::SameStore(_), .. }) = archiving.0.idle.lock().get(&changed.name) {
+            if let Some(IdleTarget { why: why @ IdleReason::SameStore(_), .. }) =
+                archiving.0.idle.lock().get(&changed.name)
+            {
                 changed.warnings.push(format!("{why}; remove this target"));
             }
             tracing::info!(

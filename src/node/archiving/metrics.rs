@@ -14,8 +14,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::Archiving;
-use super::place::Place;
-use crate::backup::archiver::{EXPOSURE_BUCKETS, Sent, Status};
+use super::target::BackupTarget;
+use crate::backup::archiver::{ArchiverStatus, EXPOSURE_BUCKETS, UploadStats};
 use crate::clock;
 use crate::types::{LogIndex, WallTime};
 
@@ -28,19 +28,19 @@ impl fmt::Debug for ArchiveCollector {
     }
 }
 
-/// The label of a place.
+/// The metric label of a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Target {
+pub(super) struct TargetLabel {
     target: String,
 }
 
-/// For how long entries stood on the nodes' disks alone, one series a place.
+/// For how long entries stood on the nodes' disks alone, one series a target.
 #[derive(Clone)]
-pub(super) struct Exposure(Family<Target, Histogram, fn() -> Histogram>);
+pub(super) struct Exposure(Family<TargetLabel, Histogram, fn() -> Histogram>);
 
 impl Exposure {
     pub(super) fn register(registry: &mut Registry) -> Self {
-        let family: Family<Target, Histogram, fn() -> Histogram> =
+        let family: Family<TargetLabel, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new(EXPOSURE_BUCKETS));
         let help = "Time that the oldest entry of each archived batch existed only on the nodes' disks";
         registry.register_with_unit("backup_exposure", help, Unit::Seconds, family.clone());
@@ -48,27 +48,27 @@ impl Exposure {
     }
 
     pub(super) fn of(&self, target: &str) -> Histogram {
-        self.0.get_or_create_owned(&Target { target: target.to_owned() })
+        self.0.get_or_create_owned(&TargetLabel { target: target.to_owned() })
     }
 }
 
-/// A gauge by name and help, and what it is of one place.
-type Gauge = (&'static str, &'static str, fn(&Archiving, &Place, &Status) -> Option<f64>);
+/// A gauge by name and help, and what it is of one target.
+type Gauge = (&'static str, &'static str, fn(&Archiving, &BackupTarget, &ArchiverStatus) -> Option<f64>);
 
 const GAUGES: &[Gauge] = &[
     (
         "backup_rpo_seconds",
         "Recovery point: writes of this many seconds may not be archived yet",
-        |archiving, place, _| archiving.behind(place).map(|behind| behind.as_secs_f64()),
+        |archiving, target, _| archiving.rpo(target).map(|behind| behind.as_secs_f64()),
     ),
-    ("backup_archived_index", "Index of the last archived log entry", |archiving, place, _| {
-        archiving.archived(place).map(|archived| archived.position.index.get() as f64)
+    ("backup_archived_index", "Index of the last archived log entry", |archiving, target, _| {
+        archiving.archived(target).map(|archived| archived.position.index.get() as f64)
     }),
-    ("backup_archived_revision", "Highest revision known to be archived", |archiving, place, _| {
-        archiving.archived(place).map(|archived| archived.revision.get() as f64)
+    ("backup_archived_revision", "Highest revision known to be archived", |archiving, target, _| {
+        archiving.archived(target).map(|archived| archived.revision.get() as f64)
     }),
-    ("backup_active", "1 if this node archives to the target", |_, place, _| {
-        Some(f64::from(u8::from(*place.active.borrow())))
+    ("backup_active", "1 if this node archives to the target", |_, target, _| {
+        Some(f64::from(u8::from(*target.active.borrow())))
     }),
     ("backup_healthy", "1 if this node's last request to the object store succeeded", |_, _, status| {
         Some(f64::from(u8::from(status.healthy)))
@@ -76,21 +76,21 @@ const GAUGES: &[Gauge] = &[
     ("backup_full_timestamp_seconds", "When the newest archived snapshot was taken", |_, _, status| {
         status.full.map(|full| full.at.get() as f64 / 1e3)
     }),
-    ("backup_last_verified_age_seconds", "Time since the last successful verification", |_, place, _| {
-        place.health.borrow().as_ref().and_then(|health| health.verified).map(seconds_since)
+    ("backup_last_verified_age_seconds", "Time since the last successful verification", |_, target, _| {
+        target.health.borrow().as_ref().and_then(|health| health.verified).map(seconds_since)
     }),
     (
         "backup_last_read_age_seconds",
         "Time since the last successful verification that read everything",
-        |_, place, _| place.health.borrow().as_ref().and_then(|health| health.read).map(seconds_since),
+        |_, target, _| target.health.borrow().as_ref().and_then(|health| health.read).map(seconds_since),
     ),
-    ("backup_last_drill_age_seconds", "Time since the last successful restore drill", |_, place, _| {
-        place.health.borrow().as_ref().and_then(|health| health.drilled).map(seconds_since)
+    ("backup_last_drill_age_seconds", "Time since the last successful restore drill", |_, target, _| {
+        target.health.borrow().as_ref().and_then(|health| health.drilled).map(seconds_since)
     }),
-    ("backup_held_entries", "Log entries that this node keeps until they are archived", |archiving, place, _| {
+    ("backup_held_entries", "Log entries that this node keeps until they are archived", |archiving, target, _| {
         let applied = archiving.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
-        let needed = archiving.needed(place).map_or(0, LogIndex::get);
-        place.settings.log.then(|| applied.saturating_sub(needed) as f64)
+        let needed = archiving.log_archived_until(target).map_or(0, LogIndex::get);
+        target.settings.log.then(|| applied.saturating_sub(needed) as f64)
     }),
     ("backup_objects", "Objects in the archive", |_, _, status| status.archived.map(|_| status.objects as f64)),
     ("backup_object_bytes", "Stored size of all objects in the archive", |_, _, status| {
@@ -103,7 +103,7 @@ fn seconds_since(at: WallTime) -> f64 {
 }
 
 /// A counter by name and help, and what it is of what was sent.
-type Counter = (&'static str, &'static str, fn(&Sent) -> u64);
+type Counter = (&'static str, &'static str, fn(&UploadStats) -> u64);
 
 const COUNTERS: &[Counter] = &[
     ("backup_sent_objects", "Objects that this node uploaded", |sent| sent.objects),
@@ -114,27 +114,27 @@ const COUNTERS: &[Counter] = &[
 impl Collector for ArchiveCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let list = self.0.list();
-        let places: Vec<_> = list.iter().map(|place| (place, place.status())).collect();
+        let targets: Vec<_> = list.iter().map(|target| (target, target.status())).collect();
         for (name, help, value) in GAUGES {
             let mut family = encoder.encode_descriptor(name, help, None, ConstGauge::new(0.0_f64).metric_type())?;
-            for (place, status) in &places {
-                if let Some(value) = value(&self.0, place, status) {
-                    let labels = [("target", place.settings.name.as_str())];
+            for (target, status) in &targets {
+                if let Some(value) = value(&self.0, target, status) {
+                    let labels = [("target", target.settings.name.as_str())];
                     ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
                 }
             }
         }
         for (name, help, value) in COUNTERS {
             let mut family = encoder.encode_descriptor(name, help, None, ConstCounter::new(0_u64).metric_type())?;
-            for (place, status) in &places {
+            for (target, status) in &targets {
                 let kinds = [("log", status.sent_log), ("merged", status.sent_merged), ("full", status.sent_full)];
                 for (kind, sent) in kinds {
-                    let labels = [("target", place.settings.name.as_str()), ("kind", kind)];
+                    let labels = [("target", target.settings.name.as_str()), ("kind", kind)];
                     ConstCounter::new(value(&sent)).encode(family.encode_family(&labels)?)?;
                 }
             }
         }
-        self.encode_times(&mut encoder, &places)
+        self.encode_times(&mut encoder, &targets)
     }
 }
 
@@ -142,15 +142,15 @@ impl ArchiveCollector {
     fn encode_times(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
-        places: &[(&Arc<Place>, Status)],
+        targets: &[(&Arc<BackupTarget>, ArchiverStatus)],
     ) -> Result<(), fmt::Error> {
         let help = "When this node last archived log entries or a full snapshot";
         let of_type = ConstGauge::new(0.0_f64).metric_type();
         let mut family = encoder.encode_descriptor("backup_last_success_timestamp_seconds", help, None, of_type)?;
-        for (place, status) in places {
+        for (target, status) in targets {
             for (kind, sent) in [("log", status.sent_log), ("full", status.sent_full)] {
                 if let Some(at) = sent.last_at {
-                    let labels = [("target", place.settings.name.as_str()), ("kind", kind)];
+                    let labels = [("target", target.settings.name.as_str()), ("kind", kind)];
                     ConstGauge::new(at.get() as f64 / 1e3).encode(family.encode_family(&labels)?)?;
                 }
             }
@@ -158,8 +158,8 @@ impl ArchiveCollector {
         let help = "Failed archiving attempts of this node";
         let of_type = ConstCounter::new(0_u64).metric_type();
         let mut family = encoder.encode_descriptor("backup_errors", help, None, of_type)?;
-        for (place, status) in places {
-            let labels = [("target", place.settings.name.as_str())];
+        for (target, status) in targets {
+            let labels = [("target", target.settings.name.as_str())];
             ConstCounter::new(status.errors).encode(family.encode_family(&labels)?)?;
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! This node's part in off-site backups: choosing the archiving node, sharing status, and waiting for writes to be archived.
 //!
 //! A node can archive to the backup targets in its configuration and to those declared to the cluster. Nodes exchange their
-//! status once a second and whenever something is archived, and each works out by itself which node archives (`choice`).
+//! status once a second and whenever something is archived, and each works out by itself which node archives (`selection`).
 //! `backup::archiver` does the work on a dedicated thread (`thread`). `backup` defines the archive itself.
 //!
 //! Consensus never waits for an object store. A write that asks to be off-site is reported as such only once it is in the
@@ -9,15 +9,15 @@
 
 mod alarms;
 mod audit;
-mod choice;
 mod declared;
-mod drilling;
-mod gossip;
+mod drills;
+mod messages;
 mod metrics;
-mod news;
 mod offsite;
-mod place;
+mod selection;
 mod source;
+mod status_exchange;
+mod target;
 mod thread;
 
 use std::collections::BTreeMap;
@@ -32,23 +32,23 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::choice::{Candidate, Need};
-use self::declared::Idle;
-pub use self::declared::{BackupChange, BackupChangeOptions, BackupChanged, BackupOrigin, Declare, Tried};
-pub use self::drilling::DrillOrder;
+use self::declared::IdleTarget;
+pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
+pub use self::drills::DrillSettings;
+pub(super) use self::messages::ARCHIVE;
+pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, VerificationStatus};
+use self::messages::{Envelope, PeerStatus, PeerTargetStatus, Request, Response};
 use self::metrics::{ArchiveCollector, Exposure};
-pub(super) use self::news::ARCHIVE;
-use self::news::{Answer, Message, News, PlaceNews, What};
-pub use self::news::{Archived, Full, Proofs, Trouble};
 pub use self::offsite::OffsiteRule;
-use self::place::Place;
-use self::thread::Author;
+use self::selection::{Candidate, LogNeed};
+use self::target::BackupTarget;
+use self::thread::ArchiverContext;
 use super::Node;
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
 use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::Stores;
+use crate::backup::target::StoreProvider;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::latest_value;
@@ -58,23 +58,23 @@ use crate::telemetry::Metrics;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, LogIndex, NodeId, Revision};
 
-/// A node that was not heard from for so long is gone.
-const GONE_AFTER: Duration = Duration::from_secs(3);
+/// A peer whose last status is older than this counts as down.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often is looked whether the nodes have settled who archives, where nothing tells so.
-const SETTLING_LOOK: Duration = Duration::from_millis(250);
+/// How often a request for a snapshot checks whether an archiving node was chosen.
+const SELECTION_POLL: Duration = Duration::from_millis(250);
 
-/// What of off-site copies is in the configuration of a node.
+/// The backup settings in a node's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveConfig {
-    /// The places for backups.
+    /// The backup targets.
     pub places: Vec<TargetSettings>,
     /// Which writes wait until they are off-site.
     pub offsite: OffsiteRule,
-    /// Reads what is declared to the cluster.
-    pub declare: Declare,
-    /// How stores are reached.
-    pub stores: Stores,
+    /// Parses the targets that are declared through the API.
+    pub declare: DeclarationParser,
+    /// Opens the object stores.
+    pub stores: StoreProvider,
 }
 
 /// Off-site copies of one node: a cheap handle.
@@ -86,72 +86,72 @@ struct Shared {
     raft: RaftNode,
     transport: Arc<dyn Transport>,
     timers: Timers,
-    /// Those of the configuration.
-    configured: Vec<Arc<Place>>,
-    /// These and those that were declared.
-    places: latest_value::Sender<Arc<Vec<Arc<Place>>>>,
-    /// What was declared, but is no place for this node.
-    idle: Mutex<BTreeMap<String, Idle>>,
-    /// What the list was made of; held while it is made anew.
+    /// The targets from the configuration.
+    configured: Vec<Arc<BackupTarget>>,
+    /// The configured and the declared targets.
+    targets: latest_value::Sender<Arc<Vec<Arc<BackupTarget>>>>,
+    /// The declared targets that this node does not archive to.
+    idle: Mutex<BTreeMap<String, IdleTarget>>,
+    /// The declarations that `targets` was built from. Locked while it is rebuilt.
     adopted: Mutex<Option<Targets>>,
-    declare: Declare,
-    stores: Stores,
+    declare: DeclarationParser,
+    stores: StoreProvider,
     exposure: Exposure,
     offsite: OffsiteRule,
-    heard: Mutex<BTreeMap<NodeId, Heard>>,
-    /// Changes with all that is heard, and with what this node archives.
+    received: Mutex<BTreeMap<NodeId, ReceivedStatus>>,
+    /// Incremented when a status is received, and when this node's own status changes.
     changed: latest_value::Sender<u64>,
-    /// The newest revision that somebody here waits for.
+    /// The highest revision that an off-site write on this node is waiting for.
     wanted: Mutex<Revision>,
-    /// Others are to be told at once.
-    telling: Notify,
+    /// Triggers an immediate status exchange.
+    send_now: Notify,
     board: Board,
-    /// Whether the others were asked once: before, each would think that it is alone.
+    /// Whether this node has received every peer's status, or waited long enough. Until then it does not archive.
     settled: AtomicBool,
 }
 
-/// What another node said last.
-struct Heard {
+/// The last status received from a peer.
+struct ReceivedStatus {
     at: Instant,
-    news: News,
+    reported: PeerStatus,
 }
 
-/// How a place stands, as far as this node knows.
+/// The status of a backup target, combined from the reports of all nodes.
 #[derive(Debug, Clone, Default)]
-pub struct PlaceStatus {
+pub struct BackupTargetStatus {
     /// Its name.
     pub name: String,
-    /// Which store, without secrets.
+    /// The URL of the store, without secrets.
     pub url: String,
     /// Whether objects are encrypted.
     pub encrypted: bool,
     /// Whether it counts for writes that ask to be off-site.
     pub durable: bool,
-    /// Who archives.
+    /// The node that archives.
     pub active: Option<NodeId>,
-    /// Who could.
+    /// The nodes that could archive.
     pub candidates: Vec<NodeId>,
     /// Up to where everything is archived.
-    pub archived: Option<Archived>,
-    /// What was written in this time may not be archived yet; `None` where it is not known.
+    pub archived: Option<ArchivedPosition>,
+    /// The recovery point objective: writes of this period may not be archived yet. `None` if unknown.
     pub behind: Option<Duration>,
     /// The newest full snapshot.
-    pub full: Option<Full>,
+    pub full: Option<ArchivedSnapshot>,
     /// Whether one is on its way.
     pub full_under_way: bool,
     /// Objects in the archive, and their length.
     pub objects: (u64, u64),
-    /// Why candidates fail, if some do.
-    pub troubles: Vec<(NodeId, Trouble)>,
+    /// The ongoing failures, by node.
+    pub troubles: Vec<(NodeId, ArchivingFailure)>,
     /// Where it comes from.
     pub origin: BackupOrigin,
     /// What is declared, as JSON; `None` where it stands in the configuration.
     pub declared: Option<String>,
-    /// Why nobody archives there at all.
+    /// Why no node archives to the target.
     pub idle: Option<String>,
-    /// What the proofs beside the archive tell, as far as they were read.
-    pub proofs: Option<Proofs>,
-    /// Tries to archive that failed, on the nodes that told, since each began.
+    /// The results of verifications and drills; `None` until the reports were read.
+    pub proofs: Option<VerificationStatus>,
+    /// Failed archiving attempts on all reporting nodes, since each started.
     pub errors: u64,
     /// Entries of the log that the node that archives keeps until they are archived; `None` where the log is not archived.
     pub held_entries: Option<u64>,
@@ -163,7 +163,7 @@ pub enum BackupError {
     /// This node is not ready.
     #[error("this node is not ready: {0}")]
     NotReady(String),
-    /// There is no such place.
+    /// There is no such target.
     #[error("no backup target is named {name}; known targets: {known}")]
     Unknown {
         /// What was asked for.
@@ -174,7 +174,7 @@ pub enum BackupError {
     /// Nobody archives there at present.
     #[error("no node can archive to {name} at present: {why}")]
     Nobody {
-        /// The place.
+        /// The target.
         name: String,
         /// What is known of the reason.
         why: String,
@@ -204,14 +204,14 @@ impl Archiving {
         metrics: &Metrics,
     ) -> Self {
         let exposure = metrics.register(Exposure::register);
-        let place = |settings: &TargetSettings| Place::new(settings.clone(), exposure.of(&settings.name));
-        let configured: Vec<_> = config.places.iter().map(|settings| Arc::new(place(settings))).collect();
+        let target = |settings: &TargetSettings| BackupTarget::new(settings.clone(), exposure.of(&settings.name));
+        let configured: Vec<_> = config.places.iter().map(|settings| Arc::new(target(settings))).collect();
         let archiving = Self(Arc::new(Shared {
             cluster,
             raft,
             transport,
             timers,
-            places: latest_value::Sender::new(Arc::new(configured.clone())),
+            targets: latest_value::Sender::new(Arc::new(configured.clone())),
             configured,
             idle: Mutex::default(),
             adopted: Mutex::default(),
@@ -219,15 +219,15 @@ impl Archiving {
             stores: config.stores.clone(),
             exposure,
             offsite: config.offsite.clone(),
-            heard: Mutex::default(),
+            received: Mutex::default(),
             changed: latest_value::Sender::new(0),
             wanted: Mutex::new(Revision::ZERO),
-            telling: Notify::new(),
+            send_now: Notify::new(),
             board,
             settled: AtomicBool::new(false),
         }));
         archiving.adopt();
-        if !archiving.list().iter().any(|place| place.settings.log) {
+        if !archiving.list().iter().any(|target| target.settings.log) {
             // Where the log is archived it is kept as a whole until it is known how far it was.
             archiving.0.raft.keep_log_behind(None);
         }
@@ -245,218 +245,227 @@ impl Archiving {
         background: &TaskTracker,
         stopping: &CancellationToken,
     ) {
-        let (gossiping, stop) = (self.clone(), stopping.clone());
+        let (exchanging, stop) = (self.clone(), stopping.clone());
         host::spawn(background, async move {
-            stop.run_until_cancelled(gossip::run(gossiping)).await;
+            stop.run_until_cancelled(status_exchange::run(exchanging)).await;
         });
         let (cluster, stores) = (self.0.cluster, self.0.stores.clone());
-        let author = Author { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
-        let (raft, places) = (self.0.raft.clone(), self.0.places.subscribe());
-        host::spawn(background, thread::run(raft, author, places, stopping.clone()));
+        let context = ArchiverContext { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
+        let (raft, targets) = (self.0.raft.clone(), self.0.targets.subscribe());
+        host::spawn(background, thread::run(raft, context, targets, stopping.clone()));
     }
 
-    /// The places that this node could archive to, at present.
-    fn list(&self) -> Arc<Vec<Arc<Place>>> {
-        Arc::clone(&self.0.places.borrow())
+    /// The targets that this node could archive to, at present.
+    fn list(&self) -> Arc<Vec<Arc<BackupTarget>>> {
+        Arc::clone(&self.0.targets.borrow())
     }
 
     /// Answers another node; `None` for what is no message to this one.
     pub(super) fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let Message { cluster, from, to, what } = news::decode(message)?;
+        let Envelope { cluster, from, to, request } = messages::decode(message)?;
         if cluster != self.0.cluster || to != self.0.raft.id() {
             return None;
         }
-        let answer = match what {
-            What::News(news) => {
-                self.hear(from, news);
-                Answer::News(self.news())
+        let answer = match request {
+            Request::Status(reported) => {
+                self.receive_status(from, reported);
+                Response::Status(self.own_status())
             }
-            What::SendFull(name) => Answer::SendFull(self.send_full_here(&name)),
+            Request::SendFull(name) => Response::SendFull(self.send_full_here(&name)),
         };
-        Some(news::encode(&answer))
+        Some(messages::encode(&answer))
     }
 
-    /// Takes note of what another node says.
-    fn hear(&self, from: NodeId, mut news: News) {
+    /// Records a peer's status, and selects the archiving nodes again.
+    fn receive_status(&self, from: NodeId, mut reported: PeerStatus) {
         // Older programs tell stores apart by how their URLs are spelled.
-        for place in &mut news.places {
-            place.url_hash = place::url_hash(&place.url);
+        for target in &mut reported.targets {
+            target.url_hash = target::url_hash(&target.url);
         }
-        let wanted = news.wanted;
-        self.0.heard.lock().insert(from, Heard { at: clock::now(), news });
-        self.nudge(wanted);
-        self.decide();
+        let wanted = reported.wanted;
+        self.0.received.lock().insert(from, ReceivedStatus { at: clock::now(), reported });
+        self.request_upload(wanted);
+        self.select_archivers();
         self.0.changed.send_modify(|changes| *changes += 1);
     }
 
-    /// Has what is wanted off-site sent at once, where this node archives.
-    fn nudge(&self, wanted: Revision) {
-        for place in self.list().iter().filter(|place| *place.active.borrow()) {
-            let archived = place.desk.status().borrow().archived.map(|archived| archived.revision);
+    /// Asks this node's active archivers to upload immediately, up to this revision.
+    fn request_upload(&self, wanted: Revision) {
+        for target in self.list().iter().filter(|target| *target.active.borrow()) {
+            let archived = target.handle.status().borrow().archived.map(|archived| archived.revision);
             if archived < Some(wanted) {
-                place.desk.want(wanted);
+                target.handle.request_revision(wanted);
             }
         }
     }
 
-    /// What this node says.
-    fn news(&self) -> News {
-        // What it tells to be applied shows in the places that it tells.
+    /// The status that this node sends to its peers.
+    fn own_status(&self) -> PeerStatus {
+        // What it tells to be applied shows in the targets that it tells.
         self.adopt();
         let purged = self.0.raft.log_begins_behind();
         let applied = self.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
-        let places = self.list().iter().map(|place| place.news(self.needed(place), purged, applied)).collect();
+        let targets = self
+            .list()
+            .iter()
+            .map(|target| target.peer_status(self.log_archived_until(target), purged, applied))
+            .collect();
         let (wanted, alarms) = (*self.0.wanted.lock(), self.0.board.all());
-        News { leads: self.0.raft.leads(), applied, wanted, places, alarms }
+        PeerStatus { leads: self.0.raft.leads(), applied, wanted, targets, alarms }
     }
 
-    /// What others said lately of a place.
-    fn heard_of(&self, name: &str, url_hash: u64) -> Vec<(NodeId, Instant, bool, u64, PlaceNews)> {
-        let heard = self.0.heard.lock();
-        let live = heard.iter().filter(|(_, heard)| heard.at.elapsed() < GONE_AFTER);
-        let of_place = |(id, heard): (&NodeId, &Heard)| {
-            let place = heard.news.places.iter().find(|place| place.name == name && place.url_hash == url_hash)?;
-            Some((*id, heard.at, heard.news.leads, heard.news.applied, place.clone()))
+    /// The recent statuses of a backup target, each with its node, time of arrival, leadership and applied index.
+    fn peer_statuses(&self, name: &str, url_hash: u64) -> Vec<(NodeId, Instant, bool, u64, PeerTargetStatus)> {
+        let received = self.0.received.lock();
+        let live = received.iter().filter(|(_, received)| received.at.elapsed() < PEER_TIMEOUT);
+        let of_target = |(id, received): (&NodeId, &ReceivedStatus)| {
+            let target =
+                received.reported.targets.iter().find(|target| target.name == name && target.url_hash == url_hash)?;
+            Some((*id, received.at, received.reported.leads, received.reported.applied, target.clone()))
         };
-        live.filter_map(of_place).collect()
+        live.filter_map(of_target).collect()
     }
 
-    /// The farthest that anybody knows to be archived at a place.
-    fn archived(&self, place: &Place) -> Option<Archived> {
-        let own = place.desk.status().borrow().archived;
-        let own = own.map(|own| Archived { position: own.position, revision: own.revision });
-        let heard = self.0.heard.lock();
-        let places = heard.values().flat_map(|heard| &heard.news.places);
-        let same = places.filter(|one| one.name == place.settings.name && one.url_hash == place.url_hash);
+    /// The farthest that anybody knows to be archived at a target.
+    fn archived(&self, target: &BackupTarget) -> Option<ArchivedPosition> {
+        let own = target.handle.status().borrow().archived;
+        let own = own.map(|own| ArchivedPosition { position: own.position, revision: own.revision });
+        let received = self.0.received.lock();
+        let targets = received.values().flat_map(|received| &received.reported.targets);
+        let same = targets.filter(|one| one.name == target.settings.name && one.url_hash == target.url_hash);
         same.filter_map(|one| one.archived).chain(own).max_by_key(|one| (one.position.index, one.revision))
     }
 
-    /// The last entry that need not be sent to a place any more, as far as anybody knows: full snapshots that reach farther
-    /// don't count where the log is archived, for what lies between would be lost.
-    fn needed(&self, place: &Place) -> Option<LogIndex> {
-        if !place.settings.log {
-            return self.archived(place).map(|archived| archived.position.index);
+    /// The last entry that a target no longer needs, according to any node. If the target archives the log, a newer
+    /// snapshot does not count: the entries before it would be lost.
+    fn log_archived_until(&self, target: &BackupTarget) -> Option<LogIndex> {
+        if !target.settings.log {
+            return self.archived(target).map(|archived| archived.position.index);
         }
-        let own = place.desk.status().borrow().shipped.map(|shipped| shipped.index);
-        let heard = self.0.heard.lock();
-        let places = heard.values().flat_map(|heard| &heard.news.places);
-        let same = places.filter(|one| one.name == place.settings.name && one.url_hash == place.url_hash);
+        let own = target.handle.status().borrow().shipped.map(|shipped| shipped.index);
+        let received = self.0.received.lock();
+        let targets = received.values().flat_map(|received| &received.reported.targets);
+        let same = targets.filter(|one| one.name == target.settings.name && one.url_hash == target.url_hash);
         same.filter_map(|one| one.shipped).chain(own).max()
     }
 
-    /// Sees who archives to each place, and for how long the log is needed.
-    fn decide(&self) {
+    /// Decides for each target whether this node archives to it, and how much of the log must be kept.
+    fn select_archivers(&self) {
         let raft = &self.0.raft;
-        let own = self.news();
-        let places = self.list();
-        let needs = places.iter().map(|place| Need { log: place.settings.log, done: self.needed(place) });
-        raft.keep_log_behind(choice::hold(needs));
+        let own = self.own_status();
+        let targets = self.list();
+        let needs =
+            targets.iter().map(|target| LogNeed { log: target.settings.log, done: self.log_archived_until(target) });
+        raft.keep_log_behind(selection::hold(needs));
         // They are the same but where the list has just changed, and then this is done again at once.
-        let told = |place: &Place| own.places.iter().find(|news| place.is_told(news));
-        for (place, news) in places.iter().filter_map(|place| Some((place, told(place)?))) {
-            let candidate = |id, leads, applied, news: &PlaceNews| Candidate {
+        let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
+        for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {
+            let candidate = |id, leads, applied, reported: &PeerTargetStatus| Candidate {
                 id,
-                healthy: news.healthy,
-                continues: news.continues,
+                healthy: reported.healthy,
+                continues: reported.continues,
                 leads,
-                active: news.active,
+                active: reported.active,
                 applied,
             };
-            let mut candidates = vec![candidate(raft.id(), own.leads, own.applied, news)];
-            let heard = self.heard_of(&news.name, news.url_hash);
-            candidates.extend(heard.iter().map(|(id, _, leads, applied, news)| candidate(*id, *leads, *applied, news)));
-            let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(place, heard.len());
-            let active = settled && choice::choose(&candidates) == Some(raft.id());
-            place.active.send_if_modified(|before| std::mem::replace(before, active) != active);
+            let mut candidates = vec![candidate(raft.id(), own.leads, own.applied, reported)];
+            let received = self.peer_statuses(&reported.name, reported.url_hash);
+            candidates.extend(
+                received.iter().map(|(id, _, leads, applied, reported)| candidate(*id, *leads, *applied, reported)),
+            );
+            let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(target, received.len());
+            let active = settled && selection::choose(&candidates) == Some(raft.id());
+            target.active.send_if_modified(|before| std::mem::replace(before, active) != active);
         }
     }
 
-    /// Whether this node knows enough of the others to see who archives. `told` is how many have told of the place.
-    fn is_settled(&self, place: &Place, told: usize) -> bool {
-        let heard = self.0.heard.lock();
-        let live = heard.values().filter(|heard| heard.at.elapsed() < GONE_AFTER).count();
-        choice::is_settled(place.declared.is_some(), told, live, place.began.elapsed())
+    /// Whether this node knows enough of the others to see who archives. `reporting` is how many have told of the target.
+    fn is_settled(&self, target: &BackupTarget, reporting: usize) -> bool {
+        let received = self.0.received.lock();
+        let live = received.values().filter(|received| received.at.elapsed() < PEER_TIMEOUT).count();
+        selection::is_settled(target.declared.is_some(), reporting, live, target.began.elapsed())
     }
 
-    /// Raises and ends alarms.
-    fn look(&self) {
+    /// Raises and clears the backup alarms.
+    fn update_alarms(&self) {
         let leads = self.0.raft.leads();
         let list = self.list();
-        let places = list.iter().map(|place| {
-            let rpo = self.behind(place).filter(|_| leads);
-            (&**place, rpo, self.others_elsewhere(place))
+        let targets = list.iter().map(|target| {
+            let rpo = self.rpo(target).filter(|_| leads);
+            (&**target, rpo, self.peers_with_other_store(target))
         });
         let idle: Vec<_> = self.0.idle.lock().iter().map(|(name, idle)| (name.clone(), idle.clone())).collect();
-        self.0.board.update(AlarmSource::Backups, alarms::found(places, &idle));
+        self.0.board.update(AlarmSource::Backups, alarms::detect(targets, &idle));
     }
 
-    /// Nodes that mean another store by the name of a place.
-    fn others_elsewhere(&self, place: &Place) -> Vec<String> {
+    /// The names of the peers on which this target's name refers to a different store.
+    fn peers_with_other_store(&self, target: &BackupTarget) -> Vec<String> {
         let members = self.0.raft.roster().members;
-        let heard = self.0.heard.lock();
-        let elsewhere = heard.iter().filter(|(_, heard)| {
-            let other = |one: &PlaceNews| one.name == place.settings.name && one.url_hash != place.url_hash;
-            heard.at.elapsed() < GONE_AFTER && heard.news.places.iter().any(other)
+        let received = self.0.received.lock();
+        let elsewhere = received.iter().filter(|(_, received)| {
+            let other = |one: &PeerTargetStatus| one.name == target.settings.name && one.url_hash != target.url_hash;
+            received.at.elapsed() < PEER_TIMEOUT && received.reported.targets.iter().any(other)
         });
         elsewhere.filter_map(|(id, _)| members.get(id).map(|member| member.name.clone())).collect()
     }
 
-    /// The least time such that all that was written before is known to be archived.
-    fn behind(&self, place: &Place) -> Option<Duration> {
-        let own = place.desk.status().borrow().covered_at.map(|at| at.elapsed());
-        let heard = self.0.heard.lock();
-        let of_others = heard.values().filter_map(|heard| {
-            let same = |one: &&PlaceNews| one.name == place.settings.name && one.url_hash == place.url_hash;
-            let behind = heard.news.places.iter().find(same)?.behind_ms?;
-            Some(Duration::from_millis(behind).saturating_add(heard.at.elapsed()))
+    /// The recovery point objective: the shortest period such that all older writes are known to be archived.
+    fn rpo(&self, target: &BackupTarget) -> Option<Duration> {
+        let own = target.handle.status().borrow().covered_at.map(|at| at.elapsed());
+        let received = self.0.received.lock();
+        let of_others = received.values().filter_map(|received| {
+            let same = |one: &&PeerTargetStatus| one.name == target.settings.name && one.url_hash == target.url_hash;
+            let behind = received.reported.targets.iter().find(same)?.behind_ms?;
+            Some(Duration::from_millis(behind).saturating_add(received.at.elapsed()))
         });
         of_others.chain(own).min()
     }
 
-    /// How each known place stands.
-    fn places(&self) -> Vec<PlaceStatus> {
-        let own = self.news();
+    /// The status of every target that this node or a live peer knows.
+    fn target_statuses(&self) -> Vec<BackupTargetStatus> {
+        let own = self.own_status();
         let me = self.0.raft.id();
-        let mut all: BTreeMap<(String, u64), PlaceStatus> = BTreeMap::new();
-        let heard = self.0.heard.lock();
-        let others = heard.iter().filter(|(_, heard)| heard.at.elapsed() < GONE_AFTER);
-        let others = others.flat_map(|(id, heard)| heard.news.places.iter().map(|one| (*id, heard.at.elapsed(), one)));
-        let own = own.places.iter().map(|one| (me, Duration::ZERO, one));
-        for (id, age, news) in own.chain(others) {
-            let status = all.entry((news.name.clone(), news.url_hash)).or_default();
-            status.take(id, age, news);
+        let mut all: BTreeMap<(String, u64), BackupTargetStatus> = BTreeMap::new();
+        let received = self.0.received.lock();
+        let others = received.iter().filter(|(_, received)| received.at.elapsed() < PEER_TIMEOUT);
+        let others = others
+            .flat_map(|(id, received)| received.reported.targets.iter().map(|one| (*id, received.at.elapsed(), one)));
+        let own = own.targets.iter().map(|one| (me, Duration::ZERO, one));
+        for (id, age, reported) in own.chain(others) {
+            let status = all.entry((reported.name.clone(), reported.url_hash)).or_default();
+            status.take(id, age, reported);
         }
-        drop(heard);
+        drop(received);
         let mut all: Vec<_> = all.into_values().collect();
-        self.tell_origins(&mut all);
+        self.add_origins(&mut all);
         all
     }
 
     fn send_full_here(&self, name: &str) -> Result<(), String> {
-        let places = self.list();
-        let place = places.iter().find(|place| place.settings.name == name);
-        match place.filter(|place| *place.active.borrow()) {
-            Some(place) => {
-                place.desk.want_full();
+        let targets = self.list();
+        let target = targets.iter().find(|target| target.settings.name == name);
+        match target.filter(|target| *target.active.borrow()) {
+            Some(target) => {
+                target.handle.request_snapshot();
                 Ok(())
             }
             None => Err("it does not archive there at present".to_owned()),
         }
     }
 
-    /// Has whoever archives to a place send a full snapshot; returns who that is.
+    /// Has whoever archives to a target send a full snapshot; returns who that is.
     async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
         let nobody = |why: String| BackupError::Nobody { name: name.to_owned(), why };
         let mut changes = self.0.changed.subscribe();
         let active = loop {
             changes.borrow_and_update();
-            let places = self.places();
-            let Some(place) = places.iter().find(|place| place.name == name) else {
-                let known: Vec<_> = places.iter().map(|place| place.name.as_str()).collect();
+            let targets = self.target_statuses();
+            let Some(target) = targets.iter().find(|target| target.name == name) else {
+                let known: Vec<_> = targets.iter().map(|target| target.name.as_str()).collect();
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                 return Err(BackupError::Unknown { name: name.to_owned(), known });
             };
-            match (place.active, place.troubles.first(), &place.idle) {
+            match (target.active, target.troubles.first(), &target.idle) {
                 (Some(active), ..) => break active,
                 (None, Some((_, trouble)), _) => return Err(nobody(trouble.error.clone())),
                 (None, None, Some(why)) => return Err(nobody(why.clone())),
@@ -465,59 +474,61 @@ impl Archiving {
             if clock::now() >= deadline {
                 return Err(nobody("the nodes have not yet chosen which of them archives; try again".to_owned()));
             }
-            // Of a place that was declared just now the nodes tell each other first.
-            let _ = tokio::time::timeout_at(deadline.min(clock::now() + SETTLING_LOOK), changes.changed()).await;
+            // Of a target that was declared just now the nodes tell each other first.
+            let _ = tokio::time::timeout_at(deadline.min(clock::now() + SELECTION_POLL), changes.changed()).await;
         };
         if active == self.0.raft.id() {
             return self.send_full_here(name).map(|()| active).map_err(nobody);
         }
-        match self.call(active, What::SendFull(name.to_owned()), deadline).await {
-            Some(Answer::SendFull(answer)) => answer.map(|()| active).map_err(nobody),
+        match self.call(active, Request::SendFull(name.to_owned()), deadline).await {
+            Some(Response::SendFull(answer)) => answer.map(|()| active).map_err(nobody),
             _ => Err(nobody(format!("the archiving node {active} does not respond"))),
         }
     }
 
     /// Says something to another node.
-    async fn call(&self, to: NodeId, what: What, deadline: Instant) -> Option<Answer> {
+    async fn call(&self, to: NodeId, request: Request, deadline: Instant) -> Option<Response> {
         let Shared { cluster, raft, transport, .. } = &*self.0;
         let peer = raft.roster().members.get(&to)?.peer_addr.clone();
-        let message = Message { cluster: *cluster, from: raft.id(), to, what };
-        let answer = transport.call(&peer, Channel::Control, news::encode(&message), deadline).await;
-        news::decode(&answer.inspect_err(|error| tracing::debug!(%error, "archiving request to a peer failed")).ok()?)
+        let message = Envelope { cluster: *cluster, from: raft.id(), to, request };
+        let answer = transport.call(&peer, Channel::Control, messages::encode(&message), deadline).await;
+        messages::decode(
+            &answer.inspect_err(|error| tracing::debug!(%error, "archiving request to a peer failed")).ok()?,
+        )
     }
 }
 
-impl PlaceStatus {
+impl BackupTargetStatus {
     /// Adds what one node knows, which it said so long ago.
-    fn take(&mut self, id: NodeId, age: Duration, news: &PlaceNews) {
-        self.name.clone_from(&news.name);
-        self.url.clone_from(&news.url);
-        self.encrypted = news.encrypted;
-        self.durable = news.durable;
+    fn take(&mut self, id: NodeId, age: Duration, reported: &PeerTargetStatus) {
+        self.name.clone_from(&reported.name);
+        self.url.clone_from(&reported.url);
+        self.encrypted = reported.encrypted;
+        self.durable = reported.durable;
         self.candidates.push(id);
-        let farther = |one: Option<Archived>| one.map(|one| (one.position.index, one.revision));
-        if farther(news.archived) > farther(self.archived) {
-            self.archived = news.archived;
+        let farther = |one: Option<ArchivedPosition>| one.map(|one| (one.position.index, one.revision));
+        if farther(reported.archived) > farther(self.archived) {
+            self.archived = reported.archived;
         }
-        let behind = news.behind_ms.map(|ms| Duration::from_millis(ms).saturating_add(age));
+        let behind = reported.behind_ms.map(|ms| Duration::from_millis(ms).saturating_add(age));
         self.behind = [self.behind, behind].into_iter().flatten().min();
         // Of the archive whoever continues it knows most.
-        if news.active || self.full.is_none() {
-            self.full = news.full;
-            self.objects = (news.objects, news.object_bytes);
-            self.held_entries = news.held_entries;
+        if reported.active || self.full.is_none() {
+            self.full = reported.full;
+            self.objects = (reported.objects, reported.object_bytes);
+            self.held_entries = reported.held_entries;
         }
-        self.errors = self.errors.saturating_add(news.errors);
-        // All read the same proofs, some later than others.
-        let newest = |proofs: &Option<Proofs>| proofs.as_ref().map(Proofs::newest);
-        if newest(&news.proofs) > newest(&self.proofs) {
-            self.proofs.clone_from(&news.proofs);
+        self.errors = self.errors.saturating_add(reported.errors);
+        // All read the same reports, some later than others.
+        let newest = |proofs: &Option<VerificationStatus>| proofs.as_ref().map(VerificationStatus::newest);
+        if newest(&reported.proofs) > newest(&self.proofs) {
+            self.proofs.clone_from(&reported.proofs);
         }
-        if news.active && news.healthy {
+        if reported.active && reported.healthy {
             self.active = Some(id);
         }
-        self.full_under_way |= news.full_under_way;
-        self.troubles.extend(news.trouble.clone().map(|trouble| (id, trouble)));
+        self.full_under_way |= reported.full_under_way;
+        self.troubles.extend(reported.trouble.clone().map(|trouble| (id, trouble)));
     }
 }
 
@@ -527,17 +538,17 @@ impl Node {
         self.0.archiving.get().ok_or_else(|| "it is starting".to_owned())
     }
 
-    /// The places for backups and how they stand, as this node and those that it hears of know it.
+    /// The backup targets and how they stand, as this node and those that it hears of know it.
     ///
     /// # Errors
     /// Why this node does not know.
-    pub async fn backups(&self) -> Result<Vec<PlaceStatus>, BackupError> {
+    pub async fn backups(&self) -> Result<Vec<BackupTargetStatus>, BackupError> {
         let archiving = self.archiving().map_err(BackupError::NotReady)?;
-        gossip::ask_all_anew(archiving).await;
-        Ok(archiving.places())
+        status_exchange::refresh_statuses(archiving).await;
+        Ok(archiving.target_statuses())
     }
 
-    /// Has a full snapshot sent to the place of this name; returns which node will do it.
+    /// Has a full snapshot sent to the target of this name; returns which node will do it.
     ///
     /// # Errors
     /// [`BackupError`].
@@ -551,12 +562,26 @@ impl Node {
     /// Why this node does not know.
     pub async fn alarms(&self) -> Result<(Vec<(NodeId, Alarm)>, Vec<NodeId>), BackupError> {
         let archiving = self.archiving().map_err(BackupError::NotReady)?;
-        let silent = gossip::ask_all(archiving).await;
+        let silent = status_exchange::poll_peers(archiving).await;
         let me = archiving.0.raft.id();
         let mut alarms: Vec<_> = self.own_alarms().into_iter().map(|alarm| (me, alarm)).collect();
-        let heard = archiving.0.heard.lock();
-        let others = heard.iter().filter(|(id, heard)| heard.at.elapsed() < GONE_AFTER && !silent.contains(id));
-        alarms.extend(others.flat_map(|(id, heard)| heard.news.alarms.iter().map(|alarm| (*id, alarm.clone()))));
+        let received = archiving.0.received.lock();
+        let others =
+            received.iter().filter(|(id, received)| received.at.elapsed() < PEER_TIMEOUT && !silent.contains(id));
+        alarms.extend(
+            others.flat_map(|(id, received)| received.reported.alarms.iter().map(|alarm| (*id, alarm.clone()))),
+        );
         Ok((alarms, silent))
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    ArchivedPosition as Archived, ArchivedSnapshot as Full, ArchivingFailure as Trouble,
+    BackupChangeResult as BackupChanged, BackupTargetStatus as PlaceStatus, DeclarationParser as Declare,
+    DrillSettings as DrillOrder, VerificationStatus as Proofs,
+};
+
+#[doc(hidden)]
+pub use crate::backup::probe::ProbeResult as Tried;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Archiving, GONE_AFTER, Heard};
+use super::{Archiving, PEER_TIMEOUT, ReceivedStatus};
 use crate::clock::Instant;
 use crate::node::Node;
 use crate::node::request::WriteError;
@@ -67,9 +67,8 @@ fn wrote(reply: &OpReply) -> bool {
 }
 
 impl Archiving {
-    /// How many places that count are known, by who is there: what a node that is gone had in its configuration is no promise.
-    /// Those that are in the configuration here are known before they were heard of.
-    fn durable_places(&self) -> usize {
+    /// The number of targets that count for off-site writes, on this node and on live peers.
+    fn durable_targets(&self) -> usize {
         self.copies_of(None)
     }
 
@@ -80,19 +79,19 @@ impl Archiving {
 
     fn copies_of(&self, revision: Option<Revision>) -> usize {
         // By store alone: two names for one are one copy.
-        let mut places: BTreeMap<u64, Option<Revision>> = BTreeMap::new();
+        let mut targets: BTreeMap<u64, Option<Revision>> = BTreeMap::new();
         let list = self.list();
-        let own = list.iter().filter(|place| place.settings.durable).map(|place| {
-            let archived = place.desk.status().borrow().archived.map(|archived| archived.revision);
-            (place.url_hash, archived)
+        let own = list.iter().filter(|target| target.settings.durable).map(|target| {
+            let archived = target.handle.status().borrow().archived.map(|archived| archived.revision);
+            (target.url_hash, archived)
         });
-        let heard = self.0.heard.lock();
-        let others = told(&heard, revision);
-        for (place, archived) in own.chain(others) {
-            let known = places.entry(place).or_default();
+        let received = self.0.received.lock();
+        let others = peer_progress(&received, revision);
+        for (target, archived) in own.chain(others) {
+            let known = targets.entry(target).or_default();
             *known = (*known).max(archived);
         }
-        places.values().filter(|archived| revision.is_none() || **archived >= revision).count()
+        targets.values().filter(|archived| revision.is_none() || **archived >= revision).count()
     }
 
     /// Returns once enough archives have this revision.
@@ -111,8 +110,8 @@ impl Archiving {
                 return Ok(());
             }
             if !std::mem::replace(&mut asked, true) {
-                self.nudge(revision);
-                self.0.telling.notify_one();
+                self.request_upload(revision);
+                self.0.send_now.notify_one();
             }
             if !matches!(tokio::time::timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
                 return Err(WriteError::NotOffsite { revision, copies, wanted });
@@ -121,13 +120,16 @@ impl Archiving {
     }
 }
 
-/// How far others have archived to places that count, by what they said last: to let a write through, who is gone counts for
-/// nothing; but what was archived stays so, whoever told it.
-fn told(heard: &BTreeMap<NodeId, Heard>, revision: Option<Revision>) -> impl Iterator<Item = (u64, Option<Revision>)> {
-    let counts = move |heard: &&Heard| revision.is_some() || heard.at.elapsed() < GONE_AFTER;
-    let places = heard.values().filter(counts).flat_map(|heard| &heard.news.places);
-    let durable = places.filter(|place| place.durable);
-    durable.map(|place| (place.url_hash, place.archived.map(|archived| archived.revision)))
+/// The archived revision of each durable target, as peers last reported it. Without `revision`, only live peers count.
+/// With it, all do, because archived data stays archived.
+fn peer_progress(
+    received: &BTreeMap<NodeId, ReceivedStatus>,
+    revision: Option<Revision>,
+) -> impl Iterator<Item = (u64, Option<Revision>)> {
+    let counts = move |received: &&ReceivedStatus| revision.is_some() || received.at.elapsed() < PEER_TIMEOUT;
+    let targets = received.values().filter(counts).flat_map(|received| &received.reported.targets);
+    let durable = targets.filter(|target| target.durable);
+    durable.map(|target| (target.url_hash, target.archived.map(|archived| archived.revision)))
 }
 
 impl Node {
@@ -140,10 +142,10 @@ impl Node {
     /// Refuses what could not be off-site in any case: call it before the write is done.
     ///
     /// # Errors
-    /// [`WriteError::NotReady`], or [`WriteError::NoOffsite`] where too few places for backups are known.
+    /// [`WriteError::NotReady`], or [`WriteError::NoOffsite`] where too few backup targets are known.
     pub fn can_be_offsite(&self) -> Result<(), WriteError> {
         let archiving = self.archiving().map_err(WriteError::NotReady)?;
-        let (known, wanted) = (archiving.durable_places(), archiving.0.offsite.min_copies);
+        let (known, wanted) = (archiving.durable_targets(), archiving.0.offsite.min_copies);
         if known < wanted { Err(WriteError::NoOffsite { known, wanted }) } else { Ok(()) }
     }
 
@@ -162,7 +164,7 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use super::super::news::{Archived, News, PlaceNews};
+    use super::super::messages::{ArchivedPosition, PeerStatus, PeerTargetStatus};
     use super::*;
     use crate::clock;
     use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, Term};
@@ -173,17 +175,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_place_that_only_a_node_that_is_gone_has_lets_no_write_through() {
+    async fn a_target_that_only_a_node_that_is_gone_has_lets_no_write_through() {
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
-        let archived = Some(Archived { position, revision: Revision::new(5) });
-        let places = vec![PlaceNews { durable: true, url_hash: 7, archived, ..PlaceNews::default() }];
-        let news = News { places, ..News::default() };
-        let heard = BTreeMap::from([(NodeId::new(2), Heard { at: clock::now(), news })]);
+        let archived = Some(ArchivedPosition { position, revision: Revision::new(5) });
+        let targets = vec![PeerTargetStatus { durable: true, url_hash: 7, archived, ..PeerTargetStatus::default() }];
+        let reported = PeerStatus { targets, ..PeerStatus::default() };
+        let received = BTreeMap::from([(NodeId::new(2), ReceivedStatus { at: clock::now(), reported })]);
         let (known, reached) = ((7, Some(Revision::new(5))), Some(Revision::new(5)));
-        assert_eq!(told(&heard, None).collect::<Vec<_>>(), [known]);
-        tokio::time::sleep(GONE_AFTER).await;
-        assert_eq!(told(&heard, None).count(), 0);
-        assert_eq!(told(&heard, reached).collect::<Vec<_>>(), [known], "what is archived stays so");
+        assert_eq!(peer_progress(&received, None).collect::<Vec<_>>(), [known]);
+        tokio::time::sleep(PEER_TIMEOUT).await;
+        assert_eq!(peer_progress(&received, None).count(), 0);
+        assert_eq!(peer_progress(&received, reached).collect::<Vec<_>>(), [known], "what is archived stays so");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::backup::archiver::{LogSource, Reached, SourceError, SourceSnapshot};
+use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::segment::StateMark;
 use crate::clock;
 use crate::raft::{CommittedError, RaftNode};
@@ -18,10 +18,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 pub(super) struct RaftSource(pub(super) RaftNode);
 
 impl LogSource for RaftSource {
-    fn reached(&self) -> Option<Reached> {
+    fn reached(&self) -> Option<AppliedState> {
         let applied = *self.0.applied().borrow();
         let position = applied.position?;
-        Some(Reached { position, state: StateMark { revision: applied.revision, hash: applied.hash } })
+        Some(AppliedState { position, state: StateMark { revision: applied.revision, hash: applied.hash } })
     }
 
     fn log_begins_behind(&self) -> Option<LogPosition> {

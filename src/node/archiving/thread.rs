@@ -15,14 +15,14 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::place::{self, Place};
 use super::source::RaftSource;
-use super::{audit, drilling};
+use super::target::{self, BackupTarget};
+use super::{audit, drills};
 use crate::audit::AuditLog;
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
-use crate::backup::care::Caretaker;
+use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
-use crate::backup::target::{Options, Stores};
+use crate::backup::target::{Options, StoreProvider};
 use crate::raft::{RaftNode, stand_back};
 use crate::types::ClusterId;
 use crate::{host, latest_value};
@@ -33,46 +33,58 @@ const END_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a store that can't be set up is tried again.
 const SETUP_PAUSE: Duration = Duration::from_secs(2);
 
-/// The places that there are, at any time.
-pub(super) type Places = latest_value::Receiver<Arc<Vec<Arc<Place>>>>;
+/// The current list of backup targets.
+pub(super) type TargetList = latest_value::Receiver<Arc<Vec<Arc<BackupTarget>>>>;
 
-/// Who archives.
+/// The node's identity and resources, shared by its archiver threads.
 #[derive(Clone)]
-pub(super) struct Author {
+pub(super) struct ArchiverContext {
     pub(super) cluster: ClusterId,
     /// The name of this node.
     pub(super) name: String,
-    /// A folder of its own for what is verified.
+    /// A temporary directory for verifications.
     pub(super) scratch: PathBuf,
-    /// How stores are reached.
-    pub(super) stores: Stores,
+    /// Opens the object stores.
+    pub(super) stores: StoreProvider,
     /// Its audit log, if it has one.
     pub(super) audit: Option<AuditLog>,
 }
 
-/// Archives to each place for as long as it is in the list, until told to stop. Returns once the threads have ended.
-pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stopping: CancellationToken) {
-    let left = drilling::folder(&author);
+/// Archives to each target for as long as it is in the list, until told to stop. Returns once the threads have ended.
+pub(super) async fn run(
+    raft: RaftNode,
+    context: ArchiverContext,
+    mut targets: TargetList,
+    stopping: CancellationToken,
+) {
+    let left = drills::folder(&context);
     // It can be a full snapshot, on a disk that is slow.
-    let _ = host::blocking(move || drilling::clear(&left)).await;
-    let drills = Arc::new(Semaphore::new(1));
-    let mut running: Vec<(Arc<Place>, CancellationToken)> = Vec::new();
+    let _ = host::blocking(move || drills::clear(&left)).await;
+    let drill_slot = Arc::new(Semaphore::new(1));
+    let mut running: Vec<(Arc<BackupTarget>, CancellationToken)> = Vec::new();
     let mut at_work = FuturesUnordered::new();
     while !stopping.is_cancelled() {
-        let wanted = Arc::clone(&places.borrow_and_update());
-        running.retain(|(place, stop)| {
-            let stays = wanted.iter().any(|other| Arc::ptr_eq(place, other));
+        let wanted = Arc::clone(&targets.borrow_and_update());
+        running.retain(|(target, stop)| {
+            let stays = wanted.iter().any(|other| Arc::ptr_eq(target, other));
             if !stays {
-                tracing::info!(backup = place.settings.name, "stopped archiving to a removed or changed backup target");
+                tracing::info!(
+                    backup = target.settings.name,
+                    "stopped archiving to a removed or changed backup target"
+                );
                 stop.cancel();
             }
             stays
         });
-        for place in wanted.iter() {
-            if !running.iter().any(|(other, _)| Arc::ptr_eq(place, other)) {
+        for target in wanted.iter() {
+            if !running.iter().any(|(other, _)| Arc::ptr_eq(target, other)) {
                 let stop = stopping.child_token();
-                running.push((Arc::clone(place), stop.clone()));
-                let work = Work { place: Arc::clone(place), author: author.clone(), drills: Arc::clone(&drills) };
+                running.push((Arc::clone(target), stop.clone()));
+                let work = TargetThread {
+                    target: Arc::clone(target),
+                    context: context.clone(),
+                    drill_slot: Arc::clone(&drill_slot),
+                };
                 at_work.extend(work.begin(RaftSource(raft.clone()), stop));
             }
         }
@@ -80,7 +92,7 @@ pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stop
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => break,
-                changed = places.changed() => match changed {
+                changed = targets.changed() => match changed {
                     Ok(()) => break,
                     Err(_) => stopping.cancelled().await,
                 },
@@ -91,15 +103,15 @@ pub(super) async fn run(raft: RaftNode, author: Author, mut places: Places, stop
     while at_work.next().await.is_some() {}
 }
 
-/// What one thread has to do.
-struct Work {
-    place: Arc<Place>,
-    author: Author,
-    /// For all places together: one drill at a time.
-    drills: Arc<Semaphore>,
+/// The inputs of one backup target's archiver thread.
+struct TargetThread {
+    target: Arc<BackupTarget>,
+    context: ArchiverContext,
+    /// Shared by all targets, so that only one drill runs at a time.
+    drill_slot: Arc<Semaphore>,
 }
 
-impl Work {
+impl TargetThread {
     /// Begins it, on a thread of its own. What comes back ends with that.
     fn begin(self, source: RaftSource, stop: CancellationToken) -> Option<oneshot::Receiver<()>> {
         let (ended, end) = oneshot::channel::<()>();
@@ -139,68 +151,74 @@ impl Work {
     }
 
     async fn until(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
-        let given_up = TaskTracker::new();
-        let archiving = Box::pin(archive(&self.place, &self.author, source, &self.drills, &given_up));
+        let aborts = TaskTracker::new();
+        let archiving = Box::pin(archive(&self.target, &self.context, source, &self.drill_slot, &aborts));
         stop.run_until_cancelled(archiving).await;
-        given_up.close();
+        aborts.close();
         // What is not taken back in time stays in the store, as after a crash.
-        let _ = tokio::time::timeout(END_TIMEOUT, given_up.wait()).await;
+        let _ = tokio::time::timeout(END_TIMEOUT, aborts.wait()).await;
     }
 }
 
-/// Archives to one place.
+/// Archives to one target.
 async fn archive(
-    place: &Place,
-    author: &Author,
+    target: &BackupTarget,
+    context: &ArchiverContext,
     source: &Arc<RaftSource>,
-    drills: &Arc<Semaphore>,
-    given_up: &TaskTracker,
+    drill_slot: &Arc<Semaphore>,
+    aborts: &TaskTracker,
 ) {
-    if place.settings.recipients.is_empty() {
+    if target.settings.recipients.is_empty() {
         tracing::warn!(
-            backup = place.settings.name,
-            url = place.url,
+            backup = target.settings.name,
+            url = target.url,
             "backups to this target are NOT encrypted: anyone who can read the store can read all data; set recipients"
         );
     }
     loop {
-        let Ok((repository, options)) = set_up(place, &author.stores).await.inspect_err(|error| {
-            tracing::warn!(backup = place.settings.name, error, "cannot open the backup target; retrying");
-            place.set_refused(Some(error.clone()));
+        let Ok((repository, options)) = set_up(target, &context.stores).await.inspect_err(|error| {
+            tracing::warn!(backup = target.settings.name, error, "cannot open the backup target; retrying");
+            target.set_refused(Some(error.clone()));
         }) else {
             tokio::time::sleep(SETUP_PAUSE.min(PAUSE_MAX)).await;
             continue;
         };
-        let repository = repository.tracked(given_up.clone());
-        place.set_refused(None);
-        let (settings, desk) = (place.settings.clone(), Arc::clone(&place.desk));
-        let caretaker = Caretaker {
-            cluster: author.cluster,
-            author: author.name.clone(),
+        let repository = repository.tracked(aborts.clone());
+        target.set_refused(None);
+        let (settings, handle) = (target.settings.clone(), Arc::clone(&target.handle));
+        let maintainer = Maintainer {
+            cluster: context.cluster,
+            author: context.name.clone(),
             care: settings.care.clone(),
             repository: repository.clone(),
-            scratch: author.scratch.join(&settings.name),
-            health: place.health.clone(),
+            scratch: context.scratch.join(&settings.name),
+            health: target.health.clone(),
         };
-        let archiver =
-            Archiver::new(author.cluster, author.name.clone(), settings, repository.clone(), Arc::clone(source), desk);
-        let active: latest_value::Receiver<bool> = place.active.subscribe();
+        let archiver = Archiver::new(
+            context.cluster,
+            context.name.clone(),
+            settings,
+            repository.clone(),
+            Arc::clone(source),
+            handle,
+        );
+        let active: latest_value::Receiver<bool> = target.active.subscribe();
         tokio::select! {
             biased;
             () = archiver.run(active.clone()) => return,
-            () = caretaker.run(active.clone()) => return,
-            () = drilling::run(place, author, active, drills, &repository) => return,
-            () = audit::run(author, &place.settings.recipients, &repository) => return,
-            () = place::renewed(place, &options) => {
-                tracing::info!(backup = place.settings.name, "credentials of the backup target changed; reopening it");
+            () = maintainer.run(active.clone()) => return,
+            () = drills::run(target, context, active, drill_slot, &repository) => return,
+            () = audit::run(context, &target.settings.recipients, &repository) => return,
+            () = target::renewed(target, &options) => {
+                tracing::info!(backup = target.settings.name, "credentials of the backup target changed; reopening it");
             }
         }
     }
 }
 
 /// Opens the store with the credentials that are to be had now.
-async fn set_up(place: &Place, stores: &Stores) -> Result<(Repository, Options), String> {
-    let options = place::options(&place.settings).await?;
-    let repository = place::open(stores, &place.settings, options.clone()).await?;
+async fn set_up(target: &BackupTarget, stores: &StoreProvider) -> Result<(Repository, Options), String> {
+    let options = target::options(&target.settings).await?;
+    let repository = target::open(stores, &target.settings, options.clone()).await?;
     Ok((repository, options))
 }

@@ -1,6 +1,6 @@
 //! Tests that an emptied, replaced or broken archive is reported and no longer counts as a backup.
 
-use super::super::jobs::{Done, Shipment, Stored};
+use super::super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::*;
 use crate::backup::layout::{Layout, REPOSITORY, cluster_name};
 use crate::backup::marker;
@@ -72,7 +72,7 @@ async fn an_archive_that_is_emptied_while_nothing_is_written_is_told() {
 }
 
 #[tokio::test]
-async fn a_whole_state_that_is_gone_is_noticed_before_more_is_told_as_archived_behind_it() {
+async fn a_full_snapshot_that_is_gone_is_noticed_before_more_is_told_as_archived_behind_it() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -112,7 +112,7 @@ async fn remove_full(repository: &Repository) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_the_newest_whole_state_is_gone_nothing_is_sent_or_told_before_another_one_is_there() {
+async fn where_the_newest_full_snapshot_is_gone_nothing_is_sent_or_told_before_another_one_is_there() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -121,15 +121,15 @@ async fn where_the_newest_whole_state_is_gone_nothing_is_sent_or_told_before_ano
     node.snapshots.send_replace(false);
     let full = remove_full(&repository).await;
     node.write(10);
-    let begun = |status: &Status| status.lost.is_some() && status.full_under_way;
+    let begun = |status: &ArchiverStatus| status.lost.is_some() && status.full_under_way;
     let lost = running.until("another one is begun", begun).await;
     let told = lost.lost.clone().unwrap();
     assert!(told.what.contains(&full) && told.upto == Some(LogIndex::new(9)), "{told:?}");
     node.write(10);
-    running.desk.want(node.reached().unwrap().state.revision);
-    running.desk.want_full();
+    running.handle.request_revision(node.reached().unwrap().state.revision);
+    running.handle.request_snapshot();
     tokio::time::sleep(3 * super::super::worker::CHECK_INTERVAL).await;
-    let status = running.desk.status().borrow().clone();
+    let status = running.handle.status().borrow().clone();
     assert_eq!((status.archived, status.full, status.errors), (None, None, 1), "somebody would count on it");
     assert!(status.full_under_way, "what was begun is not given up");
     assert_eq!(status.sent_log.objects, lost.sent_log.objects);
@@ -146,7 +146,7 @@ async fn where_the_newest_whole_state_is_gone_nothing_is_sent_or_told_before_ano
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_whole_state_that_is_gone_while_nothing_is_written_or_no_node_runs_is_replaced_by_one_of_the_same_state() {
+async fn a_full_snapshot_that_is_gone_while_nothing_is_written_or_no_node_runs_is_replaced_by_one_of_the_same_state() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -167,7 +167,7 @@ async fn a_whole_state_that_is_gone_while_nothing_is_written_or_no_node_runs_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_it_before_another_whole_state() {
+async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_it_before_another_full_snapshot() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -182,25 +182,25 @@ async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_i
     repository.delete(gone).await.unwrap();
     node.snapshots.send_replace(false);
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL).await;
-    let lost = |status: &Status| status.lost.is_some() && status.full_under_way;
+    let lost = |status: &ArchiverStatus| status.lost.is_some() && status.full_under_way;
     let status = running.until("it is told, and a full snapshot is begun", lost).await;
     assert!(status.lost.as_ref().unwrap().what.contains(gone), "{status:?}");
     node.write(10);
-    running.desk.want(node.reached().unwrap().state.revision);
+    running.handle.request_revision(node.reached().unwrap().state.revision);
     tokio::time::sleep(3 * super::super::worker::CHECK_INTERVAL).await;
-    assert_eq!(running.desk.status().borrow().archived, None, "somebody would count on it");
+    assert_eq!(running.handle.status().borrow().archived, None, "somebody would count on it");
     node.snapshots.send_replace(true);
     let status = running.archived(49).await;
     assert_eq!((status.errors, status.full.unwrap().position.index), (1, LogIndex::new(49)));
     node.write(10);
     running.archived(59).await;
     tokio::time::sleep(2 * super::super::worker::CHECK_INTERVAL).await;
-    let status = running.desk.status().borrow().clone();
+    let status = running.handle.status().borrow().clone();
     assert_eq!((status.errors, status.archived.unwrap().position.index), (1, LogIndex::new(59)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lags_puts_no_older_state_in_the_place_of_one_that_is_gone() {
+async fn who_lags_puts_no_older_state_in_the_target_of_one_that_is_gone() {
     let (node, lagging, repository) = (Node::new(), Node::new(), memory());
     node.write(20);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -211,14 +211,14 @@ async fn who_lags_puts_no_older_state_in_the_place_of_one_that_is_gone() {
     let running = Running::start(&lagging, &repository, settings(), "n2");
     running.until("it is told", |status| status.lost.is_some()).await;
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL).await;
-    let status = running.desk.status().borrow().clone();
+    let status = running.handle.status().borrow().clone();
     assert_eq!((status.archived, status.full_under_way, status.sent_full.objects), (None, false, 0));
     lagging.write(15);
     running.archived(24).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_its_turn_counts_no_more_on_an_archive_without_its_newest_whole_state() {
+async fn who_waits_for_its_turn_counts_no_more_on_an_archive_without_its_newest_full_snapshot() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -281,7 +281,7 @@ async fn is_whole(repository: &Repository, node: &Node) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_that_is_emptied_behind_any_request_is_begun_anew_and_nothing_is_told_before_it_can_be_restored() {
+async fn a_target_that_is_emptied_behind_any_request_is_begun_anew_and_nothing_is_told_before_it_can_be_restored() {
     for in_use in [false, true] {
         for requests in 0..40 {
             let (node, (repository, faults)) = (Node::new(), Faults::repository());
@@ -307,17 +307,17 @@ async fn a_place_that_is_emptied_behind_any_request_is_begun_anew_and_nothing_is
 }
 
 #[tokio::test]
-async fn what_is_appended_while_a_place_is_emptied_is_told_only_where_that_came_later() {
+async fn what_is_appended_while_a_target_is_emptied_is_told_only_where_that_came_later() {
     let course = async |requests| {
         let (repository, faults) = Faults::repository();
-        let (node, desk) = (Node::new(), Desk::default());
-        let mut worker = outcomes::worker(&node, &repository, &desk).await;
+        let (node, handle) = (Node::new(), ArchiverHandle::default());
+        let mut worker = outcomes::worker(&node, &repository, &handle).await;
         let after = worker.shipped;
         let entries = node.inner.lock().log[10..].to_vec();
         let object = store_entries(&repository, CLUSTER, after, entries, None, &Recipients::default()).await.unwrap();
-        let shipment = Shipment { after, upto: node.reached().unwrap(), at: clock::now() };
+        let shipment = LogUpload { after, upto: node.reached().unwrap(), at: clock::now() };
         faults.set(Fault::EmptiedBehind(requests));
-        let told = worker.finish(Done::Shipped(shipment, Stored { object, at: clock::wall() })).await;
+        let told = worker.finish(JobOutcome::Shipped(shipment, UploadedObject { object, at: clock::wall() })).await;
         (told.is_ok(), faults.is_clear())
     };
     for requests in 0.. {
@@ -331,7 +331,7 @@ async fn what_is_appended_while_a_place_is_emptied_is_told_only_where_that_came_
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_empties_a_place_slowly_and_misses_what_comes_meanwhile_leaves_one_that_is_begun_anew() {
+async fn who_empties_a_target_slowly_and_misses_what_comes_meanwhile_leaves_one_that_is_begun_anew() {
     for order in [
         ["chain", "full", "log", REPOSITORY],
         [REPOSITORY, "log", "full", "chain"],
@@ -381,7 +381,7 @@ async fn a_marker_that_alone_is_gone_is_put_back_with_the_next_manifest_and_with
     repository.delete(REPOSITORY).await.unwrap();
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL * 2).await;
     is_whole(&repository, &node).await;
-    let status = running.desk.status().borrow().clone();
+    let status = running.handle.status().borrow().clone();
     assert_eq!((status.errors, status.lost, status.sent_full.objects), (0, None, 1), "nothing else is done");
 }
 

@@ -6,8 +6,8 @@
 
 mod emptied;
 mod outcomes;
+mod snapshots;
 mod stores;
-mod wholes;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -118,10 +118,10 @@ fn write_snapshot(pinned: &PinnedState, dir: &std::path::Path) -> (std::path::Pa
 }
 
 impl LogSource for Node {
-    fn reached(&self) -> Option<Reached> {
+    fn reached(&self) -> Option<AppliedState> {
         let inner = self.inner.lock();
         let last = inner.log.last()?;
-        Some(Reached { position: last.position, state: inner.marks[&last.position.index.get()] })
+        Some(AppliedState { position: last.position, state: inner.marks[&last.position.index.get()] })
     }
 
     fn log_begins_behind(&self) -> Option<LogPosition> {
@@ -171,33 +171,34 @@ fn settings() -> TargetSettings {
 
 /// An archiver at work; ends with this.
 struct Running {
-    desk: Arc<Desk>,
+    handle: Arc<ArchiverHandle>,
     active: latest_value::Sender<bool>,
     _task: tokio::task::JoinSet<()>,
 }
 
 impl Running {
     fn start(node: &Arc<Node>, repository: &Repository, settings: TargetSettings, name: &str) -> Self {
-        let (desk, active) = (Arc::new(Desk::default()), latest_value::Sender::new(true));
+        let (handle, active) = (Arc::new(ArchiverHandle::default()), latest_value::Sender::new(true));
         let archiver =
-            Archiver::new(CLUSTER, name.into(), settings, repository.clone(), Arc::clone(node), Arc::clone(&desk));
+            Archiver::new(CLUSTER, name.into(), settings, repository.clone(), Arc::clone(node), Arc::clone(&handle));
         let mut task = tokio::task::JoinSet::new();
         task.spawn(archiver.run(active.subscribe()));
-        Self { desk, active, _task: task }
+        Self { handle, active, _task: task }
     }
 
     /// Waits until what it tells is so.
-    async fn until(&self, what: &str, holds: impl FnMut(&Status) -> bool) -> Status {
-        let mut status = self.desk.status();
+    async fn until(&self, what: &str, holds: impl FnMut(&ArchiverStatus) -> bool) -> ArchiverStatus {
+        let mut status = self.handle.status();
         let told = tokio::time::timeout(PATIENCE, status.wait_for(holds)).await;
         match told {
             Ok(told) => told.unwrap().clone(),
-            Err(_) => panic!("not within {PATIENCE:?}: {what}: {:?}", *self.desk.status().borrow()),
+            Err(_) => panic!("not within {PATIENCE:?}: {what}: {:?}", *self.handle.status().borrow()),
         }
     }
 
-    async fn archived(&self, index: u64) -> Status {
-        let reaches = |status: &Status| status.archived.is_some_and(|archived| archived.position.index.get() >= index);
+    async fn archived(&self, index: u64) -> ArchiverStatus {
+        let reaches =
+            |status: &ArchiverStatus| status.archived.is_some_and(|archived| archived.position.index.get() >= index);
         self.until(&format!("entry {index} is archived"), reaches).await
     }
 }
@@ -242,7 +243,7 @@ async fn check(repository: &Repository, node: &Node, keys: &Identities) -> Catal
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_whole_state_comes_first_and_then_every_entry_without_a_gap() {
+async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
     let (node, repository) = (Node::new(), memory());
     let (private, public) = Identities::generate();
     node.write(25);
@@ -272,13 +273,13 @@ async fn stopped_anywhere_it_leaves_an_archive_that_the_next_one_continues() {
     node.write(10);
     for polls in 1..60_usize {
         node.write(30);
-        let (desk, active) = (Arc::new(Desk::default()), latest_value::Sender::new(true));
+        let (handle, active) = (Arc::new(ArchiverHandle::default()), latest_value::Sender::new(true));
         if polls % 7 == 0 {
-            desk.want_full();
+            handle.request_snapshot();
         }
         let merging = TargetSettings { merge_interval: Duration::from_millis(20), ..settings() };
         let archiver =
-            Archiver::new(CLUSTER, format!("n{polls}"), merging, repository.clone(), Arc::clone(&node), desk);
+            Archiver::new(CLUSTER, format!("n{polls}"), merging, repository.clone(), Arc::clone(&node), handle);
         let mut run = pin!(archiver.run(active.subscribe()));
         let mut left = polls * 2;
         std::future::poll_fn(|context| {
@@ -303,7 +304,7 @@ async fn two_that_archive_at_the_same_time_leave_neither_gap_nor_harm() {
     for _ in 0..40 {
         node.write(50);
         one.archived(node.last()).await;
-        let (of_one, of_two) = (one.desk.status().borrow().overtaken, two.desk.status().borrow().overtaken);
+        let (of_one, of_two) = (one.handle.status().borrow().overtaken, two.handle.status().borrow().overtaken);
         overtaken = of_one + of_two;
     }
     let status = two.archived(node.last()).await;

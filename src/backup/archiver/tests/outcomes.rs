@@ -1,11 +1,15 @@
 //! Tests of jobs that finish after the situation in which they started has changed.
 
-use super::super::jobs::{Done, Shipment, Stored};
+use super::super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::*;
 use crate::backup::transfer::{store_entries, store_snapshot};
 
 /// A worker behind an archive that ends with entry 9 of a node that has thirty.
-pub(super) async fn worker<'a>(node: &Arc<Node>, repository: &Repository, desk: &'a Desk) -> Worker<'a, Node> {
+pub(super) async fn worker<'a>(
+    node: &Arc<Node>,
+    repository: &Repository,
+    handle: &'a ArchiverHandle,
+) -> Worker<'a, Node> {
     node.write(10);
     let running = Running::start(node, repository, settings(), "n1");
     running.archived(9).await;
@@ -14,8 +18,9 @@ pub(super) async fn worker<'a>(node: &Arc<Node>, repository: &Repository, desk: 
     let chain = Catalogue::read(repository, CLUSTER).await.unwrap();
     let (repository, source) = (repository.clone(), Arc::clone(node));
     let bandwidth = ByteRateLimiter::new(None);
-    let work = Work { cluster: CLUSTER, author: "n2".into(), settings: settings(), repository, source, bandwidth };
-    Worker::new(Arc::new(work), desk, chain, None)
+    let context =
+        JobContext { cluster: CLUSTER, author: "n2".into(), settings: settings(), repository, source, bandwidth };
+    Worker::new(Arc::new(context), handle, chain, None)
 }
 
 fn position(node: &Node, index: usize) -> LogPosition {
@@ -24,32 +29,32 @@ fn position(node: &Node, index: usize) -> LogPosition {
 
 #[tokio::test]
 async fn that_entries_are_gone_is_no_news_where_another_node_has_archived_them() {
-    let (node, repository, desk) = (Node::new(), memory(), Desk::default());
-    let mut worker = worker(&node, &repository, &desk).await;
+    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+    let mut worker = worker(&node, &repository, &handle).await;
     let purged = position(&node, 7);
     // Asked for entries behind 5, when the archive ended there.
     worker.urgent = false;
-    worker.finish(Done::Gone { after: Some(position(&node, 5)), purged }).await.unwrap();
-    assert_eq!(desk.status().borrow().gap, None);
+    worker.finish(JobOutcome::Gone { after: Some(position(&node, 5)), purged }).await.unwrap();
+    assert_eq!(handle.status().borrow().gap, None);
     assert!(!worker.bridging && worker.urgent, "it looks again, from where the archive ends now");
     assert_eq!(worker.shipped, Some(position(&node, 9)));
     // And those that were wanted.
     let purged = position(&node, 15);
-    worker.finish(Done::Gone { after: worker.shipped, purged }).await.unwrap();
-    let gap = desk.status().borrow().gap.unwrap();
+    worker.finish(JobOutcome::Gone { after: worker.shipped, purged }).await.unwrap();
+    let gap = handle.status().borrow().gap.unwrap();
     assert_eq!((gap.after.get(), gap.until, worker.bridging), (9, None, true));
 }
 
 #[tokio::test]
 async fn an_object_that_was_stored_long_ago_is_not_named_but_sent_again() {
-    let (node, repository, desk) = (Node::new(), memory(), Desk::default());
-    let mut worker = worker(&node, &repository, &desk).await;
+    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+    let mut worker = worker(&node, &repository, &handle).await;
     let (after, entries) = (worker.shipped, node.inner.lock().log[10..].to_vec());
     let keys = Recipients::default();
     let object = store_entries(&repository, CLUSTER, after, entries, None, &keys).await.unwrap();
-    let shipment = Shipment { after, upto: node.reached().unwrap(), at: clock::now() };
+    let shipment = LogUpload { after, upto: node.reached().unwrap(), at: clock::now() };
     let ago = |seconds: u64| WallTime::new(clock::wall().get() - seconds * 1000);
-    let stored = |seconds| Done::Shipped(shipment, Stored { object: object.clone(), at: ago(seconds) });
+    let stored = |seconds| JobOutcome::Shipped(shipment, UploadedObject { object: object.clone(), at: ago(seconds) });
     let error = worker.finish(stored(3_601)).await.unwrap_err();
     assert!(matches!(error, ArchiveError::Late { .. }), "{error}");
     assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap().end(), after, "it may be deleted by now");
@@ -58,8 +63,8 @@ async fn an_object_that_was_stored_long_ago_is_not_named_but_sent_again() {
 }
 
 #[tokio::test]
-async fn a_whole_state_that_comes_behind_a_newer_one_begins_no_part_of_the_archive_that_nothing_follows() {
-    let (node, repository, desk) = (Node::new(), memory(), Desk::default());
+async fn a_full_snapshot_that_comes_behind_a_newer_one_begins_no_part_of_the_archive_that_nothing_follows() {
+    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     node.write(10);
     let snapshot = node.snapshot().await.unwrap();
     // Meanwhile another node, which has applied more, has begun the archive.
@@ -69,10 +74,10 @@ async fn a_whole_state_that_comes_behind_a_newer_one_begins_no_part_of_the_archi
     drop(running);
     let (nobody, pace) = (Recipients::default(), |_| std::future::ready(()));
     let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &nobody, pace);
-    let stored = Stored { object: stored.await.unwrap(), at: clock::wall() };
+    let stored = UploadedObject { object: stored.await.unwrap(), at: clock::wall() };
     let source = Arc::clone(&node);
     let bandwidth = ByteRateLimiter::new(None);
-    let work = Work {
+    let context = JobContext {
         cluster: CLUSTER,
         author: "n2".into(),
         settings: settings(),
@@ -80,8 +85,8 @@ async fn a_whole_state_that_comes_behind_a_newer_one_begins_no_part_of_the_archi
         source,
         bandwidth,
     };
-    let mut worker = Worker::new(Arc::new(work), &desk, Catalogue::empty(CLUSTER), None);
-    worker.finish(Done::Full(stored)).await.unwrap();
+    let mut worker = Worker::new(Arc::new(context), &handle, Catalogue::empty(CLUSTER), None);
+    worker.finish(JobOutcome::Full(stored)).await.unwrap();
     assert_eq!(worker.shipped, Some(position(&node, 29)));
     let chain = check(&repository, &node, &Identities::default()).await;
     assert_eq!(chain.fulls().len(), 1);

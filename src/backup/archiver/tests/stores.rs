@@ -57,7 +57,7 @@ async fn storms_missing_rights_and_lost_answers_cost_time_and_nothing_else() {
         Fault::Unavailable,
     ];
     for storm in storms {
-        let errors = running.desk.status().borrow().errors;
+        let errors = running.handle.status().borrow().errors;
         faults.set(storm.clone());
         for _ in 0..5 {
             node.write(10);

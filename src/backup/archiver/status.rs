@@ -12,18 +12,18 @@ use crate::clock::Instant;
 use crate::latest_value;
 use crate::types::{LogIndex, LogPosition, Revision, WallTime};
 
-/// Up to where everything is archived.
+/// The point up to which everything is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Archived {
+pub struct ArchivedPosition {
     /// The last entry.
     pub position: LogPosition,
-    /// The revision of the store that can surely be restored: that behind an entry at or before it.
+    /// The newest revision that is known to be restorable. It belongs to that entry or an earlier one.
     pub revision: Revision,
 }
 
-/// A full snapshot in the archive.
+/// The position, time and size of an archived full snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FullStatus {
+pub struct SnapshotStatus {
     /// The last entry whose effects are in it.
     pub position: LogPosition,
     /// Its revision.
@@ -34,12 +34,12 @@ pub struct FullStatus {
     pub bytes: u64,
 }
 
-/// Trouble that has not ended yet.
+/// An ongoing failure of an archiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failing {
-    /// Since when.
+pub struct ArchiverFailure {
+    /// When it began.
     pub since: WallTime,
-    /// What happened last.
+    /// The most recent error.
     pub error: String,
 }
 
@@ -54,142 +54,143 @@ pub struct Gap {
     pub since: WallTime,
 }
 
-/// An archive that was emptied, replaced or broken while it was in use.
+/// Records that an archive was emptied, replaced or broken while it was in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
-    /// When that was found.
+pub struct ArchiveLoss {
+    /// When this was detected.
     pub since: WallTime,
-    /// What was found.
+    /// A description of the loss.
     pub what: String,
     /// The last entry that had been archived, as far as this node knew.
     pub upto: Option<LogIndex>,
 }
 
-/// What was sent since the process started.
+/// Counters of the uploads since the process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sent {
+pub struct UploadStats {
     /// Objects.
     pub objects: u64,
     /// Bytes as they are stored.
     pub bytes: u64,
     /// Bytes of their content.
     pub plain_bytes: u64,
-    /// When the last one came to belong to the archive.
+    /// When the last object was added to a manifest.
     pub last_at: Option<WallTime>,
 }
 
-/// How an archive stands.
+/// The status of one backup target, as one node's archiver sees it.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Status {
-    /// Whether the store did what was asked of it last.
+pub struct ArchiverStatus {
+    /// Whether the last request to the store succeeded.
     pub healthy: bool,
-    /// Up to where everything is archived; `None` until the archive was read, or if there is none.
-    pub archived: Option<Archived>,
-    /// The last entry that is archived as part of the log, or bridged by a full snapshot: those behind it are still to be
-    /// sent, even where a full snapshot that was made meanwhile reaches farther. `None` as for `archived`.
+    /// How far the archive reaches; `None` until it was read, or if there is none.
+    pub archived: Option<ArchivedPosition>,
+    /// The last entry that is archived in a log segment, or bridged by a snapshot. Later entries must still be
+    /// uploaded, even if a newer snapshot contains them.
     pub shipped: Option<LogPosition>,
     /// Everything that was applied here at this time is archived; `None` until that is known.
     pub covered_at: Option<Instant>,
     /// The newest full snapshot.
-    pub full: Option<FullStatus>,
+    pub full: Option<SnapshotStatus>,
     /// Whether a full snapshot is on its way.
     pub full_under_way: bool,
     /// Objects that belong to the archive.
     pub objects: u64,
     /// Their length in the store.
     pub object_bytes: u64,
-    /// Trouble.
-    pub failing: Option<Failing>,
-    /// The chain can't be read as it is stored, so that nothing is archived until somebody has mended it.
-    pub broken: Option<Failing>,
-    /// Tries that failed since the process started.
+    /// The ongoing failure, if any.
+    pub failing: Option<ArchiverFailure>,
+    /// Set while the manifest chain is unreadable. Nothing is archived until it is repaired.
+    pub broken: Option<ArchiverFailure>,
+    /// Failed attempts since the process started.
     pub errors: u64,
     /// How often another node had continued the archive first.
     pub overtaken: u64,
     /// The last gap.
     pub gap: Option<Gap>,
-    /// When what was archived before was lost, the last time; an archive that was begun anew since does not bring it back.
-    pub lost: Option<Lost>,
+    /// The last loss of archived data. Starting a new archive does not clear it.
+    pub lost: Option<ArchiveLoss>,
     /// Entries of the log that were sent.
-    pub sent_log: Sent,
+    pub sent_log: UploadStats,
     /// Entries of the log that were sent again, as fewer objects.
-    pub sent_merged: Sent,
+    pub sent_merged: UploadStats,
     /// Full snapshots that were sent.
-    pub sent_full: Sent,
+    pub sent_full: UploadStats,
 }
 
-impl Status {
+impl ArchiverStatus {
     pub(super) fn sent_objects(&self) -> u64 {
         self.sent_log.objects + self.sent_merged.objects + self.sent_full.objects
     }
 }
 
-/// Where an archiver tells how it stands, and hears what is wanted. Shared with whoever watches it.
+/// The channel between an archiver and its node: it publishes the archiver's status and carries requests for uploads.
 #[derive(Debug)]
-pub struct Desk {
-    status: latest_value::Sender<Status>,
-    nudged: Notify,
-    /// A revision that somebody waits for.
+pub struct ArchiverHandle {
+    status: latest_value::Sender<ArchiverStatus>,
+    notify: Notify,
+    /// The highest revision that an off-site write is waiting for.
     wanted: AtomicU64,
     full_wanted: AtomicBool,
     exposure: Histogram,
 }
 
-/// Buckets for [`Desk::new`], in seconds.
+/// Buckets for [`ArchiverHandle::new`], in seconds.
 pub const EXPOSURE_BUCKETS: [f64; 12] = [0.1, 0.25, 0.5, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0, 15.0, 60.0, 300.0];
 
-impl Default for Desk {
+impl Default for ArchiverHandle {
     fn default() -> Self {
         Self::new(Histogram::new(EXPOSURE_BUCKETS))
     }
 }
 
-impl Desk {
+impl ArchiverHandle {
     /// One that notes in `exposure` for how long entries stood on the nodes' disks alone, at worst, each time they were
     /// sent, in seconds.
     #[must_use]
     pub fn new(exposure: Histogram) -> Self {
-        let (status, nudged) = (latest_value::Sender::default(), Notify::new());
-        Self { status, nudged, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
+        let (status, notify) = (latest_value::Sender::default(), Notify::new());
+        Self { status, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
     }
 
     /// How it stands, and news of it.
     #[must_use]
-    pub fn status(&self) -> latest_value::Receiver<Status> {
+    pub fn status(&self) -> latest_value::Receiver<ArchiverStatus> {
         self.status.subscribe()
     }
 
-    /// Somebody waits until this revision is archived: it is sent as soon as it is applied here.
-    pub fn want(&self, revision: Revision) {
+    /// Asks for an upload as soon as this revision is applied here, because a write is waiting for it.
+    pub fn request_revision(&self, revision: Revision) {
         self.wanted.fetch_max(revision.get(), Ordering::AcqRel);
-        self.nudged.notify_one();
+        self.notify.notify_one();
     }
 
-    /// Has a full snapshot sent soon.
-    pub fn want_full(&self) {
+    /// Asks for a full snapshot upload.
+    pub fn request_snapshot(&self) {
         self.full_wanted.store(true, Ordering::Release);
-        self.nudged.notify_one();
+        self.notify.notify_one();
     }
 
-    pub(super) async fn nudged(&self) {
-        self.nudged.notified().await;
+    pub(super) async fn notified(&self) {
+        self.notify.notified().await;
     }
 
     pub(super) fn wanted(&self) -> Revision {
         Revision::new(self.wanted.load(Ordering::Acquire))
     }
 
-    /// Whether one was asked for and is not archived yet.
+    /// Whether a requested full snapshot is not archived yet.
     #[must_use]
-    pub fn is_full_wanted(&self) -> bool {
+    pub fn is_snapshot_requested(&self) -> bool {
         self.full_wanted.load(Ordering::Acquire)
     }
 
-    pub(super) fn full_done(&self) {
+    pub(super) fn clear_snapshot_request(&self) {
         self.full_wanted.store(false, Ordering::Release);
     }
 
-    pub(super) fn tell(&self, change: impl FnOnce(&mut Status)) {
+    /// Changes the status and notifies its subscribers.
+    pub(super) fn update_status(&self, change: impl FnOnce(&mut ArchiverStatus)) {
         self.status.send_modify(change);
     }
 
@@ -203,5 +204,22 @@ impl Desk {
             status.covered_at = status.covered_at.max(Some(at));
             first || exposed.is_some()
         });
+    }
+}
+
+// Names from earlier releases.
+#[doc(hidden)]
+impl ArchiverHandle {
+    pub fn want(&self, revision: Revision) {
+        self.request_revision(revision);
+    }
+
+    pub fn want_full(&self) {
+        self.request_snapshot();
+    }
+
+    #[must_use]
+    pub fn is_full_wanted(&self) -> bool {
+        self.is_snapshot_requested()
     }
 }

@@ -13,15 +13,15 @@ use super::repository::{Repository, StoreError};
 use crate::types::ClusterId;
 
 /// The objects that a restore of the newest state reads.
-pub(super) struct Needed {
+pub(super) struct RequiredObjects {
     cluster: ClusterId,
     manifests: RangeInclusive<u64>,
     full: Option<String>,
-    /// The pieces of the log behind it, by name.
+    /// The names of the log segments after that snapshot, sorted.
     log: Vec<String>,
 }
 
-impl Needed {
+impl RequiredObjects {
     /// By the chain, from this full snapshot on.
     pub(super) fn of(chain: &Catalogue, full: Option<&Object>) -> Self {
         let pieces = full.map(|full| chain.follow(full.last.into()).1).unwrap_or_default();

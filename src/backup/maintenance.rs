@@ -1,10 +1,10 @@
 //! Scheduled archive maintenance: verification, pruning, and removal of superseded manifests.
 //!
-//! Every node that knows the target runs a [`Caretaker`], which reads the reports (`proof`) of maintenance and of
+//! Every node that knows the target runs a [`Maintainer`], which reads the reports (`report`) of maintenance and of
 //! restore drills. Only the archiving node verifies, prunes and removes.
 //!
 //! The time of the last run comes from the reports in the repository. A run is therefore not repeated after a failover,
-//! and a missed run is made up once. No data object is removed unless [`Care::keep`] sets a retention policy. A removal
+//! and a missed run is made up once. No data object is removed unless [`MaintenanceSettings::keep`] sets a retention policy. A removal
 //! that fails for lack of permission is retried daily, and reported once it matters.
 
 use std::collections::BTreeMap;
@@ -15,24 +15,25 @@ use std::time::Duration;
 
 use super::layout;
 use super::marker::MarkerError;
-use super::proof::{self, ProofKind, Told};
-use super::prune::{self, How, PruneError};
+use super::prune::{self, PruneError, PruneOptions};
+use super::report::{self, ReportKind, ReportSummary};
 use super::repository::{Repository, StoreError};
-use super::retention::Keep;
+use super::retention::RetentionPolicy;
 use super::schedule::Schedule;
 use super::seal::{Identities, KeyError};
 use super::trim::{self, TrimError};
-use super::verify::{self, Level, Scope, VerifyError};
+use super::verify::{self, Level, VerifyError, VerifyOptions};
 use crate::clock;
 use crate::types::{ClusterId, WallTime};
 use crate::{host, latest_value};
 
-/// How often proofs are looked at, and what is due.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// How often the reports are read and the schedules are checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// So many of the newest proofs are looked at, and those behind the oldest one that did not pass, but not more than this.
-const PROOFS_MIN: usize = 64;
-const PROOFS_MAX: usize = 1_000;
+/// At least this many of the newest reports are read. Older ones are read back to the oldest failure, up to
+/// [`REPORTS_MAX`].
+const REPORTS_MIN: usize = 64;
+const REPORTS_MAX: usize = 1_000;
 
 /// What was due while no node ran is done once a node has archived for so long: one that ends again and again does not
 /// begin it each time.
@@ -45,42 +46,42 @@ const TRIM_AGAIN: Duration = Duration::from_secs(24 * 60 * 60);
 /// So many manifests, some days' worth, and no right to remove any is something to tell.
 const MANIFESTS_MAX: usize = if cfg!(test) { 250 } else { 250_000 };
 
-/// What is done, and when.
+/// The schedules and options for verifying and pruning an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Care {
+pub struct MaintenanceSettings {
     /// When the archive is verified.
     pub verify: Schedule,
-    /// How deep.
+    /// The verification level.
     pub level: Level,
     /// A file of private keys, needed from level 3 on where the archive is encrypted.
     pub identity_file: Option<PathBuf>,
-    /// What is kept; without it nothing is ever removed.
-    pub keep: Option<Keep>,
-    /// When the rest is removed.
+    /// The retention policy. Without one, no data object is ever deleted.
+    pub keep: Option<RetentionPolicy>,
+    /// When objects outside the retention are deleted.
     pub prune: Schedule,
 }
 
-/// What the proofs tell of an archive.
+/// The results of the latest verifications, drills and pruning runs of an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Health {
-    /// When the repository was made.
+pub struct ArchiveHealth {
+    /// When the repository was created.
     pub since: WallTime,
-    /// The end of the last verification without damage, however deep.
+    /// When the last successful verification ended, at any level.
     pub verified: Option<WallTime>,
-    /// The end of the last one that read everything.
+    /// When the last successful verification at level 3 or 4 ended.
     pub read: Option<WallTime>,
     /// The end of the last drill that passed.
     pub drilled: Option<WallTime>,
-    /// What the last verification or drill found that did not pass, and when, unless a verification as deep has passed since.
-    /// What a drill finds, one of level 4 alone can settle: another drill restores another point.
+    /// The time and first finding of the last failed check, unless a verification at the same or a higher level has
+    /// passed since. Only level 4 clears a failed drill, because the next drill restores a different point.
     pub failed: Option<(WallTime, String)>,
-    /// Since when what should be removed is not, and why; known to the node that archives.
+    /// Since when obsolete objects can't be deleted, and why. Only the archiving node knows this.
     pub unpruned: Option<(WallTime, String)>,
 }
 
-/// Why something was not done.
+/// Why a maintenance run failed.
 #[derive(Debug, thiserror::Error)]
-enum CareError {
+enum MaintenanceError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the archive can't be verified: {0}")]
@@ -95,7 +96,7 @@ enum CareError {
     Local(#[from] io::Error),
 }
 
-impl CareError {
+impl MaintenanceError {
     /// Whether it only says that nothing is archived yet.
     fn is_early(&self) -> bool {
         match self {
@@ -109,84 +110,85 @@ impl CareError {
     }
 }
 
-/// Looks after the archive of a cluster.
+/// The task that verifies and prunes one cluster's archive on schedule, and publishes its health.
 #[derive(Debug)]
-pub struct Caretaker {
+pub struct Maintainer {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Name of this node, for proofs.
+    /// The name of this node, recorded in reports.
     pub author: String,
-    /// What is to be done.
-    pub care: Care,
+    /// The schedules and options.
+    pub care: MaintenanceSettings,
     /// Where the archive is.
     pub repository: Repository,
-    /// A folder that may be made and removed, with room for what is verified from level 3 on.
+    /// A temporary directory for downloads at verification levels 3 and 4. It is created and removed.
     pub scratch: PathBuf,
-    /// Where it is told what the proofs say.
-    pub health: latest_value::Sender<Option<Health>>,
+    /// Receives the health of the archive each time the reports are read.
+    pub health: latest_value::Sender<Option<ArchiveHealth>>,
 }
 
-impl Caretaker {
+impl Maintainer {
     /// Works for ever; what takes long is begun only while `active` says so. Can be dropped at any point.
     pub async fn run(self, active: latest_value::Receiver<bool>) {
-        let mut known = Known::default();
+        let mut state = MaintenanceState::default();
         loop {
-            if let Err(error) = self.look(&active, &mut known, clock::wall()).await
+            if let Err(error) = self.run_due(&active, &mut state, clock::wall()).await
                 && !error.is_early()
             {
                 let at = layout::cluster_name(self.cluster);
                 tracing::warn!(archive = at, url = self.repository.url(), %error, "archive maintenance failed");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(
+    async fn run_due(
         &self,
         active: &latest_value::Receiver<bool>,
-        known: &mut Known,
+        state: &mut MaintenanceState,
         now: WallTime,
-    ) -> Result<(), CareError> {
+    ) -> Result<(), MaintenanceError> {
         if !*active.borrow() {
             // Another node tells of it.
-            (known.active_since, known.unpruned, known.untrimmed) = (None, None, None);
-            return self.read(known).await.map(drop);
+            (state.active_since, state.unpruned, state.untrimmed) = (None, None, None);
+            return self.read(state).await.map(drop);
         }
-        let told = self.read(known).await?;
-        let began = *known.active_since.get_or_insert(now);
-        let last = |kind: ProofKind, tried: WallTime| {
-            let proven = told.iter().rfind(|told| told.kind == kind).map_or(known.since, |told| told.at);
+        let summaries = self.read(state).await?;
+        let began = *state.active_since.get_or_insert(now);
+        let last = |kind: ReportKind, tried: WallTime| {
+            let proven =
+                summaries.iter().rfind(|summary| summary.kind == kind).map_or(state.since, |summary| summary.at);
             // One that could not be finished waits for the next time, too: at level 3 and above it is dear.
             proven.max(tried)
         };
-        let verify = is_due(&self.care.verify, last(ProofKind::Verify, known.verified), began, now);
-        let prune = is_due(&self.care.prune, last(ProofKind::Prune, known.pruned), began, now);
-        let (keep, trim) = (self.care.keep.as_ref().filter(|_| prune), known.trim_at <= now);
+        let verify = is_due(&self.care.verify, last(ReportKind::Verify, state.verified), began, now);
+        let prune = is_due(&self.care.prune, last(ReportKind::Prune, state.pruned), began, now);
+        let (keep, trim) = (self.care.keep.as_ref().filter(|_| prune), state.trim_at <= now);
         if !verify && !trim && keep.is_none() {
             return Ok(());
         }
-        let trimmed = if trim { self.trim(known, now).await } else { Ok(()) };
+        let trimmed = if trim { self.trim(state, now).await } else { Ok(()) };
         let pruned = match keep {
             Some(keep) => {
-                known.pruned = now;
+                state.pruned = now;
                 let pruned = self.prune(keep).await;
-                known.unpruned = failing(known.unpruned.take(), &pruned, now);
+                state.unpruned = failing(state.unpruned.take(), &pruned, now);
                 pruned
             }
             None => Ok(()),
         };
         let verified = if verify {
-            known.verified = now;
+            state.verified = now;
             self.verify(self.care.level).await
         } else {
             Ok(())
         };
-        self.read(known).await?;
+        self.read(state).await?;
         trimmed.and(pruned).and(verified)
     }
 
-    async fn prune(&self, keep: &Keep) -> Result<(), CareError> {
-        let how = How { keep, grace: prune::GRACE, by: &self.author, lost: false, dry_run: false };
+    async fn prune(&self, keep: &RetentionPolicy) -> Result<(), MaintenanceError> {
+        let how = PruneOptions { keep, grace: prune::GRACE, by: &self.author, lost: false, dry_run: false };
         let begun = prune::begin(&self.repository, self.cluster, &self.author).await?;
         let done = prune::run(&self.repository, self.cluster, how, begun).await?;
         let (dropped, deleted) = (done.plan.drops.len(), done.deleted.len());
@@ -203,8 +205,8 @@ impl Caretaker {
     }
 
     /// Removes superseded manifests, as far as this node may.
-    async fn trim(&self, known: &mut Known, now: WallTime) -> Result<(), CareError> {
-        known.trim_at = behind(now, TRIM_EVERY);
+    async fn trim(&self, state: &mut MaintenanceState, now: WallTime) -> Result<(), MaintenanceError> {
+        state.trim_at = after(now, TRIM_EVERY);
         let lock = self.care.keep.as_ref().map_or(Duration::ZERO, |keep| keep.object_lock);
         let trimmed = trim::run_before_newest(&self.repository, self.cluster, lock).await;
         let refused = matches!(&trimmed, Err(TrimError::Refused { source: StoreError::Forbidden { .. }, .. }));
@@ -213,14 +215,14 @@ impl Caretaker {
             Err(TrimError::Chain(error)) => error.is_broken(),
             Ok(_) => false,
         };
-        known.untrimmed = match &trimmed {
-            Err(error) if matters => Some((known.untrimmed.take().map_or(now, |(since, _)| since), error.to_string())),
-            Err(_) => known.untrimmed.take(),
+        state.untrimmed = match &trimmed {
+            Err(error) if matters => Some((state.untrimmed.take().map_or(now, |(since, _)| since), error.to_string())),
+            Err(_) => state.untrimmed.take(),
             Ok(_) => None,
         };
         match trimmed {
             Ok(trimmed) => {
-                known.refused = false;
+                state.refused = false;
                 if trimmed.removed > 0 {
                     let (removed, left) = (trimmed.removed, trimmed.left);
                     tracing::info!(url = self.repository.url(), removed, left, "superseded manifests were removed");
@@ -228,8 +230,8 @@ impl Caretaker {
                 Ok(())
             }
             Err(error) if refused => {
-                known.trim_at = behind(now, TRIM_AGAIN);
-                if !std::mem::replace(&mut known.refused, true) {
+                state.trim_at = after(now, TRIM_AGAIN);
+                if !std::mem::replace(&mut state.refused, true) {
                     tracing::warn!(url = self.repository.url(), %error, "can't remove superseded manifests");
                 }
                 Ok(())
@@ -243,57 +245,58 @@ impl Caretaker {
         }
     }
 
-    /// Reads the proofs and tells what they say.
-    async fn read(&self, known: &mut Known) -> Result<Vec<Told>, CareError> {
-        let told = proof::list(&self.repository, self.cluster).await?;
+    /// Reads the reports and tells what they say.
+    async fn read(&self, state: &mut MaintenanceState) -> Result<Vec<ReportSummary>, MaintenanceError> {
+        let summaries = report::list(&self.repository, self.cluster).await?;
         let since = self.repository.head(layout::REPOSITORY).await?.stored_at;
-        known.since = since;
-        let unpruned = known.unpruned.clone().or_else(|| known.untrimmed.clone());
-        let mut health = Health { since, unpruned, ..Health::default() };
-        // The deepest check that passed behind the proof that is looked at.
+        state.since = since;
+        let unpruned = state.unpruned.clone().or_else(|| state.untrimmed.clone());
+        let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
+        // The deepest check that passed behind the report that is looked at.
         let mut passed = 0;
-        let checks: Vec<&Told> = told.iter().rev().filter(|told| told.kind != ProofKind::Prune).collect();
-        let failed = checks.iter().rposition(|told| !told.passed).map_or(0, |at| at + 1);
-        for (at, told) in checks.into_iter().take(failed.clamp(PROOFS_MIN, PROOFS_MAX)).enumerate() {
-            if at >= PROOFS_MIN && passed >= Level::Replay.number() {
+        let checks: Vec<&ReportSummary> =
+            summaries.iter().rev().filter(|summary| summary.kind != ReportKind::Prune).collect();
+        let failed = checks.iter().rposition(|summary| !summary.passed).map_or(0, |at| at + 1);
+        for (at, summary) in checks.into_iter().take(failed.clamp(REPORTS_MIN, REPORTS_MAX)).enumerate() {
+            if at >= REPORTS_MIN && passed >= Level::Replay.number() {
                 // Nothing older can still matter.
                 break;
             }
-            let level = self.level(told, known).await?;
-            match (told.kind, told.passed) {
-                (ProofKind::Drill, true) => health.drilled = health.drilled.max(Some(told.at)),
+            let level = self.level(summary, state).await?;
+            match (summary.kind, summary.passed) {
+                (ReportKind::Drill, true) => health.drilled = health.drilled.max(Some(summary.at)),
                 (_, true) => {
                     passed = passed.max(level);
-                    health.verified = health.verified.max(Some(told.at));
+                    health.verified = health.verified.max(Some(summary.at));
                     if level >= Level::Content.number() {
-                        health.read = health.read.max(Some(told.at));
+                        health.read = health.read.max(Some(summary.at));
                     }
                 }
                 // A shallower check that passed says nothing of what a deeper one found.
                 (_, false) if health.failed.is_none() && passed < level => {
-                    let proof = proof::read(&self.repository, &told.name).await?;
+                    let proof = report::read(&self.repository, &summary.name).await?;
                     let finding = proof.and_then(|proof| proof.findings.into_iter().next()).unwrap_or_default();
-                    health.failed = Some((told.at, format!("{}: {finding}", told.kind.name())));
+                    health.failed = Some((summary.at, format!("{}: {finding}", summary.kind.name())));
                 }
                 (_, false) => {}
             }
         }
-        known.levels.retain(|name, _| told.iter().any(|told| told.name == *name));
+        state.levels.retain(|name, _| summaries.iter().any(|summary| summary.name == *name));
         self.health.send_replace(Some(health));
-        Ok(told)
+        Ok(summaries)
     }
 
-    /// How deep what a proof tells of went. A drill reads and replays what it restores.
-    async fn level(&self, told: &Told, known: &mut Known) -> Result<u8, CareError> {
-        if told.kind == ProofKind::Drill {
+    /// How deep what a report tells of went. A drill reads and replays what it restores.
+    async fn level(&self, summary: &ReportSummary, state: &mut MaintenanceState) -> Result<u8, MaintenanceError> {
+        if summary.kind == ReportKind::Drill {
             return Ok(Level::Replay.number());
         }
-        if let Some(level) = known.levels.get(&told.name) {
+        if let Some(level) = state.levels.get(&summary.name) {
             return Ok(*level);
         }
-        let proof = proof::read(&self.repository, &told.name).await?;
+        let proof = report::read(&self.repository, &summary.name).await?;
         let level = proof.and_then(|proof| proof.level).unwrap_or(Level::Exist.number());
-        known.levels.insert(told.name.clone(), level);
+        state.levels.insert(summary.name.clone(), level);
         Ok(level)
     }
 
@@ -303,7 +306,7 @@ impl Caretaker {
         host::blocking(move || work(&scratch)).await?
     }
 
-    async fn verify(&self, level: Level) -> Result<(), CareError> {
+    async fn verify(&self, level: Level) -> Result<(), MaintenanceError> {
         let identities = match &self.care.identity_file {
             Some(file) if level >= Level::Content => {
                 // What never ends, like a pipe, would hold up all that is done for this place.
@@ -317,11 +320,11 @@ impl Caretaker {
         };
         self.on_disk(|scratch| fs::create_dir_all(scratch)).await?;
         let began = clock::wall();
-        let scope = Scope { level, identities: &identities, scratch: &self.scratch };
+        let scope = VerifyOptions { level, identities: &identities, scratch: &self.scratch };
         let report = verify::verify(&self.repository, self.cluster, scope, &|_| ()).await;
         self.on_disk(|scratch| fs::remove_dir_all(scratch)).await?;
         let proof = report?.proof(&self.author, began, clock::wall());
-        proof::write(&self.repository, self.cluster, &proof).await?;
+        report::write(&self.repository, self.cluster, &proof).await?;
         if proof.passed {
             tracing::info!(url = self.repository.url(), level = proof.level, "an archive was verified");
         } else {
@@ -331,9 +334,9 @@ impl Caretaker {
     }
 }
 
-/// What a caretaker remembers.
+/// The state that a [`Maintainer`] keeps between its runs.
 #[derive(Debug, Default)]
-struct Known {
+struct MaintenanceState {
     /// When the repository was made.
     since: WallTime,
     /// Since when this node archives.
@@ -344,34 +347,38 @@ struct Known {
     pruned: WallTime,
     /// When superseded manifests are removed next.
     trim_at: WallTime,
-    /// Whether it was told that they may not be removed.
+    /// Whether the missing permission to delete manifests was already logged.
     refused: bool,
     /// Since when pruning fails, and why.
     unpruned: Option<(WallTime, String)>,
     /// Since when manifests stay, and why, where that matters.
     untrimmed: Option<(WallTime, String)>,
-    /// How deep verifications went, by the name of their proof.
+    /// The level of each verification, by the name of its report.
     levels: BTreeMap<String, u8>,
 }
 
 /// Whether a schedule has come since `last`, for a node that archives since `began`: at once, if it has come while it did.
 fn is_due(schedule: &Schedule, last: WallTime, began: WallTime, now: WallTime) -> bool {
-    schedule.next_after(last).is_some_and(|due| due <= now && (due >= began || behind(began, LATE_AFTER) <= now))
+    schedule.next_after(last).is_some_and(|due| due <= now && (due >= began || after(began, LATE_AFTER) <= now))
 }
 
-fn behind(at: WallTime, span: Duration) -> WallTime {
+fn after(at: WallTime, span: Duration) -> WallTime {
     WallTime::new(at.get().saturating_add(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Since when something fails, and why, after it was done once more.
 fn failing(
     before: Option<(WallTime, String)>,
-    done: &Result<(), CareError>,
+    done: &Result<(), MaintenanceError>,
     now: WallTime,
 ) -> Option<(WallTime, String)> {
     let error = done.as_ref().err().filter(|error| !error.is_early())?;
     Some((before.map_or(now, |(since, _)| since), error.to_string()))
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ArchiveHealth as Health, Maintainer as Caretaker, MaintenanceSettings as Care};
 
 #[cfg(test)]
 mod tests;

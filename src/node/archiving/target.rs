@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::news::{Archived, Full, PlaceNews, Proofs, Trouble};
+use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
 use crate::backup::address;
-use crate::backup::archiver::{Desk, Status};
-use crate::backup::care::Health;
+use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
+use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::repository::Repository;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::{self, Options, Stores};
+use crate::backup::target::{self, Options, StoreProvider};
 use crate::clock::{self, Instant};
 use crate::types::{LogIndex, LogPosition, WallTime};
 use crate::{host, latest_value};
@@ -24,35 +24,35 @@ use crate::{host, latest_value};
 /// How often it is looked whether the credentials of a store that fails were renewed.
 const RENEWED_EVERY: Duration = Duration::from_secs(15);
 
-/// A place and how this node stands with it.
-pub(super) struct Place {
+/// A backup target that this node can archive to, and this node's status for it.
+pub(super) struct BackupTarget {
     pub(super) settings: TargetSettings,
     pub(super) url_hash: u64,
-    /// For people.
+    /// The URL without secrets, for display.
     pub(super) url: String,
-    pub(super) desk: Arc<Desk>,
+    pub(super) handle: Arc<ArchiverHandle>,
     /// Whether this node is the one that archives.
     pub(super) active: latest_value::Sender<bool>,
-    /// When this node began to try.
+    /// When this node learned of the target.
     pub(super) began: Instant,
-    /// What the proofs beside the archive tell; `None` until they were read.
-    pub(super) health: latest_value::Sender<Option<Health>>,
-    /// Why the store can't be set up, since when.
+    /// The results of verifications and drills; `None` until the reports were read.
+    pub(super) health: latest_value::Sender<Option<ArchiveHealth>>,
+    /// Since when the store can't be opened, and why.
     refused: Mutex<Option<(WallTime, String)>>,
-    /// What was declared to the cluster; `None` for a place of the configuration.
+    /// The declaration in the replicated state; `None` for a target from the configuration.
     pub(super) declared: Option<Bytes>,
-    /// Why the last drill here said nothing about the archive.
-    drill_trouble: Mutex<Option<Trouble>>,
+    /// Why the last drill could not run on this node.
+    drill_trouble: Mutex<Option<ArchivingFailure>>,
 }
 
-impl Place {
-    /// `exposure` is where its desk notes how late it archives.
+impl BackupTarget {
+    /// `exposure` is where its archiver notes how late it archives.
     pub(super) fn new(settings: TargetSettings, exposure: Histogram) -> Self {
         Self {
             url_hash: url_hash(&settings.url),
             url: target::redacted(&settings.url),
             settings,
-            desk: Arc::new(Desk::new(exposure)),
+            handle: Arc::new(ArchiverHandle::new(exposure)),
             active: latest_value::Sender::new(false),
             began: clock::now(),
             health: latest_value::Sender::new(None),
@@ -67,9 +67,9 @@ impl Place {
         Self { declared: Some(declaration), ..Self::new(settings, exposure) }
     }
 
-    /// Whether some node's news are of this place.
-    pub(super) fn is_told(&self, news: &PlaceNews) -> bool {
-        news.name == self.settings.name && news.url_hash == self.url_hash
+    /// Whether a peer's status refers to this target.
+    pub(super) fn matches(&self, reported: &PeerTargetStatus) -> bool {
+        reported.name == self.settings.name && reported.url_hash == self.url_hash
     }
 
     /// Whether a URL means the same store.
@@ -77,31 +77,31 @@ impl Place {
         self.url_hash == url_hash(url)
     }
 
-    pub(super) fn set_drill_trouble(&self, why: Option<String>) {
+    pub(super) fn set_drill_failure(&self, why: Option<String>) {
         let mut trouble = self.drill_trouble.lock();
         let since = trouble.as_ref().map_or_else(clock::wall, |trouble| trouble.since);
-        *trouble = why.map(|error| Trouble { since, error });
+        *trouble = why.map(|error| ArchivingFailure { since, error });
     }
 
-    pub(super) fn drill_trouble(&self) -> Option<Trouble> {
+    pub(super) fn drill_failure(&self) -> Option<ArchivingFailure> {
         self.drill_trouble.lock().clone()
     }
 
-    fn proofs(&self) -> Option<Proofs> {
+    fn verification_status(&self) -> Option<VerificationStatus> {
         let health = self.health.borrow();
         let health = health.as_ref()?;
-        Some(Proofs {
+        Some(VerificationStatus {
             verified: health.verified,
             read: health.read,
             drilled: health.drilled,
             failed: health.failed.clone(),
             drills_here: self.settings.drill.is_some(),
-            drill_trouble: self.drill_trouble(),
+            drill_trouble: self.drill_failure(),
         })
     }
 
-    pub(super) fn status(&self) -> Status {
-        self.desk.status().borrow().clone()
+    pub(super) fn status(&self) -> ArchiverStatus {
+        self.handle.status().borrow().clone()
     }
 
     pub(super) fn set_refused(&self, why: Option<String>) {
@@ -109,20 +109,27 @@ impl Place {
         *refused = why.map(|why| (refused.as_ref().map_or_else(clock::wall, |(since, _)| *since), why));
     }
 
-    /// Why it does not go on, if it does not.
-    pub(super) fn trouble(&self, status: &Status) -> Option<Trouble> {
-        let refused = self.refused.lock().clone().map(|(since, error)| Trouble { since, error });
+    /// The ongoing failure, if any.
+    pub(super) fn failure(&self, status: &ArchiverStatus) -> Option<ArchivingFailure> {
+        let refused = self.refused.lock().clone().map(|(since, error)| ArchivingFailure { since, error });
         let failing = status.failing.as_ref();
-        refused.or_else(|| failing.map(|failing| Trouble { since: failing.since, error: failing.error.clone() }))
+        refused
+            .or_else(|| failing.map(|failing| ArchivingFailure { since: failing.since, error: failing.error.clone() }))
     }
 
-    /// What others are told. The log is needed behind `needed`, and goes here from behind `purged` to `applied`.
-    pub(super) fn news(&self, needed: Option<LogIndex>, purged: Option<LogPosition>, applied: u64) -> PlaceNews {
+    /// This node's status for the target, as sent to peers. The target needs the log after `needed`. This node has the
+    /// log from after `purged` up to `applied`.
+    pub(super) fn peer_status(
+        &self,
+        needed: Option<LogIndex>,
+        purged: Option<LogPosition>,
+        applied: u64,
+    ) -> PeerTargetStatus {
         let status = self.status();
         let archived = of_status(&status);
         let continues = needed.zip(purged).is_none_or(|(needed, purged)| purged.index <= needed);
         let age = status.covered_at.map(|at| clock::now().saturating_duration_since(at));
-        PlaceNews {
+        PeerTargetStatus {
             name: self.settings.name.clone(),
             url_hash: self.url_hash,
             url: self.url.clone(),
@@ -133,15 +140,15 @@ impl Place {
             continues,
             archived,
             behind_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            full: status.full.map(|full| Full { revision: full.revision, at: full.at, bytes: full.bytes }),
-            full_under_way: status.full_under_way || self.desk.is_full_wanted(),
+            full: status.full.map(|full| ArchivedSnapshot { revision: full.revision, at: full.at, bytes: full.bytes }),
+            full_under_way: status.full_under_way || self.handle.is_snapshot_requested(),
             objects: status.objects,
             object_bytes: status.object_bytes,
-            trouble: self.trouble(&status),
+            trouble: self.failure(&status),
             shipped: status.shipped.map(|shipped| shipped.index),
             errors: status.errors,
             held_entries: self.settings.log.then(|| applied.saturating_sub(needed.map_or(0, LogIndex::get))),
-            proofs: self.proofs(),
+            proofs: self.verification_status(),
         }
     }
 }
@@ -160,11 +167,15 @@ pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String
     resolving.await.map_err(|error| error.to_string())?
 }
 
-/// Opens the store of a place.
+/// Opens the store of a target.
 ///
 /// # Errors
 /// Why that is not possible on this node.
-pub(super) async fn open(stores: &Stores, settings: &TargetSettings, options: Options) -> Result<Repository, String> {
+pub(super) async fn open(
+    stores: &StoreProvider,
+    settings: &TargetSettings,
+    options: Options,
+) -> Result<Repository, String> {
     let (stores, url) = (stores.clone(), settings.url.clone());
     // So may the folder of a file:// URL.
     let opening = host::blocking(move || stores.open_existing(&url, &options));
@@ -172,11 +183,11 @@ pub(super) async fn open(stores: &Stores, settings: &TargetSettings, options: Op
 }
 
 /// Returns once a store fails and its credentials are others than those in use: somebody has renewed them.
-pub(super) async fn renewed(place: &Place, in_use: &Options) {
+pub(super) async fn renewed(target: &BackupTarget, in_use: &Options) {
     loop {
         tokio::time::sleep(RENEWED_EVERY).await;
-        let fails = place.trouble(&place.status()).is_some();
-        if fails && options(&place.settings).await.is_ok_and(|options| options != *in_use) {
+        let fails = target.failure(&target.status()).is_some();
+        if fails && options(&target.settings).await.is_ok_and(|options| options != *in_use) {
             return;
         }
     }
@@ -187,8 +198,8 @@ pub(super) fn url_hash(url: &str) -> u64 {
     xxh3_64(address::normal(&target::redacted(url)).as_bytes())
 }
 
-fn of_status(status: &Status) -> Option<Archived> {
-    status.archived.map(|archived| Archived { position: archived.position, revision: archived.revision })
+fn of_status(status: &ArchiverStatus) -> Option<ArchivedPosition> {
+    status.archived.map(|archived| ArchivedPosition { position: archived.position, revision: archived.revision })
 }
 
 #[cfg(test)]
@@ -201,9 +212,9 @@ mod tests {
 
     #[test]
     fn a_log_continues_the_archive_if_it_reaches_back_to_what_is_needed() {
-        let place = Place::new(TargetSettings::sample(), Histogram::new(EXPOSURE_BUCKETS));
+        let target = BackupTarget::new(TargetSettings::sample(), Histogram::new(EXPOSURE_BUCKETS));
         let purged = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
-        let continues = |needed: Option<u64>| place.news(needed.map(LogIndex::new), Some(purged), 10).continues;
+        let continues = |needed: Option<u64>| target.peer_status(needed.map(LogIndex::new), Some(purged), 10).continues;
         assert!(continues(Some(8)) && continues(Some(9)) && continues(None));
         assert!(!continues(Some(7)));
     }
@@ -220,15 +231,17 @@ mod tests {
         let file = folder.path().join("keys");
         std::fs::write(&file, "AWS_SESSION_TOKEN=old\n").unwrap();
         let credentials = Credentials { file: Some(file.clone()), ..Credentials::default() };
-        let place =
-            Place::new(TargetSettings { credentials, ..TargetSettings::sample() }, Histogram::new(EXPOSURE_BUCKETS));
-        let in_use = options(&place.settings).await.unwrap();
-        let noticed = || tokio::time::timeout(3 * RENEWED_EVERY, renewed(&place, &in_use));
-        place.set_refused(Some("expired".into()));
+        let target = BackupTarget::new(
+            TargetSettings { credentials, ..TargetSettings::sample() },
+            Histogram::new(EXPOSURE_BUCKETS),
+        );
+        let in_use = options(&target.settings).await.unwrap();
+        let noticed = || tokio::time::timeout(3 * RENEWED_EVERY, renewed(&target, &in_use));
+        target.set_refused(Some("expired".into()));
         assert!(noticed().await.is_err(), "they are the same");
         std::fs::write(&file, "AWS_SESSION_TOKEN=new\n").unwrap();
         assert!(noticed().await.is_ok());
-        place.set_refused(None);
+        target.set_refused(None);
         assert!(noticed().await.is_err(), "what works is left alone");
     }
 }

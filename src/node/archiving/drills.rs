@@ -19,10 +19,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::place::{self, Place};
-use super::thread::Author;
+use super::target::{self, BackupTarget};
+use super::thread::ArchiverContext;
 use crate::backup::layout::cluster_name;
-use crate::backup::proof::{self, ProofKind};
+use crate::backup::report::{self, ReportKind};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::schedule::Schedule;
 use crate::backup::settings::TargetSettings;
@@ -34,34 +34,34 @@ use crate::types::{ClusterId, WallTime};
 /// How long a drill may take: a state of a terabyte at 50 MB/s.
 const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
 
-/// How often it is looked whether one is due: clocks are set, and proofs are written elsewhere.
-const LOOK_EVERY: Duration = Duration::from_secs(20);
+/// How often the schedule is checked. The clock may be set, and another machine may have run a drill.
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How often it is looked whether the process has ended.
 const WAIT_EVERY: Duration = Duration::from_millis(250);
 
-/// So much of what a process says of its failure is told, in bytes.
-const WORDS_BYTES_MAX: u64 = 2_048;
+/// How much of the end of a failed drill's standard error is read, in bytes.
+const STDERR_BYTES_MAX: u64 = 2_048;
 
 /// The folder of drills, beside that of verifications.
 const FOLDER: &str = "drill";
 
-/// Exit code 4: what was restored is not what it should be. That is a proof, and no trouble of this node.
+/// Exit code 4: what was restored is not what it should be. That is a report, and no trouble of this node.
 const EXIT_INTEGRITY: i32 = 4;
 
-/// What a node tells the process of a drill, as JSON on its standard input: neither arguments, which everybody on this machine
-/// may read, nor a file.
+/// The settings that a node passes to its drill process. They are sent as JSON on standard input, because arguments and
+/// files could expose the credentials.
 #[derive(Serialize, Deserialize)]
-pub struct DrillOrder {
+pub struct DrillSettings {
     /// Settings of the store, credentials among them.
     pub options: Options,
-    /// What it may read from the store, in bytes a second; `None`: all that the line gives.
+    /// The download limit in bytes per second; `None` is unlimited.
     pub bandwidth: Option<u64>,
-    /// The id of the process of the node.
+    /// The process id of the node.
     pub parent: u32,
 }
 
-impl DrillOrder {
+impl DrillSettings {
     /// Reads one.
     ///
     /// # Errors
@@ -73,16 +73,16 @@ impl DrillOrder {
     }
 }
 
-/// Makes drills of a place for ever, while this node archives; `turn` is for all places together. Can be dropped at any
+/// Makes drills of a target for ever, while this node archives; `turn` is for all targets together. Can be dropped at any
 /// point: a drill that is under way ends then, and what it leaves behind is removed behind its back.
 pub(super) async fn run(
-    place: &Place,
-    author: &Author,
+    target: &BackupTarget,
+    context: &ArchiverContext,
     mut active: latest_value::Receiver<bool>,
     turn: &Arc<Semaphore>,
     repository: &Repository,
 ) {
-    let Some(schedule) = &place.settings.drill else { return std::future::pending().await };
+    let Some(schedule) = &target.settings.drill else { return std::future::pending().await };
     let mut last = clock::wall();
     loop {
         tokio::time::sleep(pause(schedule, last, clock::wall())).await;
@@ -94,11 +94,11 @@ pub(super) async fn run(
             continue;
         }
         // Made elsewhere, or by whoever archived before, whatever came of it. What others tell may be older than that.
-        match drilled(repository, author.cluster).await {
+        match drilled(repository, context.cluster).await {
             Ok(drilled) => last = last.max(drilled),
             Err(error) => {
-                tracing::debug!(backup = place.settings.name, %error, "cannot determine the time of the last restore drill");
-                tokio::time::sleep(LOOK_EVERY).await;
+                tracing::debug!(backup = target.settings.name, %error, "cannot determine the time of the last restore drill");
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
         }
@@ -109,52 +109,58 @@ pub(super) async fn run(
         let now = clock::wall();
         let made = tokio::select! {
             biased;
-            made = drill(&place.settings, author, turn) => made,
+            made = drill(&target.settings, context, turn) => made,
             // Whoever archives from now on makes it.
             _ = active.wait_for(|active| !*active) => {
-                tracing::info!(backup = place.settings.name, "restore drill cancelled: another node archives now");
+                tracing::info!(backup = target.settings.name, "restore drill cancelled: another node archives now");
                 continue;
             }
         };
         last = now;
         match &made {
             Ok(()) => {
-                tracing::info!(backup = place.settings.name, "restore drill finished; the result is in its report");
+                tracing::info!(backup = target.settings.name, "restore drill finished; the result is in its report");
             }
-            Err(error) => tracing::warn!(backup = place.settings.name, %error, "restore drill could not run"),
+            Err(error) => tracing::warn!(backup = target.settings.name, %error, "restore drill could not run"),
         }
-        place.set_drill_trouble(made.err());
+        target.set_drill_failure(made.err());
     }
 }
 
 /// The end of the last drill of an archive, whoever made it and whatever came of it; zero if there was none.
 async fn drilled(repository: &Repository, cluster: ClusterId) -> Result<WallTime, StoreError> {
-    let told = proof::list(repository, cluster).await?;
-    Ok(told.iter().filter(|told| told.kind == ProofKind::Drill).map(|told| told.at).max().unwrap_or_default())
+    let summaries = report::list(repository, cluster).await?;
+    Ok(summaries
+        .iter()
+        .filter(|summary| summary.kind == ReportKind::Drill)
+        .map(|summary| summary.at)
+        .max()
+        .unwrap_or_default())
 }
 
 /// How long nothing can be due.
 fn pause(schedule: &Schedule, last: WallTime, now: WallTime) -> Duration {
-    let due =
-        schedule.next_after(last).map_or(LOOK_EVERY, |due| Duration::from_millis(due.get().saturating_sub(now.get())));
-    due.clamp(WAIT_EVERY, LOOK_EVERY)
+    let due = schedule
+        .next_after(last)
+        .map_or(POLL_INTERVAL, |due| Duration::from_millis(due.get().saturating_sub(now.get())));
+    due.clamp(WAIT_EVERY, POLL_INTERVAL)
 }
 
 /// Makes one.
 ///
 /// # Errors
 /// Why it says nothing about the archive.
-async fn drill(settings: &TargetSettings, author: &Author, turn: OwnedSemaphorePermit) -> Result<(), String> {
-    let options = place::options(settings).await?;
-    let order = DrillOrder { options, bandwidth: settings.bandwidth, parent: std::process::id() };
-    let command = command(settings, author).map_err(|error| format!("cannot find the quorate executable: {error}"))?;
-    let made = tokio::time::timeout(TIME_MAX, supervise(command, order, folder(author), turn)).await;
+async fn drill(settings: &TargetSettings, context: &ArchiverContext, turn: OwnedSemaphorePermit) -> Result<(), String> {
+    let options = target::options(settings).await?;
+    let drill_settings = DrillSettings { options, bandwidth: settings.bandwidth, parent: std::process::id() };
+    let command = command(settings, context).map_err(|error| format!("cannot find the quorate executable: {error}"))?;
+    let made = tokio::time::timeout(TIME_MAX, supervise(command, drill_settings, folder(context), turn)).await;
     made.map_err(|_| format!("the drill did not finish within {}", humantime::format_duration(TIME_MAX)))?
 }
 
 /// Where drills work.
-pub(super) fn folder(author: &Author) -> PathBuf {
-    author.scratch.with_file_name(FOLDER)
+pub(super) fn folder(context: &ArchiverContext) -> PathBuf {
+    context.scratch.with_file_name(FOLDER)
 }
 
 /// Removes what a drill has left behind.
@@ -164,12 +170,12 @@ pub(super) fn clear(folder: &Path) {
     }
 }
 
-fn command(settings: &TargetSettings, author: &Author) -> io::Result<Command> {
+fn command(settings: &TargetSettings, context: &ArchiverContext) -> io::Result<Command> {
     // This program, also where its file was replaced meanwhile.
     let own = PathBuf::from("/proc/self/exe");
     let mut command = Command::new(if own.exists() { own } else { std::env::current_exe()? });
-    command.args(["backup", "drill", &settings.url, "--cluster", &cluster_name(author.cluster)]);
-    command.args(["--by-node", &author.name, "--output", "json"]).arg("--scratch").arg(folder(author));
+    command.args(["backup", "drill", &settings.url, "--cluster", &cluster_name(context.cluster)]);
+    command.args(["--by-node", &context.name, "--output", "json"]).arg("--scratch").arg(folder(context));
     if let Some(file) = settings.care.identity_file.as_ref().filter(|_| !settings.recipients.is_empty()) {
         command.arg("--identity").arg(file);
     }
@@ -184,14 +190,14 @@ fn command(settings: &TargetSettings, author: &Author) -> io::Result<Command> {
 /// large; the next drill has its turn once both are gone.
 async fn supervise(
     command: Command,
-    order: DrillOrder,
+    drill_settings: DrillSettings,
     folder: PathBuf,
     turn: OwnedSemaphorePermit,
 ) -> Result<(), String> {
     let (_wants, wanted) = mpsc::sync_channel(0);
     let made = tokio::task::spawn_blocking(move || {
         let _turn = turn;
-        let made = begin(command, &order, &folder).and_then(|(child, words)| ended(child, words, &wanted));
+        let made = begin(command, &drill_settings, &folder).and_then(|(child, stderr)| ended(child, stderr, &wanted));
         clear(&folder);
         made
     });
@@ -199,34 +205,35 @@ async fn supervise(
 }
 
 /// Starts the process; gives it, and the file that holds what it says.
-fn begin(mut command: Command, order: &DrillOrder, folder: &Path) -> Result<(Child, File), String> {
-    let words = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder));
-    let words = words.map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
+fn begin(mut command: Command, drill_settings: &DrillSettings, folder: &Path) -> Result<(Child, File), String> {
+    let stderr = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder));
+    let stderr = stderr.map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     let child =
-        words.try_clone().and_then(|same| command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same).spawn());
+        stderr.try_clone().and_then(|same| command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same).spawn());
     let mut child = child.map_err(|error| format!("cannot start the drill process: {error}"))?;
     if let Some(input) = child.stdin.take() {
         // A process that does not get it ends, and says why.
-        let _ = serde_json::to_writer(input, order);
+        let _ = serde_json::to_writer(input, drill_settings);
     }
-    Ok((child, words))
+    Ok((child, stderr))
 }
 
 /// Waits for the end, and brings it about once the sender of `wanted` is gone.
-fn ended(mut child: Child, words: File, wanted: &Receiver<()>) -> Result<(), String> {
+fn ended(mut child: Child, stderr: File, wanted: &Receiver<()>) -> Result<(), String> {
     while matches!(child.try_wait(), Ok(None)) && wanted.recv_timeout(WAIT_EVERY) == Err(RecvTimeoutError::Timeout) {}
     let status = child.kill().and_then(|()| child.wait()).map_err(|error| error.to_string())?;
     match status.code() {
         Some(0 | EXIT_INTEGRITY) => Ok(()),
-        _ => Err(format!("{} ({status})", last_words(words))),
+        _ => Err(format!("{} ({status})", last_error_line(stderr))),
     }
 }
 
-fn last_words(mut words: File) -> String {
+fn last_error_line(mut stderr: File) -> String {
     let mut text = Vec::new();
-    let length = words.metadata().map_or(0, |meta| meta.len());
-    let _ =
-        words.seek(SeekFrom::Start(length.saturating_sub(WORDS_BYTES_MAX))).and_then(|_| words.read_to_end(&mut text));
+    let length = stderr.metadata().map_or(0, |meta| meta.len());
+    let _ = stderr
+        .seek(SeekFrom::Start(length.saturating_sub(STDERR_BYTES_MAX)))
+        .and_then(|_| stderr.read_to_end(&mut text));
     let text = String::from_utf8_lossy(&text);
     let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("the drill process printed no error");
     last.trim_start_matches("error: ").to_owned()
@@ -243,7 +250,7 @@ mod tests {
     fn nothing_is_slept_through_that_is_due() {
         let schedule: Schedule = "*/10 * * * *".parse().unwrap();
         let at = |minutes: u64| WallTime::new(minutes * MINUTE);
-        assert_eq!(pause(&schedule, at(1), at(2)), LOOK_EVERY, "clocks may be set");
+        assert_eq!(pause(&schedule, at(1), at(2)), POLL_INTERVAL, "clocks may be set");
         assert_eq!(pause(&schedule, at(1), WallTime::new(10 * MINUTE - 5_000)), Duration::from_secs(5));
         assert_eq!(pause(&schedule, at(1), at(11)), WAIT_EVERY);
     }
@@ -252,8 +259,8 @@ mod tests {
     async fn scripted(script: &str, turns: &Arc<Semaphore>, folder: &Path) -> Result<(), String> {
         let mut command = Command::new("sh");
         command.args(["-c", script]).current_dir(folder);
-        let order = DrillOrder { options: Options::new(), bandwidth: None, parent: 3 };
-        supervise(command, order, folder.to_owned(), Arc::clone(turns).acquire_owned().await.unwrap()).await
+        let drill_settings = DrillSettings { options: Options::new(), bandwidth: None, parent: 3 };
+        supervise(command, drill_settings, folder.to_owned(), Arc::clone(turns).acquire_owned().await.unwrap()).await
     }
 
     #[tokio::test]
@@ -272,8 +279,8 @@ mod tests {
         let (turns, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
         let begun = async {
             loop {
-                let told = tokio::fs::read_to_string(folder.path().join("pid")).await.unwrap_or_default();
-                if let Ok(pid) = told.trim().parse() {
+                let text = tokio::fs::read_to_string(folder.path().join("pid")).await.unwrap_or_default();
+                if let Ok(pid) = text.trim().parse() {
                     return rustix::process::Pid::from_raw(pid).unwrap();
                 }
             }
@@ -290,11 +297,11 @@ mod tests {
     #[test]
     fn an_order_comes_back_whatever_credentials_hold_and_what_is_none_is_not_shown() {
         let options = Options::from([("google_service_account_key".into(), "{\n\"private_key\": \"a'b\"\n}\n".into())]);
-        let order = DrillOrder { options: options.clone(), bandwidth: Some(7), parent: 3 };
-        let read = DrillOrder::read(&serde_json::to_vec(&order).unwrap()[..]).unwrap();
+        let drill_settings = DrillSettings { options: options.clone(), bandwidth: Some(7), parent: 3 };
+        let read = DrillSettings::read(&serde_json::to_vec(&drill_settings).unwrap()[..]).unwrap();
         assert_eq!((read.options, read.bandwidth, read.parent), (options, Some(7), 3));
         for none in ["", "{\"options\": \"hunter2\"}", "token='hunter2'\n"] {
-            let error = DrillOrder::read(none.as_bytes()).err().unwrap();
+            let error = DrillSettings::read(none.as_bytes()).err().unwrap();
             assert!(!error.contains("hunter2"), "{error}");
         }
     }
@@ -306,10 +313,10 @@ mod tests {
         let cluster = ClusterId::new(7);
         assert_eq!(drilled(&store, cluster).await.unwrap(), WallTime::ZERO);
         for (kind, passed, at) in
-            [(ProofKind::Drill, true, 5), (ProofKind::Drill, false, 8), (ProofKind::Verify, true, 9)]
+            [(ReportKind::Drill, true, 5), (ReportKind::Drill, false, 8), (ReportKind::Verify, true, 9)]
         {
             let at = WallTime::new(at);
-            proof::write(&store, cluster, &proof::Proof::new(kind, "n1", passed, at, at)).await.unwrap();
+            report::write(&store, cluster, &report::StoredReport::new(kind, "n1", passed, at, at)).await.unwrap();
         }
         assert_eq!(drilled(&store, cluster).await.unwrap(), WallTime::new(8));
     }

@@ -8,7 +8,7 @@
 //! If more was written under correct clocks than under the wrong one, the correct clocks decide.
 
 use super::manifest::Object;
-use super::plan::{Mark, mark};
+use super::plan::{PointInfo, mark};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{LogIndex, WallTime};
 
@@ -19,30 +19,31 @@ const NEAR_MS: u64 = 5_000;
 /// last time. It is read where more than this is missing before it, in milliseconds.
 const MISSING_MS: u64 = 5 * 60 * 1_000;
 
-/// A stretch of the log whose times are later than what follows it, though a time that is wanted lies behind it or before it.
+/// A range of log entries whose timestamps are later than those of the entries after it. It makes a restore to a nearby
+/// time ambiguous.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Astray {
-    /// What lies before it.
-    pub from: Mark,
-    /// Its end.
-    pub to: Mark,
-    /// How far its times are ahead of those behind it, in milliseconds.
+pub struct ClockAnomaly {
+    /// The last point before the range.
+    pub from: PointInfo,
+    /// The last point of the range.
+    pub to: PointInfo,
+    /// How far its timestamps are ahead of the following ones, in milliseconds.
     pub ahead_ms: u64,
-    /// Up to here all behind it is stamped before the time that is wanted.
-    pub until: Mark,
+    /// The last point after the range whose timestamp is before the requested time.
+    pub until: PointInfo,
 }
 
-/// The earliest and the latest time.
-pub(super) type Span = (u64, u64);
+/// The earliest and the latest timestamp, in milliseconds since the Unix epoch.
+pub(super) type TimeRange = (u64, u64);
 
 /// When the commands of these entries were proposed; `None` without any.
-pub(super) fn span<'a>(entries: impl IntoIterator<Item = &'a LogEntry>) -> Option<Span> {
+pub(super) fn span<'a>(entries: impl IntoIterator<Item = &'a LogEntry>) -> Option<TimeRange> {
     let times = entries.into_iter().filter_map(proposed_at).map(|at| (at.get(), at.get()));
     times.fold(None, |all, one| join(all, Some(one)))
 }
 
 /// That of both.
-pub(super) fn join(one: Option<Span>, other: Option<Span>) -> Option<Span> {
+pub(super) fn join(one: Option<TimeRange>, other: Option<TimeRange>) -> Option<TimeRange> {
     let both = one.zip(other).map(|(one, other)| (one.0.min(other.0), one.1.max(other.1)));
     both.or(one).or(other)
 }
@@ -55,7 +56,7 @@ fn proposed_at(entry: &LogEntry) -> Option<WallTime> {
 }
 
 /// That of an object. Older programs told the first and the last time.
-fn span_of(object: &Object) -> Option<Span> {
+fn span_of(object: &Object) -> Option<TimeRange> {
     object.times.map(|(one, other)| (one.min(other), one.max(other)))
 }
 
@@ -68,14 +69,14 @@ fn begins_before(object: &Object, time: WallTime) -> bool {
     span_of(object).is_some_and(|(earliest, _)| earliest.saturating_add(NEAR_MS) <= time.get())
 }
 
-fn ends_behind(object: &Object, time: WallTime) -> bool {
+fn ends_after(object: &Object, time: WallTime) -> bool {
     span_of(object).is_some_and(|(_, latest)| latest > time.get())
 }
 
-/// What of the log behind a snapshot may hold what was proposed up to a time.
-pub(super) fn needed<'a>(full: &Object, mut path: Vec<&'a Object>, time: WallTime) -> Vec<&'a Object> {
+/// The log segments after a snapshot that may hold commands proposed up to `time`.
+pub(super) fn segments_until<'a>(full: &Object, mut path: Vec<&'a Object>, time: WallTime) -> Vec<&'a Object> {
     let sure = path.iter().rposition(|object| begins_before(object, time)).map_or(0, |at| at + 1);
-    let Some(next) = path[sure..].iter().position(|object| ends_behind(object, time)) else { return path };
+    let Some(next) = path[sure..].iter().position(|object| ends_after(object, time)) else { return path };
     let next = sure + next;
     let before = path[..next].iter().rev().copied().chain([full]).find_map(span_of).map_or(0, |(_, latest)| latest);
     let begins = span_of(path[next]).map_or(0, |(earliest, _)| earliest);
@@ -84,23 +85,23 @@ pub(super) fn needed<'a>(full: &Object, mut path: Vec<&'a Object>, time: WallTim
     path
 }
 
-/// The first of these objects in which something is later than a time.
-pub(super) fn first_behind(objects: &[&Object], time: WallTime) -> Option<usize> {
-    objects.iter().position(|object| ends_behind(object, time))
+/// The index of the first object that has a command proposed after `time`.
+pub(super) fn first_ending_after(objects: &[&Object], time: WallTime) -> Option<usize> {
+    objects.iter().position(|object| ends_after(object, time))
 }
 
-impl Astray {
-    /// The one that makes it doubtful where a time lies in these pieces of the log behind a snapshot, if there is one.
+impl ClockAnomaly {
+    /// The one that makes it doubtful where a time lies in these log segments behind a snapshot, if there is one.
     pub(super) fn find(full: &Object, pieces: &[&Object], time: WallTime) -> Option<Self> {
-        let first = first_behind(pieces, time)?;
+        let first = first_ending_after(pieces, time)?;
         let again = pieces.iter().rposition(|object| begins_before(object, time)).filter(|again| *again > first)?;
-        let last = first + pieces[first..again].iter().rposition(|object| ends_behind(object, time))?;
+        let last = first + pieces[first..again].iter().rposition(|object| ends_after(object, time))?;
         let latest =
             pieces[first..=last].iter().filter_map(|object| span_of(object)).map(|(_, latest)| latest).max()?;
         let behind = pieces[last + 1..=again].iter().filter_map(|object| span_of(object));
         let earliest = behind.map(|(earliest, _)| earliest).min()?;
         let from = first.checked_sub(1).map_or(full, |before| pieces[before]);
-        let until = pieces[last..].iter().skip(1).take_while(|object| !ends_behind(object, time)).last();
+        let until = pieces[last..].iter().skip(1).take_while(|object| !ends_after(object, time)).last();
         Some(Self {
             from: mark(from),
             to: mark(pieces[last]),
@@ -110,10 +111,10 @@ impl Astray {
     }
 }
 
-/// Finds the last entry that lies before a time whatever it is stamped with, as entries come.
-pub(super) struct Weighing {
+/// Scans log entries in order, and finds the last one that counts as written before a given time.
+pub(super) struct TimeLocator {
     time: u64,
-    /// Seconds of writing that were later, less those that were earlier.
+    /// Seconds of writes stamped after the time, minus those stamped before it.
     balance: i64,
     least: i64,
     /// The last second that was counted.
@@ -121,7 +122,7 @@ pub(super) struct Weighing {
     sure: LogIndex,
 }
 
-impl Weighing {
+impl TimeLocator {
     /// Up to `sure` all lies before it.
     pub(super) fn new(time: WallTime, sure: LogIndex) -> Self {
         Self { time: time.get(), balance: 0, least: 0, second: None, sure }
@@ -147,3 +148,7 @@ impl Weighing {
         self.sure
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::ClockAnomaly as Astray;

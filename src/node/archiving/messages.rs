@@ -1,11 +1,11 @@
 //! Peer messages about archiving: a node's status for each backup target, its alarms, and requests for a full snapshot.
 //!
 //! ```text
-//! 0xF4 | version (2) | postcard of Message or Answer
+//! 0xF4 | version (2) | postcard of Envelope or Response
 //! ```
 //!
 //! One request and its response give both nodes each other's full status. Anything reported as archived is in the archive.
-//! `gossip` sends these messages; `choice` and `offsite` act on them.
+//! `status_exchange` sends these messages; `selection` and `offsite` act on them.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -20,53 +20,54 @@ pub(in crate::node) const ARCHIVE: u8 = 0xF4;
 /// The newest format of these messages.
 const VERSION: u8 = 2;
 
-/// From one node to another.
+/// A request with its cluster, sender and receiver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Message {
+pub(super) struct Envelope {
     pub(super) cluster: ClusterId,
     pub(super) from: NodeId,
     pub(super) to: NodeId,
-    pub(super) what: What,
+    pub(super) request: Request,
 }
 
+/// A request to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum What {
-    /// How the sender stands; the answer is how the receiver does.
-    News(News),
-    /// Send a full snapshot to the place of this name, which the receiver archives to.
+pub(super) enum Request {
+    /// The sender's status. The response is the receiver's status.
+    Status(PeerStatus),
+    /// Asks the receiver to upload a full snapshot to the backup target with this name.
     SendFull(String),
 }
 
-/// What comes back.
+/// The response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
-    News(News),
-    /// Whether it will be done, and if not, why.
+pub(super) enum Response {
+    Status(PeerStatus),
+    /// Whether the receiver accepted the request, or its reason for refusing.
     SendFull(Result<(), String>),
 }
 
-/// How a node stands.
+/// The archiving status that a node sends to its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct News {
+pub(super) struct PeerStatus {
     /// Whether it leads.
     pub(super) leads: bool,
     /// The last entry it has applied.
     pub(super) applied: u64,
-    /// Somebody there waits for this revision to be off-site.
+    /// The highest revision that an off-site write on that node is waiting for.
     pub(super) wanted: Revision,
-    /// The places that are in its configuration.
-    pub(super) places: Vec<PlaceNews>,
+    /// Its backup targets.
+    pub(super) targets: Vec<PeerTargetStatus>,
     /// Its alarms.
     pub(super) alarms: Vec<Alarm>,
 }
 
-/// How a node stands with one place.
+/// One node's status for one backup target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PlaceNews {
+pub(super) struct PeerTargetStatus {
     pub(super) name: String,
-    /// Stands for the URL: two nodes that mean different ones by a name must not count on each other.
+    /// Identifies the store. Nodes that use one name for different stores must not rely on each other.
     pub(super) url_hash: u64,
-    /// The URL for people, without secrets.
+    /// The URL without secrets, for display.
     pub(super) url: String,
     pub(super) durable: bool,
     pub(super) encrypted: bool,
@@ -74,43 +75,42 @@ pub(super) struct PlaceNews {
     pub(super) active: bool,
     /// Whether its log reaches back to the end of the log that is archived.
     pub(super) continues: bool,
-    pub(super) archived: Option<Archived>,
+    pub(super) archived: Option<ArchivedPosition>,
     /// Everything that was applied there so long ago is archived, in milliseconds.
     pub(super) behind_ms: Option<u64>,
-    pub(super) full: Option<Full>,
+    pub(super) full: Option<ArchivedSnapshot>,
     pub(super) full_under_way: bool,
     pub(super) objects: u64,
     pub(super) object_bytes: u64,
-    pub(super) trouble: Option<Trouble>,
-    /// The last entry that is archived as part of the log, or bridged: what is behind it is still wanted, also where a
-    /// full snapshot reaches farther.
+    pub(super) trouble: Option<ArchivingFailure>,
+    /// The last entry that is archived in a log segment, or bridged by a snapshot. Later entries are still needed.
     pub(super) shipped: Option<LogIndex>,
-    /// Tries to archive that failed.
+    /// Failed archiving attempts.
     pub(super) errors: u64,
     /// Entries of its log that are not archived yet; `None` where the log is not archived.
     pub(super) held_entries: Option<u64>,
-    /// What the proofs beside the archive tell; `None` until they were read.
-    pub(super) proofs: Option<Proofs>,
+    /// The results of verifications and drills; `None` until the reports were read.
+    pub(super) proofs: Option<VerificationStatus>,
 }
 
-/// What the proofs beside an archive tell, and how drills are made.
+/// The results of the latest verifications and restore drills of an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proofs {
-    /// The end of the last verification without damage, however deep.
+pub struct VerificationStatus {
+    /// When the last successful verification ended, at any level.
     pub verified: Option<WallTime>,
-    /// The end of the last one that read everything.
+    /// When the last successful verification at level 3 or 4 ended.
     pub read: Option<WallTime>,
     /// The end of the last drill that passed.
     pub drilled: Option<WallTime>,
-    /// What the last check found that did not pass, and when.
+    /// The time and first finding of the last failed check.
     pub failed: Option<(WallTime, String)>,
-    /// Whether the node that archives makes drills; otherwise they are made where the key is.
+    /// Whether the archiving node runs drills. If not, they must run on a machine with the private key.
     pub drills_here: bool,
-    /// Why the last drill here said nothing about the archive.
-    pub drill_trouble: Option<Trouble>,
+    /// Why the last drill could not run on that node.
+    pub drill_trouble: Option<ArchivingFailure>,
 }
 
-impl Proofs {
+impl VerificationStatus {
     /// When the newest of them was made.
     pub(super) fn newest(&self) -> WallTime {
         let failed = self.failed.as_ref().map(|(at, _)| *at);
@@ -120,16 +120,16 @@ impl Proofs {
 
 /// Up to where everything is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Archived {
+pub struct ArchivedPosition {
     /// The last entry.
     pub position: LogPosition,
     /// The revision that is surely archived.
     pub revision: Revision,
 }
 
-/// A full snapshot in the archive.
+/// The revision, time and size of an archived full snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Full {
+pub struct ArchivedSnapshot {
     /// Its revision.
     pub revision: Revision,
     /// When it was made.
@@ -138,12 +138,12 @@ pub struct Full {
     pub bytes: u64,
 }
 
-/// Why archiving fails at present.
+/// An ongoing failure to archive or to run a drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
-    /// Since when, by the clock of the node that has it.
+pub struct ArchivingFailure {
+    /// When it began, by the failing node's clock.
     pub since: WallTime,
-    /// What happened last.
+    /// The most recent error.
     pub error: String,
 }
 
@@ -163,26 +163,30 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
 
-    fn message() -> Message {
-        let what = What::SendFull("main".into());
-        Message { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2), what }
+    fn message() -> Envelope {
+        let request = Request::SendFull("main".into());
+        Envelope { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2), request }
     }
 
     #[test]
     fn messages_come_back_and_foreign_bytes_are_none() {
-        assert_eq!(decode::<Message>(&encode(&message())), Some(message()));
-        let places = vec![PlaceNews {
+        assert_eq!(decode::<Envelope>(&encode(&message())), Some(message()));
+        let targets = vec![PeerTargetStatus {
             name: "main".into(),
             behind_ms: Some(7),
             shipped: Some(LogIndex::new(9)),
             held_entries: Some(3),
-            proofs: Some(Proofs { drilled: Some(WallTime::new(5)), drills_here: true, ..Proofs::default() }),
-            ..PlaceNews::default()
+            proofs: Some(VerificationStatus {
+                drilled: Some(WallTime::new(5)),
+                drills_here: true,
+                ..VerificationStatus::default()
+            }),
+            ..PeerTargetStatus::default()
         }];
-        let news = Answer::News(News { leads: true, places, ..News::default() });
-        assert_eq!(decode::<Answer>(&encode(&news)), Some(news));
+        let reported = Response::Status(PeerStatus { leads: true, targets, ..PeerStatus::default() });
+        assert_eq!(decode::<Response>(&encode(&reported)), Some(reported));
         for foreign in [&b""[..], &[ARCHIVE], &[ARCHIVE, VERSION], &[ARCHIVE, VERSION + 1, 0], &[0xF0, VERSION, 7, 1]] {
-            assert_eq!(decode::<Message>(foreign), None, "{foreign:?}");
+            assert_eq!(decode::<Envelope>(foreign), None, "{foreign:?}");
         }
     }
 
@@ -194,7 +198,7 @@ mod tests {
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
         crate::test_support::fuzz::run([encode(&message())], |bytes| {
-            decode::<Message>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+            decode::<Envelope>(bytes).is_some() | decode::<Response>(bytes).is_some()
         });
     }
 }

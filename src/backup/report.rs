@@ -11,30 +11,30 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
-use super::manifest::{Place, State};
-use super::repository::{Listed, Repository, StoreError};
+use super::manifest::{ManifestPosition, ManifestState};
+use super::repository::{ObjectInfo, Repository, StoreError};
 use crate::host;
 use crate::types::{ClusterId, WallTime};
 
 /// The newest format, which is the one that is written.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// The longest proof that is read, in bytes.
-const PROOF_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The size limit for reading a report, in bytes.
+const REPORT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// What was done.
+/// The kind of run that a report describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ProofKind {
+pub enum ReportKind {
     /// The archive was checked.
     Verify,
     /// A point of it was restored, booted and read from.
     Drill,
-    /// Objects were taken out of it.
+    /// Objects were dropped from the archive.
     Prune,
 }
 
-impl ProofKind {
+impl ReportKind {
     /// As it stands in names.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -46,22 +46,22 @@ impl ProofKind {
     }
 }
 
-/// What was done and found.
+/// The report of one verification, drill or pruning run, as stored in the repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proof {
+pub struct StoredReport {
     /// [`FORMAT_VERSION`].
     pub format: u32,
     /// What was done.
-    pub kind: ProofKind,
-    /// Whether all was well.
+    pub kind: ReportKind,
+    /// Whether the run succeeded.
     pub passed: bool,
-    /// When it ended, by the clock of whoever did it, in milliseconds since the epoch.
+    /// When the run ended, by its author's clock, in milliseconds since the Unix epoch.
     pub at: u64,
     /// How long it took, in milliseconds.
     pub took_ms: u64,
     /// The node or command that did it.
     pub by: String,
-    /// How deep a verification went: 1 to 4.
+    /// The verification level, 1 to 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<u8>,
     /// The newest manifest it knew.
@@ -69,25 +69,25 @@ pub struct Proof {
     pub manifest: Option<u64>,
     /// The last entry it reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reached: Option<Place>,
+    pub reached: Option<ManifestPosition>,
     /// The state there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<State>,
-    /// What else was measured, by name; the name ends with the unit.
+    pub state: Option<ManifestState>,
+    /// Further measurements by name. A name ends with the unit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub figures: BTreeMap<String, u64>,
-    /// What was wrong, for people.
+    /// The problems found, as text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<String>,
-    /// Prune: the names it took out of the archive; they are deleted later.
+    /// For a pruning run: the objects that it dropped from the archive. A later run deletes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drops: Vec<String>,
 }
 
-impl Proof {
+impl StoredReport {
     /// One without particulars, of something that began at `began` and ended at `ended`.
     #[must_use]
-    pub fn new(kind: ProofKind, by: &str, passed: bool, began: WallTime, ended: WallTime) -> Self {
+    pub fn new(kind: ReportKind, by: &str, passed: bool, began: WallTime, ended: WallTime) -> Self {
         Self {
             format: FORMAT_VERSION,
             kind,
@@ -106,27 +106,27 @@ impl Proof {
     }
 }
 
-/// What the name of a proof tells.
+/// The metadata of a report, parsed from its object name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
-    /// The object.
+pub struct ReportSummary {
+    /// The object name.
     pub name: String,
     /// When it ended.
     pub at: WallTime,
     /// What was done.
-    pub kind: ProofKind,
-    /// Whether all was well.
+    pub kind: ReportKind,
+    /// Whether the run succeeded.
     pub passed: bool,
-    /// When it was kept, by the store's clock.
+    /// When it was uploaded, by the store's clock.
     pub stored_at: WallTime,
 }
 
-impl Told {
-    fn of(object: &Listed) -> Option<Self> {
+impl ReportSummary {
+    fn of(object: &ObjectInfo) -> Option<Self> {
         let file = object.name.rsplit('/').next()?.strip_suffix(".json")?;
         let mut parts = file.split('-');
         let (at, kind, passed, _random) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
-        let kind = [ProofKind::Verify, ProofKind::Drill, ProofKind::Prune].into_iter().find(|k| k.name() == kind)?;
+        let kind = [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune].into_iter().find(|k| k.name() == kind)?;
         let passed = match passed {
             "passed" => true,
             "failed" => false,
@@ -137,52 +137,58 @@ impl Told {
     }
 }
 
-/// Keeps a proof; gives its name.
+/// Keeps a report; gives its name.
 ///
 /// # Errors
 /// [`StoreError`].
-pub async fn write(repository: &Repository, cluster: ClusterId, proof: &Proof) -> Result<String, StoreError> {
-    let passed = if proof.passed { "passed" } else { "failed" };
-    let (folder, kind, random) = (Layout::new(cluster).proofs(), proof.kind.name(), host::random());
-    let name = format!("{folder}/{:020}-{kind}-{passed}-{random:016x}.json", proof.at);
-    let mut bytes = serde_json::to_vec(proof).expect("plain data into a growing vector can't fail");
+pub async fn write(repository: &Repository, cluster: ClusterId, report: &StoredReport) -> Result<String, StoreError> {
+    let passed = if report.passed { "passed" } else { "failed" };
+    let (folder, kind, random) = (Layout::new(cluster).proofs(), report.kind.name(), host::random());
+    let name = format!("{folder}/{:020}-{kind}-{passed}-{random:016x}.json", report.at);
+    let mut bytes = serde_json::to_vec(report).expect("plain data into a growing vector can't fail");
     bytes.push(b'\n');
     repository.create(&name, bytes.into()).await?;
     Ok(name)
 }
 
-/// The proofs of a cluster, as their names tell, oldest first.
+/// The reports of a cluster, as their names tell, oldest first.
 ///
 /// # Errors
 /// [`StoreError`].
-pub async fn list(repository: &Repository, cluster: ClusterId) -> Result<Vec<Told>, StoreError> {
+pub async fn list(repository: &Repository, cluster: ClusterId) -> Result<Vec<ReportSummary>, StoreError> {
     let listed = repository.list(&Layout::new(cluster).proofs(), None).await?;
-    Ok(listed.iter().filter_map(Told::of).collect())
+    Ok(listed.iter().filter_map(ReportSummary::of).collect())
 }
 
-/// Reads a proof; `None` if it is not one that this program reads.
+/// Reads a report; `None` if it is not one that this program reads.
 ///
 /// # Errors
 /// [`StoreError`].
-pub async fn read(repository: &Repository, name: &str) -> Result<Option<Proof>, StoreError> {
-    let bytes = repository.get(name, PROOF_BYTES_MAX).await?;
-    Ok(serde_json::from_slice(&bytes).ok().filter(|proof: &Proof| proof.format <= FORMAT_VERSION))
+pub async fn read(repository: &Repository, name: &str) -> Result<Option<StoredReport>, StoreError> {
+    let bytes = repository.get(name, REPORT_BYTES_MAX).await?;
+    Ok(serde_json::from_slice(&bytes).ok().filter(|report: &StoredReport| report.format <= FORMAT_VERSION))
 }
 
-/// The newest proof of a kind; `passed` asks for the newest of those where all was well.
+/// The newest report of a kind; `passed` asks for the newest of those where all was well.
 ///
 /// # Errors
 /// [`StoreError`].
 pub async fn newest(
     repository: &Repository,
     cluster: ClusterId,
-    kind: ProofKind,
+    kind: ReportKind,
     passed: bool,
-) -> Result<Option<Proof>, StoreError> {
-    let told = list(repository, cluster).await?;
-    let Some(newest) = told.iter().rfind(|told| told.kind == kind && (told.passed || !passed)) else { return Ok(None) };
+) -> Result<Option<StoredReport>, StoreError> {
+    let summaries = list(repository, cluster).await?;
+    let Some(newest) = summaries.iter().rfind(|summary| summary.kind == kind && (summary.passed || !passed)) else {
+        return Ok(None);
+    };
     read(repository, &newest.name).await
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ReportKind as ProofKind, ReportSummary as Told, StoredReport as Proof};
 
 #[cfg(test)]
 mod tests {
@@ -191,37 +197,37 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::new(7);
 
-    fn proof(kind: ProofKind, passed: bool, at: u64) -> Proof {
-        Proof::new(kind, "n1", passed, WallTime::new(at - 5), WallTime::new(at))
+    fn report(kind: ReportKind, passed: bool, at: u64) -> StoredReport {
+        StoredReport::new(kind, "n1", passed, WallTime::new(at - 5), WallTime::new(at))
     }
 
     #[tokio::test]
-    async fn the_newest_proof_of_a_kind_is_found_and_the_newest_good_one() {
+    async fn the_newest_report_of_a_kind_is_found_and_the_newest_good_one() {
         let (repository, _) = Faults::repository();
         let newest = async |kind, passed| newest(&repository, CLUSTER, kind, passed).await.unwrap();
-        assert_eq!(newest(ProofKind::Verify, false).await, None);
+        assert_eq!(newest(ReportKind::Verify, false).await, None);
         let all = [
-            proof(ProofKind::Verify, true, 10),
-            Proof { level: Some(3), ..proof(ProofKind::Verify, true, 20) },
-            proof(ProofKind::Drill, true, 25),
-            Proof { findings: vec!["x is missing".into()], ..proof(ProofKind::Verify, false, 30) },
+            report(ReportKind::Verify, true, 10),
+            StoredReport { level: Some(3), ..report(ReportKind::Verify, true, 20) },
+            report(ReportKind::Drill, true, 25),
+            StoredReport { findings: vec!["x is missing".into()], ..report(ReportKind::Verify, false, 30) },
         ];
-        for proof in &all {
-            write(&repository, CLUSTER, proof).await.unwrap();
+        for report in &all {
+            write(&repository, CLUSTER, report).await.unwrap();
         }
         repository.create("0000000000000007/proof/notes.txt", "x".into()).await.unwrap();
-        assert_eq!(newest(ProofKind::Verify, false).await.as_ref(), Some(&all[3]));
-        assert_eq!(newest(ProofKind::Verify, true).await.as_ref(), Some(&all[1]));
-        assert_eq!(newest(ProofKind::Drill, true).await.as_ref(), Some(&all[2]));
-        assert_eq!(newest(ProofKind::Prune, false).await, None);
+        assert_eq!(newest(ReportKind::Verify, false).await.as_ref(), Some(&all[3]));
+        assert_eq!(newest(ReportKind::Verify, true).await.as_ref(), Some(&all[1]));
+        assert_eq!(newest(ReportKind::Drill, true).await.as_ref(), Some(&all[2]));
+        assert_eq!(newest(ReportKind::Prune, false).await, None);
         assert_eq!(all[0].took_ms, 5);
     }
 
     #[test]
-    fn the_bytes_of_a_proof_stay_as_they_are() {
-        let place = Place { term: 1, leader: 2, index: 3 };
-        let state = State { revision: 4, hash: [5; 16] };
-        let full = Proof {
+    fn the_bytes_of_a_report_stay_as_they_are() {
+        let place = ManifestPosition { term: 1, leader: 2, index: 3 };
+        let state = ManifestState { revision: 4, hash: [5; 16] };
+        let full = StoredReport {
             level: Some(4),
             manifest: Some(9),
             reached: Some(place),
@@ -229,10 +235,10 @@ mod tests {
             figures: [("fetched_bytes".to_owned(), 12)].into(),
             findings: vec!["a finding".into()],
             drops: vec!["a name".into()],
-            ..proof(ProofKind::Verify, false, 30)
+            ..report(ReportKind::Verify, false, 30)
         };
         let bytes = serde_json::to_vec(&full).unwrap();
         let stored = crate::test_support::golden::check("backup-proof-v1", [("proof", bytes)]);
-        assert_eq!(serde_json::from_slice::<Proof>(&stored["proof"]).unwrap(), full);
+        assert_eq!(serde_json::from_slice::<StoredReport>(&stored["proof"]).unwrap(), full);
     }
 }

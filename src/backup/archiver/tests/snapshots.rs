@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gap_is_bridged_by_a_whole_state_and_told() {
+async fn a_gap_is_bridged_by_a_full_snapshot_and_told() {
     let (node, repository) = (Node::new(), memory());
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -48,9 +48,10 @@ async fn small_objects_become_one_and_the_archive_stays_the_same() {
     running.archived(9).await;
     let give_up = clock::now() + PATIENCE;
     // Until the last third of a second, which is not merged yet, is less than half of all.
-    let merged = |status: &Status| status.sent_merged.objects >= 3 && status.objects < status.sent_log.objects / 2;
-    while !merged(&running.desk.status().borrow()) {
-        assert!(clock::now() < give_up, "objects are not merged: {:?}", *running.desk.status().borrow());
+    let merged =
+        |status: &ArchiverStatus| status.sent_merged.objects >= 3 && status.objects < status.sent_log.objects / 2;
+    while !merged(&running.handle.status().borrow()) {
+        assert!(clock::now() < give_up, "objects are not merged: {:?}", *running.handle.status().borrow());
         node.write(3);
         running.archived(node.last()).await;
     }
@@ -60,13 +61,13 @@ async fn small_objects_become_one_and_the_archive_stays_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whole_states_come_when_asked_for_and_by_their_schedule_but_not_for_nothing() {
+async fn full_snapshots_come_when_asked_for_and_by_their_schedule_but_not_for_nothing() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
     node.write(10);
-    running.desk.want_full();
+    running.handle.request_snapshot();
     let status = running.until("it is sent", |status| status.sent_full.objects == 2).await;
     assert_eq!(status.full.unwrap().position.index.get(), 19);
     drop(running);
@@ -82,13 +83,13 @@ async fn whole_states_come_when_asked_for_and_by_their_schedule_but_not_for_noth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_log_only_whole_states_are_archived() {
+async fn without_the_log_only_full_snapshots_are_archived() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, TargetSettings { log: false, ..settings() }, "n1");
     running.archived(9).await;
     node.write(10);
-    running.desk.want_full();
+    running.handle.request_snapshot();
     let status = running.archived(19).await;
     assert_eq!((status.sent_log.objects, status.sent_full.objects), (0, 2));
     assert_eq!(status.archived.unwrap().revision, Revision::new(node.reached().unwrap().state.revision.get()));
@@ -102,13 +103,13 @@ async fn a_whole_state_that_overtakes_the_log_is_not_taken_for_its_end() {
     running.archived(9).await;
     node.inner.lock().stuck = true;
     node.write(20);
-    running.desk.want_full();
+    running.handle.request_snapshot();
     let status = running.archived(29).await;
     assert_eq!(status.shipped.unwrap().index.get(), 9, "what lies between is still wanted");
     drop(running);
     node.inner.lock().stuck = false;
     let running = Running::start(&node, &repository, settings(), "n1");
-    let shipped = |status: &Status| status.shipped.is_some_and(|shipped| shipped.index.get() == 29);
+    let shipped = |status: &ArchiverStatus| status.shipped.is_some_and(|shipped| shipped.index.get() == 29);
     let status = running.until("the log is sent", shipped).await;
     assert_eq!((status.gap, status.sent_full.objects), (None, 0));
     check(&repository, &node, &Identities::default()).await;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::GONE_AFTER;
+use super::PEER_TIMEOUT;
 use crate::types::{LogIndex, NodeId};
 
 /// A node that lacks more entries than this of those another candidate has applied is passed over for it: what it archives
@@ -38,38 +38,38 @@ pub(super) fn choose(candidates: &[Candidate]) -> Option<NodeId> {
     candidates.iter().filter(|one| one.healthy).min_by_key(rank).map(|one| one.id)
 }
 
-/// How a place stands with the log.
+/// How much of the Raft log a backup target still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Need {
-    /// Whether the log goes there.
+pub(super) struct LogNeed {
+    /// Whether the target archives the log.
     pub(super) log: bool,
-    /// The last entry that need not be sent there any more; `None` while nobody has told, as after a start.
+    /// The last entry that the target no longer needs; `None` while unknown, as after a restart.
     pub(super) done: Option<LogIndex>,
 }
 
-/// Up to where no place needs the log any more; `None` if none ever does.
-pub(super) fn hold(places: impl Iterator<Item = Need>) -> Option<LogIndex> {
-    places.filter(|place| place.log).map(|place| place.done.unwrap_or(LogIndex::ZERO)).min()
+/// Up to where no target needs the log any more; `None` if none ever does.
+pub(super) fn hold(targets: impl Iterator<Item = LogNeed>) -> Option<LogIndex> {
+    targets.filter(|target| target.log).map(|target| target.done.unwrap_or(LogIndex::ZERO)).min()
 }
 
-/// Whether a node knows enough of others to choose: `told` of `live` ones that were heard from lately have told how they stand
-/// with a place that this node has known for `known`. Of one that was declared just now they may not have told yet, and each
+/// Whether a node knows enough of others to choose: `reporting` of `live` ones that were heard from lately have told how they stand
+/// with a target that this node has known for `known`. Of one that was declared just now they may not have told yet, and each
 /// would think that it is alone; one of the configuration may be this node's alone.
-pub(super) fn is_settled(declared: bool, told: usize, live: usize, known: Duration) -> bool {
-    !declared || told >= live || known >= GONE_AFTER
+pub(super) fn is_settled(declared: bool, reporting: usize, live: usize, known: Duration) -> bool {
+    !declared || reporting >= live || known >= PEER_TIMEOUT
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn held(places: &[(bool, Option<u64>)]) -> Option<u64> {
-        let need = |(log, done): &(bool, Option<u64>)| Need { log: *log, done: done.map(LogIndex::new) };
-        hold(places.iter().map(need)).map(LogIndex::get)
+    fn held(targets: &[(bool, Option<u64>)]) -> Option<u64> {
+        let need = |(log, done): &(bool, Option<u64>)| LogNeed { log: *log, done: done.map(LogIndex::new) };
+        hold(targets.iter().map(need)).map(LogIndex::get)
     }
 
     #[test]
-    fn the_log_is_kept_for_the_place_that_is_the_farthest_behind() {
+    fn the_log_is_kept_for_the_target_that_is_the_farthest_behind() {
         assert_eq!(held(&[(true, Some(90))]), Some(90));
         assert_eq!(held(&[(true, Some(90)), (true, Some(70)), (true, Some(80))]), Some(70));
         assert_eq!(held(&[(true, Some(90)), (false, Some(10)), (false, None)]), Some(90), "full snapshots need no log");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_place_for_the_log_none_is_kept() {
+    fn without_a_target_for_the_log_none_is_kept() {
         assert_eq!(held(&[]), None);
         assert_eq!(held(&[(false, None), (false, Some(3))]), None);
     }
@@ -108,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn of_a_place_that_was_declared_just_now_the_others_are_heard_first() {
+    fn of_a_target_that_was_declared_just_now_the_others_are_heard_first() {
         let soon = Duration::from_millis(100);
         assert!(!is_settled(true, 1, 2, soon));
         assert!(is_settled(true, 2, 2, soon) && is_settled(true, 0, 0, soon), "nobody else is there");
-        assert!(is_settled(true, 1, 2, GONE_AFTER), "one that never tells holds up nobody");
+        assert!(is_settled(true, 1, 2, PEER_TIMEOUT), "one that never tells holds up nobody");
         assert!(is_settled(false, 0, 2, soon), "others need not have it in their configuration");
     }
 

@@ -1,4 +1,4 @@
-//! Exchanges archiving status messages (`news`) with the other members.
+//! Exchanges archiving status (`messages`) with the other members.
 //!
 //! Each node that could archive sends its status to all others every [`INTERVAL`]. It also sends it immediately when it has
 //! archived something or a write waits for the archive, but at most once per [`PAUSE`]. A node that does not respond delays
@@ -13,9 +13,9 @@ use futures::future::{join_all, select_all};
 use futures::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
-use super::news::{Answer, What};
-use super::{Archiving, GONE_AFTER, Shared};
-use crate::backup::archiver::Status;
+use super::messages::{Request, Response};
+use super::{Archiving, PEER_TIMEOUT, Shared};
+use crate::backup::archiver::ArchiverStatus;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::{Leader, Timers};
@@ -35,9 +35,9 @@ pub(super) async fn run(archiving: Archiving) {
     let shared = &archiving.0;
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut targets, mut places) = (shared.raft.targets(), shared.places.subscribe());
-    let mut desks = desks_of(&archiving);
-    let mut told: Vec<_> = vec![Revision::ZERO; desks.len()];
+    let (mut declarations, mut targets) = (shared.raft.targets(), shared.targets.subscribe());
+    let mut statuses = subscribe_statuses(&archiving);
+    let mut last_sent: Vec<_> = vec![Revision::ZERO; statuses.len()];
     let mut under_way = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
     let mut again = BTreeSet::new();
@@ -47,33 +47,33 @@ pub(super) async fn run(archiving: Archiving) {
         tokio::select! {
             biased;
             _ = ticks.tick() => {
-                asks = !desks.is_empty();
+                asks = !statuses.is_empty();
             }
-            () = shared.telling.notified() => asks = true,
-            Ok(()) = targets.changed() => {
-                targets.borrow_and_update();
+            () = shared.send_now.notified() => asks = true,
+            Ok(()) = declarations.changed() => {
+                declarations.borrow_and_update();
                 archiving.adopt();
                 asks = true;
             }
-            Ok(()) = places.changed() => {
-                places.borrow_and_update();
-                desks = desks_of(&archiving);
-                told = vec![Revision::ZERO; desks.len()];
+            Ok(()) = targets.changed() => {
+                targets.borrow_and_update();
+                statuses = subscribe_statuses(&archiving);
+                last_sent = vec![Revision::ZERO; statuses.len()];
                 asks = true;
             }
-            () = news_of(&mut desks) => {
-                let archived: Vec<_> = desks.iter_mut().map(|desk| {
-                    desk.borrow_and_update().archived.map_or(Revision::ZERO, |archived| archived.revision)
+            () = status_changed(&mut statuses) => {
+                let archived: Vec<_> = statuses.iter_mut().map(|status| {
+                    status.borrow_and_update().archived.map_or(Revision::ZERO, |archived| archived.revision)
                 }).collect();
-                asks = archived != told;
-                told = archived;
+                asks = archived != last_sent;
+                last_sent = archived;
                 shared.changed.send_modify(|changes| *changes += 1);
             }
             Some((id, answer)) = under_way.next() => {
                 busy.remove(&id);
                 asks = false;
-                if let Some(Answer::News(news)) = answer {
-                    archiving.hear(id, news);
+                if let Some(Response::Status(reported)) = answer {
+                    archiving.receive_status(id, reported);
                 }
                 if again.remove(&id) {
                     busy.insert(id);
@@ -82,10 +82,10 @@ pub(super) async fn run(archiving: Archiving) {
             }
         }
         settle(&archiving, began);
-        archiving.decide();
+        archiving.select_archivers();
         let wanted = *shared.wanted.lock();
-        archiving.nudge(wanted);
-        archiving.look();
+        archiving.request_upload(wanted);
+        archiving.update_alarms();
         if !asks {
             continue;
         }
@@ -109,23 +109,23 @@ fn settle(archiving: &Archiving, began: Instant) {
     }
     let others = others(archiving);
     let known = !others.is_empty() || archiving.0.raft.leads();
-    let heard = archiving.0.heard.lock();
-    if (known && others.iter().all(|id| heard.contains_key(id))) || began.elapsed() >= GONE_AFTER {
+    let received = archiving.0.received.lock();
+    if (known && others.iter().all(|id| received.contains_key(id))) || began.elapsed() >= PEER_TIMEOUT {
         archiving.0.settled.store(true, Ordering::Relaxed);
     }
 }
 
-/// What the archivers of this node tell.
-fn desks_of(archiving: &Archiving) -> Vec<latest_value::Receiver<Status>> {
-    archiving.list().iter().map(|place| place.desk.status()).collect()
+/// Subscribes to the status of each of this node's archivers.
+fn subscribe_statuses(archiving: &Archiving) -> Vec<latest_value::Receiver<ArchiverStatus>> {
+    archiving.list().iter().map(|target| target.handle.status()).collect()
 }
 
-/// Returns once one of them has something to tell; never without one.
-async fn news_of(desks: &mut [latest_value::Receiver<Status>]) {
-    if desks.is_empty() {
+/// Returns when any of the statuses changes. Never returns if there are none.
+async fn status_changed(statuses: &mut [latest_value::Receiver<ArchiverStatus>]) {
+    if statuses.is_empty() {
         return std::future::pending().await;
     }
-    let _ = select_all(desks.iter_mut().map(|desk| Box::pin(desk.changed()))).await;
+    let _ = select_all(statuses.iter_mut().map(|status| Box::pin(status.changed()))).await;
 }
 
 fn others(archiving: &Archiving) -> Vec<NodeId> {
@@ -138,14 +138,14 @@ fn answer_timeout(timers: Timers) -> Duration {
 }
 
 /// Tells one node, and hears from it.
-async fn exchange(archiving: &Archiving, id: NodeId) -> (NodeId, Option<Answer>) {
+async fn exchange(archiving: &Archiving, id: NodeId) -> (NodeId, Option<Response>) {
     let deadline = clock::now() + answer_timeout(archiving.0.timers);
-    (id, archiving.call(id, What::News(archiving.news()), deadline).await)
+    (id, archiving.call(id, Request::Status(archiving.own_status()), deadline).await)
 }
 
-/// Asks all others until each that answers has applied what was acknowledged before the call, as this node has, but no longer
-/// than an answer may take.
-pub(super) async fn ask_all_anew(archiving: &Archiving) {
+/// Polls the peers until each one that responds has applied everything acknowledged before this call, or until the
+/// response timeout.
+pub(super) async fn refresh_statuses(archiving: &Archiving) {
     let Shared { raft, timers, .. } = &*archiving.0;
     let deadline = clock::now() + answer_timeout(*timers);
     // Without a leader nobody knows what was acknowledged.
@@ -156,9 +156,11 @@ pub(super) async fn ask_all_anew(archiving: &Archiving) {
     }
     let applied = raft.applied().borrow().position.map_or(0, |position| position.index.get());
     loop {
-        let silent = ask_all(archiving).await;
+        let silent = poll_peers(archiving).await;
         let answered: Vec<NodeId> = others(archiving).into_iter().filter(|id| !silent.contains(id)).collect();
-        let lags = |id: &NodeId| archiving.0.heard.lock().get(id).is_some_and(|heard| heard.news.applied < applied);
+        let lags = |id: &NodeId| {
+            archiving.0.received.lock().get(id).is_some_and(|received| received.reported.applied < applied)
+        };
         if !answered.iter().any(lags) || clock::now() >= deadline {
             return;
         }
@@ -166,16 +168,16 @@ pub(super) async fn ask_all_anew(archiving: &Archiving) {
     }
 }
 
-/// Asks all others now; returns those that did not answer.
-pub(super) async fn ask_all(archiving: &Archiving) -> Vec<NodeId> {
+/// Exchanges status with all peers now, and returns those that did not respond.
+pub(super) async fn poll_peers(archiving: &Archiving) -> Vec<NodeId> {
     let answers = join_all(others(archiving).into_iter().map(|id| exchange(archiving, id))).await;
     let mut silent = Vec::new();
     for (id, answer) in answers {
         match answer {
-            Some(Answer::News(news)) => archiving.hear(id, news),
+            Some(Response::Status(reported)) => archiving.receive_status(id, reported),
             _ => silent.push(id),
         }
     }
-    archiving.look();
+    archiving.update_alarms();
     silent
 }

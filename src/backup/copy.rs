@@ -283,7 +283,7 @@ async fn copy_verbatim(
     if object.bytes <= PART_BYTES as u64 {
         let content = from.get(&object.name, PART_BYTES).await?;
         if Sha::of(&content) != object.sha256 {
-            return Err(damaged("its SHA-256 is not that of the manifest".into()).into());
+            return Err(damaged("its SHA-256 does not match the manifest".into()).into());
         }
         let at = clock::wall();
         to.create(&copy.name, content).await.map_err(CopyError::TargetStore)?;
@@ -313,7 +313,7 @@ async fn copy_verbatim(
         Ok(()) if whole => upload.complete().await.map_err(CopyError::TargetStore)?,
         Ok(()) => {
             upload.abort().await;
-            return Err(damaged("its SHA-256 is not that of the manifest".into()).into());
+            return Err(damaged("its SHA-256 does not match the manifest".into()).into());
         }
         Err(error) => {
             upload.abort().await;

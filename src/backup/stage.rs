@@ -165,7 +165,7 @@ impl Stage {
                 .sleep(tokio::time::sleep)
                 .when(|error| matches!(error, FetchError::Store(error) if error.is_transient()))
                 .notify(|error, pause| {
-                    tracing::warn!(object = object.name, %error, pause_ms = pause.as_millis(), "fetching again");
+                    tracing::warn!(object = object.name, %error, pause_ms = pause.as_millis(), "download failed; retrying");
                 })
                 .await?;
             Ok::<_, StageError>(())
@@ -210,7 +210,8 @@ impl Stage {
     }
 
     fn check_free_space(&self, plan: &Plan, missing: &[Object]) -> Result<(), StageError> {
-        let free = rustix::fs::statvfs(&self.0).map_err(|error| failed("look at", &self.0)(error.into()))?;
+        let free = rustix::fs::statvfs(&self.0)
+            .map_err(|error| failed("determine the free disk space of", &self.0)(error.into()))?;
         let free = free.f_bavail.saturating_mul(free.f_frsize);
         let needed = plain_bytes(missing).saturating_add(STATE_COPIES.saturating_mul(plan.full.plain_bytes));
         if free < needed {
@@ -305,13 +306,13 @@ impl Segment {
         let reader = reader.map_err(|error| unreadable(&object, path, error))?;
         let header = reader.header();
         if header.cluster != cluster {
-            let why = format!("it is of cluster {}, not {cluster}", header.cluster);
+            let why = format!("it belongs to cluster {}, not {cluster}", header.cluster);
             return Err(StageError::Damaged { name: object.name.clone(), why });
         }
         if header.previous.map(Into::into) != object.previous {
             return Err(StageError::Damaged {
                 name: object.name.clone(),
-                why: "it begins elsewhere than the manifest says".into(),
+                why: "its first entry does not match the manifest".into(),
             });
         }
         Ok(Self { object, path: path.to_owned(), reader })
@@ -326,7 +327,7 @@ impl Segment {
         }
         let Some(end) = self.reader.end().filter(|_| !was_over) else { return Ok(None) };
         if end.last != self.object.last.into() || end.state.map(Into::into) != self.object.state {
-            let why = "it ends elsewhere than the manifest says".to_owned();
+            let why = "its last entry or state does not match the manifest".to_owned();
             return Err(StageError::Damaged { name: self.object.name.clone(), why });
         }
         Ok(end.state.map(|state| Step::Mark(end.last, state)))

@@ -154,7 +154,7 @@ pub async fn store_snapshot<F: Future<Output = ()>>(
     recipients: &Recipients,
     pace: impl FnMut(usize) -> F,
 ) -> Result<Object, StoreDataError> {
-    let last = meta.position.ok_or_else(|| io::Error::other("the snapshot holds nothing"))?;
+    let last = meta.position.ok_or_else(|| io::Error::other("the snapshot contains no log entry"))?;
     let name = Layout::new(meta.cluster_id).full(last.index.get(), host::random(), !recipients.is_empty());
     let sealed = store_file(repository, &name, path, recipients, pace).await?;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
@@ -389,7 +389,7 @@ fn is_whole(object: &Object, mut arriving: DownloadReader) -> Result<(), FetchEr
     if arriving.sha256.blocking_recv().is_ok_and(|sha256| sha256 == object.sha256) {
         return Ok(());
     }
-    Err(damaged(object, "its SHA-256 is not that of the manifest".into()))
+    Err(damaged(object, "its SHA-256 does not match the manifest".into()))
 }
 
 /// A blocking reader over the chunks of a download.

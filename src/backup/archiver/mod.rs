@@ -160,19 +160,19 @@ impl<S: LogSource> Archiver<S> {
         }
     }
 
-    /// Refuses, once, an archive that has less than what was told as archived: it was emptied or replaced meanwhile. Gives what
+    /// Refuses, once, an archive that has less than what was reported as archived: it was emptied or replaced meanwhile. Gives what
     /// is not there that a restore of the newest state reads.
     async fn compare(&self, chain: &Catalogue) -> Result<Option<MissingObject>, ArchiveError> {
-        let told = self.handle.status().borrow().archived.map(|archived| archived.position.index.get());
+        let reported = self.handle.status().borrow().archived.map(|archived| archived.position.index.get());
         let found = chain.objects().map(|object| object.last.index).max();
-        if told > found {
-            let name = format!("what was archived up to entry {}", told.unwrap_or_default());
+        if reported > found {
+            let name = format!("the data archived up to entry {}", reported.unwrap_or_default());
             return Err(CatalogueError::Replaced { name }.into());
         }
         let Some(full) = chain.newest_full() else { return Ok(None) };
         match RequiredObjects::of(chain, Some(full)).missing_data(&self.context.repository).await? {
             None => Ok(None),
-            Some(name) if told.is_some() => Err(CatalogueError::Replaced { name }.into()),
+            Some(name) if reported.is_some() => Err(CatalogueError::Replaced { name }.into()),
             Some(name) => {
                 let last = chain.object(&name).unwrap_or(full).last.index;
                 Ok(Some(MissingObject { full: full.clone(), name, last }))

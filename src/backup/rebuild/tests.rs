@@ -318,7 +318,7 @@ async fn objects_of_another_cluster_are_refused() {
     let error = build(&other, RestorePoint::Latest).map(|(_, reached)| reached).unwrap_err();
     assert!(matches!(error, RebuildError::OtherCluster { .. }), "{error}");
     let error = other.steps().next().unwrap().unwrap_err().to_string();
-    assert!(error.contains("it is of cluster 171, not 172"), "{error}");
+    assert!(error.contains("it belongs to cluster 171, not 172"), "{error}");
 }
 
 /// As a much newer program would write it: the frame that begins at a byte gets a version far ahead.

@@ -13,17 +13,19 @@ use crate::types::WallTime;
 /// How often a walk is begun again because a manifest that was listed is gone.
 const WALKS_MAX: usize = 3;
 
-const BROKEN_CHAIN: &str = "what was archived before is not to be believed; restore from another repository if you must, and archive to a \
-                            new prefix from now on";
-const LOST: &str = "points that need it can't be restored; take it from a copy of the repository, or make a new snapshot now: quorate \
-                    backup run NAME";
-const TWO_HISTORIES: &str = "two clusters with one id have archived here; keep all of it, archive to a new prefix from now on, and find out \
-                             which one was meant";
-const ORPHANS: &str = "nothing to do: they were left behind or replaced; quorate backup prune removes them";
-const LOST_ARCHIVE: &str = "they are left of an archive whose manifests are gone, or of a first upload that came to nothing. To restore from them \
-                            copy full/ and log/ to another prefix, with chain/ as it was, from older versions in the bucket; to be rid of \
-                            them: quorate backup prune --lost";
-const SKEW: &str = "set the clocks, by NTP for instance; restoring to a time, and what is kept how long, go by them";
+const BROKEN_CHAIN: &str = "the earlier part of the archive can't be trusted; restore from another repository if \
+     needed, and archive to a new prefix from now on";
+pub(super) const UNUSABLE_OBJECT: &str = "restore points that need this object are unavailable; replace it from a copy of the \
+     repository, or upload a new snapshot with 'quorate backup run NAME'";
+const TWO_HISTORIES: &str = "two clusters with the same id have archived here; delete nothing, archive to a new \
+     prefix from now on, and find out which cluster is the right one";
+const ORPHANS: &str = "no action is needed: they are left from interrupted uploads, or were replaced; 'quorate \
+     backup prune' removes them";
+const LOST_ARCHIVE: &str = "they belong to an earlier archive whose manifests are lost. To restore from them, copy \
+     full/ and log/ to another prefix, and add the former chain/ from older object versions \
+     in the bucket. To delete them, run 'quorate backup prune --lost'";
+const SKEW: &str = "synchronize the clocks, for example with NTP; point-in-time recovery and retention \
+     depend on them";
 
 /// The catalogue, and whether its chain is whole; `None` if it can't be read at all.
 pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> Result<Option<Catalogue>, VerifyError> {
@@ -61,7 +63,7 @@ async fn walk(repository: &Repository, report: &mut Report) -> Result<Catalogue,
         manifests += 1;
         let twice = manifest.adds.iter().filter(|added| before.object(&added.name).is_some_and(|had| had != *added));
         replaced.extend(twice.map(|added| {
-            let what = format!("manifest {} says of it something else than one before", manifest.seq);
+            let what = format!("manifest {} describes it differently than an earlier manifest", manifest.seq);
             Finding::damage(Some(&added.name), what, BROKEN_CHAIN)
         }));
     });
@@ -91,10 +93,10 @@ pub(super) fn existence(
 ) {
     for object in catalogue.objects() {
         match listed.get(&object.name) {
-            None => report.findings.push(Finding::damage(Some(&object.name), "it is missing", LOST)),
+            None => report.findings.push(Finding::damage(Some(&object.name), "it is missing", UNUSABLE_OBJECT)),
             Some(found) if found.bytes != object.bytes => {
                 let what = format!("it has {} bytes, and should have {}", found.bytes, object.bytes);
-                report.findings.push(Finding::damage(Some(&object.name), what, LOST));
+                report.findings.push(Finding::damage(Some(&object.name), what, UNUSABLE_OBJECT));
             }
             Some(_) => {}
         }
@@ -113,7 +115,7 @@ pub(super) fn existence(
     }
     if catalogue.fulls().is_empty() {
         let what = "there is no snapshot: nothing can be restored";
-        report.findings.push(Finding::damage(None, what, "make one now: quorate backup run NAME"));
+        report.findings.push(Finding::damage(None, what, "upload one with 'quorate backup run NAME'"));
     }
 }
 
@@ -132,7 +134,7 @@ pub(super) async fn clock(
     let differ = stored.abs_diff(head.written_at);
     if differ > SKEW_MILLIS_MAX {
         let what = format!(
-            "the clock of the node that wrote manifest {} and that of the store differ by {} s",
+            "the clocks of the store and of the node that wrote manifest {} differ by {} s",
             head.seq,
             differ / 1000
         );
@@ -145,22 +147,26 @@ pub(super) async fn clock(
 pub(super) fn consistency(catalogue: &Catalogue, report: &mut Report) {
     let mut points: BTreeMap<u64, (ManifestPosition, Option<ManifestState>, &Object)> = BTreeMap::new();
     for object in catalogue.objects() {
-        let ends = [object.previous.map(|place| (place, None)), Some((object.last, object.state))];
-        for (place, state) in ends.into_iter().flatten() {
-            let known = points.entry(place.index).or_insert((place, state, object));
+        let ends = [object.previous.map(|position| (position, None)), Some((object.last, object.state))];
+        for (position, state) in ends.into_iter().flatten() {
+            let known = points.entry(position.index).or_insert((position, state, object));
             let differs = match (known.1, state) {
                 (Some(one), Some(other)) => one != other,
                 _ => false,
             };
-            if known.0 != place || differs {
-                let what = format!("at entry {} it tells of another history than {}", place.index, known.2.name);
+            if known.0 != position || differs {
+                let what = format!("at entry {} it belongs to another history than {}", position.index, known.2.name);
                 report.findings.push(Finding::damage(Some(&object.name), what, TWO_HISTORIES));
             } else if known.1.is_none() {
-                *known = (place, state, object);
+                *known = (position, state, object);
             }
         }
         if object.previous.is_some_and(|previous| previous.index >= object.last.index) {
-            report.findings.push(Finding::damage(Some(&object.name), "it ends before it begins", LOST));
+            report.findings.push(Finding::damage(
+                Some(&object.name),
+                "its last entry comes before its first",
+                UNUSABLE_OBJECT,
+            ));
         }
     }
 }

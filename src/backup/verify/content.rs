@@ -21,6 +21,7 @@ use super::super::repository::{Repository, StoreError};
 use super::super::seal::OpenError;
 use super::super::segment::{SegmentError, SegmentReader, StateMark};
 use super::super::transfer::{self, FetchError};
+use super::chain::UNUSABLE_OBJECT;
 use super::{Finding, Level, Progress, Report, RestorableRange, VerifyError, VerifyOptions};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
@@ -31,11 +32,11 @@ use crate::types::{ClusterId, LogPosition};
 /// So many objects are fetched at a time.
 const FETCHES_AT_ONCE: usize = 4;
 
-const DAMAGED: &str = "points that need it can't be restored; take it from a copy of the repository, or make a new snapshot now: \
-                       quorate backup run NAME";
-const KEY: &str = "name the file of the private key whose public key was configured when it was archived: --identity";
-const DIFFERS: &str = "the archive does not lead to the state that the cluster had: keep everything, make a new snapshot now (quorate \
-                       backup run NAME), and compare the members' state hashes (quorate doctor)";
+const WRONG_KEY: &str = "give --identity with the private key for a recipient that was configured when the object \
+     was archived";
+const STATE_MISMATCH: &str = "replaying the archive does not reproduce the cluster's state; delete nothing, upload a \
+     new snapshot with 'quorate backup run NAME', and compare the members' state hashes with \
+     'quorate doctor'";
 
 /// The pause between two tries to remove a folder in which somebody may still be writing, and how many follow the first.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(2);
@@ -104,19 +105,19 @@ impl Fetcher<'_> {
                 Ok(LocalFile(path))
             }
             Err(FetchError::Store(StoreError::Missing { .. })) => {
-                Err(Finding::damage(Some(&object.name), "it can't be fetched: it is missing", DAMAGED))
+                Err(Finding::damage(Some(&object.name), "it can't be downloaded: it is missing", UNUSABLE_OBJECT))
             }
             Err(FetchError::Store(error)) => return Err(error.into()),
             Err(FetchError::Local { path, source }) => return Err(VerifyError::Scratch { path, source }),
             Err(FetchError::Open { source: OpenError::NoIdentity, .. }) => return Err(VerifyError::NoIdentity),
             Err(FetchError::Open { source: error @ OpenError::WrongIdentity, .. }) => {
                 self.shut.store(true, Ordering::Relaxed);
-                Err(Finding::damage(Some(&object.name), error.to_string(), KEY))
+                Err(Finding::damage(Some(&object.name), error.to_string(), WRONG_KEY))
             }
             Err(FetchError::Open { source, .. }) => {
-                Err(Finding::damage(Some(&object.name), source.to_string(), DAMAGED))
+                Err(Finding::damage(Some(&object.name), source.to_string(), UNUSABLE_OBJECT))
             }
-            Err(FetchError::Damaged { why, .. }) => Err(Finding::damage(Some(&object.name), why, DAMAGED)),
+            Err(FetchError::Damaged { why, .. }) => Err(Finding::damage(Some(&object.name), why, UNUSABLE_OBJECT)),
         };
         Ok(FetchedObject { object, file })
     }
@@ -209,7 +210,7 @@ impl DecodeFailure {
     /// What is told of it, where it says something of the archive.
     fn finding(self, object: &Object) -> Result<Finding, VerifyError> {
         match self {
-            Self::Content(why) => Ok(Finding::damage(Some(&object.name), why, DAMAGED)),
+            Self::Content(why) => Ok(Finding::damage(Some(&object.name), why, UNUSABLE_OBJECT)),
             Self::Newer(why) => Err(VerifyError::Newer { name: object.name.clone(), why }),
             Self::Replay(error) => Err(VerifyError::Replay(error)),
         }
@@ -227,10 +228,10 @@ fn decode_segment(
     let file = DataFile::open(path).map_err(|error| broken(&error))?;
     let mut reader = SegmentReader::new(BufReader::with_capacity(1 << 20, file))?;
     if reader.header().cluster != cluster {
-        return Err(broken(&format!("it is of cluster {:016x}", reader.header().cluster.get())));
+        return Err(broken(&format!("it belongs to cluster {:016x}", reader.header().cluster.get())));
     }
     if reader.header().previous != object.previous.map(Into::into) {
-        return Err(broken(&"it begins elsewhere than the manifest says"));
+        return Err(broken(&"its first entry does not match the manifest"));
     }
     while let Some(entry) = reader.next_entry()? {
         if let LogContent::Commands(batch) = &entry.content {
@@ -243,7 +244,7 @@ fn decode_segment(
     }
     let end = reader.end().expect("a reader that has read all knows the end");
     if end.last != object.last.into() || end.state != object.state.map(Into::into) {
-        return Err(broken(&"it ends elsewhere than the manifest says"));
+        return Err(broken(&"its last entry or state does not match the manifest"));
     }
     Ok(end.entries)
 }
@@ -255,10 +256,10 @@ fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, 
     let meta = &summary.meta;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
     if meta.cluster_id != cluster {
-        return Err(broken(&format!("it is of cluster {:016x}", meta.cluster_id.get())));
+        return Err(broken(&format!("it belongs to cluster {:016x}", meta.cluster_id.get())));
     }
     if meta.position != Some(object.last.into()) || object.state.map(Into::into) != Some(state) {
-        return Err(broken(&"it is of another state than the manifest says"));
+        return Err(broken(&"its position or state does not match the manifest"));
     }
     Ok(summary.records)
 }
@@ -373,7 +374,7 @@ impl Replayer {
             Ok(true) => self.compare(entry.position.index.get()),
             Ok(false) => {}
             Err(error) if error.is_damage() => {
-                self.findings.push(Finding::damage(None, error.to_string(), DIFFERS));
+                self.findings.push(Finding::damage(None, error.to_string(), STATE_MISMATCH));
                 self.stopped = true;
             }
             Err(error) => return Err(error),
@@ -388,7 +389,7 @@ impl Replayer {
         match trial.compare(*expected) {
             Ok(position) => self.reached = Some((position, *expected)),
             Err(error) => {
-                self.findings.push(Finding::damage(Some(name), error.to_string(), DIFFERS));
+                self.findings.push(Finding::damage(Some(name), error.to_string(), STATE_MISMATCH));
                 self.stopped = true;
             }
         }

@@ -307,7 +307,7 @@ async fn exists(repository: &Repository, cluster: ClusterId) -> Result<(), Verif
         return Ok(());
     }
     let names: Vec<String> = there.into_iter().map(layout::cluster_name).collect();
-    let there = if names.is_empty() { "none at all".to_owned() } else { names.join(", ") };
+    let there = if names.is_empty() { "no archive".to_owned() } else { names.join(", ") };
     Err(VerifyError::NoArchive { cluster: layout::cluster_name(cluster), there })
 }
 

@@ -216,7 +216,7 @@ async fn an_object_that_is_sound_but_another_is_found_at_level_3() {
     let bytes = setup.archive.repository.get(&other.name, 1 << 20).await.unwrap();
     setup.faults.put_raw(&log.name, bytes).await;
     setup.say(swapped).await;
-    setup.found_from(Level::Content, "elsewhere than the manifest says").await;
+    setup.found_from(Level::Content, "does not match the manifest").await;
 }
 
 #[tokio::test]

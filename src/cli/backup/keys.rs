@@ -82,19 +82,21 @@ impl Check {
             found.push((object.name.clone(), decryption_status(&repository, object, &identities).await?));
         }
         found.dedup();
-        let shut = found.iter().filter(|(_, state)| state != "opens" && state != "not encrypted").count();
+        let shut = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
         let mut out = global.out();
         match out.format {
             Format::Json => {
                 let objects: Vec<Value> =
-                    found.iter().map(|(name, state)| json!({ "name": name, "state": state })).collect();
+                    found.iter().map(|(name, state)| json!({ "name": name, "state": state.text() })).collect();
                 out.json(&json!({ "public_keys": identities.public(), "objects": objects, "shut": shut }))?;
             }
             Format::Text => {
                 for public in identities.public() {
                     out.line(&format!("public key  {public}"))?;
                 }
-                out.table(&found.iter().map(|(name, state)| vec![state.clone(), name.clone()]).collect::<Vec<_>>())?;
+                out.table(
+                    &found.iter().map(|(name, state)| vec![state.text().to_owned(), name.clone()]).collect::<Vec<_>>(),
+                )?;
             }
         }
         out.finish()?;
@@ -105,17 +107,36 @@ impl Check {
     }
 }
 
+/// Whether the given private keys decrypt an object.
+#[derive(PartialEq, Eq)]
+enum Decryption {
+    NotEncrypted,
+    Succeeds,
+    Fails(String),
+}
+
+impl Decryption {
+    /// The value of `state` in the output.
+    fn text(&self) -> &str {
+        match self {
+            Self::NotEncrypted => "not encrypted",
+            Self::Succeeds => "opens",
+            Self::Fails(reason) => reason,
+        }
+    }
+}
+
 async fn decryption_status(
     repository: &Repository,
     object: &Object,
     identities: &Identities,
-) -> Result<String, Failure> {
+) -> Result<Decryption, Failure> {
     if !is_encrypted(&object.name) {
-        return Ok("not encrypted".to_owned());
+        return Ok(Decryption::NotEncrypted);
     }
     match transfer::opens(repository, object, identities).await {
-        Ok(()) => Ok("opens".to_owned()),
+        Ok(()) => Ok(Decryption::Succeeds),
         Err(transfer::FetchError::Store(error)) => Err(archive::store(repository, &error)),
-        Err(error) => Ok(error.to_string()),
+        Err(error) => Ok(Decryption::Fails(error.to_string())),
     }
 }

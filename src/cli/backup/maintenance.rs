@@ -33,7 +33,7 @@ const COPIER: &str = "quorate backup copy";
 
 /// Apply a retention policy to an archive
 ///
-/// Expired objects are first taken out of the manifests. A later run deletes them after the grace period, together with
+/// Expired objects are first dropped from the manifests. A later run deletes them after the grace period, together with
 /// orphaned objects. The latest restorable state is always kept, and so is anything younger than --object-lock. The
 /// command needs permission to delete objects.
 ///
@@ -151,13 +151,13 @@ fn print(global: &Global, pruned: &PruneSummary, dry_run: bool) -> Result<(), Fa
                 out.line(&format!("kept       {name} ({})", reasons(why).join(", ")))?;
             }
             for object in &pruned.plan.drops {
-                out.line(&format!("taken out  {} ({})", object.name, size(object.bytes)))?;
+                out.line(&format!("dropped    {} ({})", object.name, size(object.bytes)))?;
             }
             for object in &pruned.deleted {
                 out.line(&format!("deleted    {} ({})", object.name, size(object.bytes)))?;
             }
             out.line(&format!(
-                "\n{} objects {would}kept, {} {would}taken out, {} ({}) {would}deleted, {} ({}) in their grace period",
+                "\n{} objects {would}kept, {} {would}dropped, {} ({}) {would}deleted, {} ({}) in their grace period",
                 pruned.plan.kept.len(),
                 pruned.plan.drops.len(),
                 pruned.deleted.len(),

@@ -115,7 +115,7 @@ fn row(backup: &BackupInfo) -> Vec<String> {
     vec![
         backup.name.clone(),
         store,
-        backup.active.map_or_else(|| "nobody".to_owned(), |id| format!("node {id}")),
+        backup.active.map_or_else(|| "none".to_owned(), |id| format!("node {id}")),
         known(backup.rpo_ms.map(span)),
         known(backup.archived_revision),
         known(full),

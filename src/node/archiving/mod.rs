@@ -449,7 +449,7 @@ impl Archiving {
                 target.handle.request_snapshot();
                 Ok(())
             }
-            None => Err("it does not archive there at present".to_owned()),
+            None => Err("the chosen node has stopped archiving to it; try again".to_owned()),
         }
     }
 

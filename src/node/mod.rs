@@ -28,8 +28,15 @@ use std::sync::{Arc, OnceLock};
 
 pub use alarms::Alarm;
 pub use archiving::{
-    ArchiveConfig, Archived, BackupChange, BackupChangeOptions, BackupChanged, BackupError, BackupOrigin, Declare,
-    DrillOrder, Full, OffsiteRule, PlaceStatus, Proofs, Tried, Trouble,
+    ArchiveConfig, ArchivedPosition, ArchivedSnapshot, ArchivingFailure, BackupChange, BackupChangeOptions,
+    BackupChangeResult, BackupError, BackupOrigin, BackupTargetStatus, DeclarationParser, DrillSettings, OffsiteRule,
+    VerificationStatus,
+};
+#[doc(hidden)]
+pub use archiving::{
+    ArchivedPosition as Archived, ArchivedSnapshot as Full, ArchivingFailure as Trouble,
+    BackupChangeResult as BackupChanged, BackupTargetStatus as PlaceStatus, DeclarationParser as Declare,
+    DrillSettings as DrillOrder, Tried, VerificationStatus as Proofs,
 };
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};

@@ -11,8 +11,8 @@ use super::{Caller, Permit, Request, Service, ServiceError};
 use crate::audit::{AuditLog, Place};
 use crate::clock::{self, Instant};
 use crate::node::{
-    BackupChange, BackupChangeOptions, BackupChanged, BackupError, Change, ChangeOptions, ChangeOutcome, Node,
-    PlaceStatus, ReadError, SnapshotFile, TransferOutcome, WriteError,
+    BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Change, ChangeOptions,
+    ChangeOutcome, Node, ReadError, SnapshotFile, TransferOutcome, WriteError,
 };
 use crate::state::{Denial, Level, Quota, Quotas, Rejection};
 use crate::types::{Member, NodeId, Revision};
@@ -133,14 +133,14 @@ impl Service {
     }
 
     /// The status of all backup targets. Served without a quorum too, because a recovery starts with it.
-    pub(crate) async fn backups(&self, caller: &Caller) -> Result<Vec<PlaceStatus>, ServiceError> {
+    pub(crate) async fn backups(&self, caller: &Caller) -> Result<Vec<BackupTargetStatus>, ServiceError> {
         let targets = self.node.backups().await?;
         self.check_admin(caller)?;
         Ok(targets)
     }
 
     /// The status of one backup target.
-    pub(crate) async fn backup(&self, caller: &Caller, name: &str) -> Result<PlaceStatus, ServiceError> {
+    pub(crate) async fn backup(&self, caller: &Caller, name: &str) -> Result<BackupTargetStatus, ServiceError> {
         let mut targets = self.backups(caller).await?;
         if let Some(at) = targets.iter().position(|target| target.name == name) {
             return Ok(targets.swap_remove(at));
@@ -154,7 +154,7 @@ impl Service {
     pub(crate) async fn change_backups(
         &self,
         request: Request<(BackupChange, BackupChangeOptions)>,
-    ) -> Result<BackupChanged, ServiceError> {
+    ) -> Result<BackupChangeResult, ServiceError> {
         let Request { caller, deadline, operation: (change, options) } = request;
         Ok(self.authorize_change(&caller, deadline).await?.change_backups(change, options, deadline).await?)
     }

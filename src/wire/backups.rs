@@ -38,7 +38,7 @@ pub struct BackupInfo {
     /// The recovery point objective: writes of the last this many milliseconds may not be archived yet.
     pub rpo_ms: Option<u64>,
     /// The newest full snapshot that is archived.
-    pub full: Option<FullInfo>,
+    pub full: Option<FullSnapshotInfo>,
     /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
     /// Objects in the archive, without those that are dropped but not yet deleted.
@@ -46,7 +46,7 @@ pub struct BackupInfo {
     /// Their stored size in bytes.
     pub bytes: u64,
     /// Why nodes fail to archive, if some do.
-    pub troubles: Vec<TroubleInfo>,
+    pub troubles: Vec<ArchivingFailureInfo>,
     /// Where the target is defined.
     pub origin: BackupOrigin,
     /// The definition given to `POST /v1/backups`; `null` for a target from the configuration.
@@ -55,7 +55,7 @@ pub struct BackupInfo {
     /// Why no node archives to the target, for example because it was inherited from a restored cluster.
     pub idle: Option<String>,
     /// The verification report of the archive; `null` until it has been read.
-    pub proofs: Option<ProofsInfo>,
+    pub proofs: Option<VerificationInfo>,
     /// Failed archiving attempts on all nodes that reported, since each started.
     pub errors: u64,
     /// Entries of the log that are kept until they are archived; `null` where the log is not archived.
@@ -74,7 +74,8 @@ pub enum BackupOrigin {
 
 /// The verification report of an archive. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ProofsInfo {
+#[schema(as = ProofsInfo)]
+pub struct VerificationInfo {
     /// The end of the last verification, at any level, that found no corruption.
     pub verified_unix_ms: Option<u64>,
     /// The end of the last one that read everything.
@@ -82,7 +83,7 @@ pub struct ProofsInfo {
     /// The end of the last successful restore drill, which restores, starts and reads a node.
     pub drilled_unix_ms: Option<u64>,
     /// The last failed check.
-    pub failed: Option<FailedInfo>,
+    pub failed: Option<FailedCheckInfo>,
     /// Whether the node that archives runs restore drills; if not, run them where the private key is.
     pub drills_here: bool,
     /// Why the last drill could not run on that node, if so.
@@ -91,7 +92,8 @@ pub struct ProofsInfo {
 
 /// A failed check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct FailedInfo {
+#[schema(as = FailedInfo)]
+pub struct FailedCheckInfo {
     /// When it ended, in milliseconds since the Unix epoch.
     pub time_unix_ms: u64,
     /// Its first finding.
@@ -196,7 +198,7 @@ pub struct StoreInfo {
 impl BackupChangeReply {
     /// What a node tells.
     #[must_use]
-    pub fn of(changed: node::BackupChanged, dry_run: bool) -> Self {
+    pub fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {
         let store = changed.tried.map(|tried| StoreInfo {
             made: tried.made,
             can_delete: tried.can_delete,
@@ -215,7 +217,8 @@ fn declared(json: &str) -> Value {
 
 /// A full snapshot in an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct FullInfo {
+#[schema(as = FullInfo)]
+pub struct FullSnapshotInfo {
     /// Its revision.
     pub revision: u64,
     /// When it was made, in milliseconds since the Unix epoch.
@@ -226,7 +229,8 @@ pub struct FullInfo {
 
 /// Why a node fails to archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct TroubleInfo {
+#[schema(as = TroubleInfo)]
+pub struct ArchivingFailureInfo {
     /// The id of the node.
     pub node: u64,
     /// Since when, in milliseconds since the Unix epoch.
@@ -288,54 +292,54 @@ impl AlarmInfo {
     }
 }
 
-impl From<node::PlaceStatus> for BackupInfo {
-    fn from(place: node::PlaceStatus) -> Self {
+impl From<node::BackupTargetStatus> for BackupInfo {
+    fn from(target: node::BackupTargetStatus) -> Self {
         let ids = |ids: &[NodeId]| ids.iter().map(|id| id.get()).collect();
-        let trouble = |(node, trouble): (NodeId, node::Trouble)| TroubleInfo {
+        let trouble = |(node, trouble): (NodeId, node::ArchivingFailure)| ArchivingFailureInfo {
             node: node.get(),
             since_unix_ms: trouble.since.get(),
             error: trouble.error,
         };
         Self {
-            name: place.name,
-            url: place.url,
-            encrypted: place.encrypted,
-            durable: place.durable,
-            active: place.active.map(NodeId::get),
-            candidates: ids(&place.candidates),
-            archived_index: place.archived.map(|archived| archived.position.index.get()),
-            archived_revision: place.archived.map(|archived| archived.revision.get()),
-            rpo_ms: place.behind.map(|behind| u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)),
-            full: place.full.map(|full| FullInfo {
+            name: target.name,
+            url: target.url,
+            encrypted: target.encrypted,
+            durable: target.durable,
+            active: target.active.map(NodeId::get),
+            candidates: ids(&target.candidates),
+            archived_index: target.archived.map(|archived| archived.position.index.get()),
+            archived_revision: target.archived.map(|archived| archived.revision.get()),
+            rpo_ms: target.behind.map(|behind| u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)),
+            full: target.full.map(|full| FullSnapshotInfo {
                 revision: full.revision.get(),
                 time_unix_ms: full.at.get(),
                 bytes: full.bytes,
             }),
-            full_under_way: place.full_under_way,
-            objects: place.objects.0,
-            bytes: place.objects.1,
-            troubles: place.troubles.into_iter().map(trouble).collect(),
-            origin: match place.origin {
+            full_under_way: target.full_under_way,
+            objects: target.objects.0,
+            bytes: target.objects.1,
+            troubles: target.troubles.into_iter().map(trouble).collect(),
+            origin: match target.origin {
                 node::BackupOrigin::Config => BackupOrigin::Config,
                 node::BackupOrigin::Api => BackupOrigin::Api,
             },
-            declared: place.declared.as_deref().map(declared),
-            idle: place.idle,
-            proofs: place.proofs.map(ProofsInfo::from),
-            errors: place.errors,
-            held_entries: place.held_entries,
+            declared: target.declared.as_deref().map(declared),
+            idle: target.idle,
+            proofs: target.proofs.map(VerificationInfo::from),
+            errors: target.errors,
+            held_entries: target.held_entries,
         }
     }
 }
 
-impl From<node::Proofs> for ProofsInfo {
-    fn from(proofs: node::Proofs) -> Self {
+impl From<node::VerificationStatus> for VerificationInfo {
+    fn from(proofs: node::VerificationStatus) -> Self {
         let ms = |at: Option<WallTime>| at.map(WallTime::get);
         Self {
             verified_unix_ms: ms(proofs.verified),
             read_unix_ms: ms(proofs.read),
             drilled_unix_ms: ms(proofs.drilled),
-            failed: proofs.failed.map(|(at, finding)| FailedInfo { time_unix_ms: at.get(), finding }),
+            failed: proofs.failed.map(|(at, finding)| FailedCheckInfo { time_unix_ms: at.get(), finding }),
             drills_here: proofs.drills_here,
             drill_error: proofs.drill_trouble.map(|trouble| trouble.error),
         }

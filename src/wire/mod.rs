@@ -26,8 +26,13 @@ mod users;
 mod watch;
 
 pub use backups::{
-    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin, BackupRunReply,
-    BackupsReply, FailedInfo, FullInfo, ProofsInfo, StoreInfo, TroubleInfo,
+    AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,
+    BackupRunReply, BackupsReply, FailedCheckInfo, FullSnapshotInfo, StoreInfo, VerificationInfo,
+};
+#[doc(hidden)]
+pub use backups::{
+    ArchivingFailureInfo as TroubleInfo, FailedCheckInfo as FailedInfo, FullSnapshotInfo as FullInfo,
+    VerificationInfo as ProofsInfo,
 };
 pub(crate) use bytestring::Encoded;
 pub use cluster::{

@@ -11,7 +11,7 @@ use crate::cli::interrupt::interruptible;
 use crate::cli::scratch::{Scratch, scratch};
 use crate::cli::{Failure, failure};
 use crate::config::{Span, StoreOptions};
-use crate::node::DrillOrder;
+use crate::node::DrillSettings;
 use crate::types::ClusterId;
 
 /// What every check is told.
@@ -59,9 +59,9 @@ impl CheckArgs {
     }
 
     /// Does what a node says, which has started this.
-    pub(super) fn apply_node_options(&mut self, order: DrillOrder) {
-        self.store.take(StoreOptions::from(order.options));
-        self.bandwidth = order.bandwidth;
+    pub(super) fn apply_node_options(&mut self, settings: DrillSettings) {
+        self.store.take(StoreOptions::from(settings.options));
+        self.bandwidth = settings.bandwidth;
     }
 
     /// The repository, and the cluster whose archive is meant.

@@ -31,8 +31,8 @@ use crate::cli::restore::PointArgs;
 use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
-    ArchiveConfig, BuildMemory, DrillOrder, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable, RestoreDirectory,
-    Restored,
+    ArchiveConfig, BuildMemory, DrillSettings, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable,
+    RestoreDirectory, Restored,
 };
 use crate::raft::{Engines, LogConfig, RaftConfig, Recovered, RevisionBump, Timers};
 use crate::server::{Server, ServerConfig};
@@ -87,9 +87,9 @@ struct DrillResult {
 impl Drill {
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         if self.by_node.is_some() {
-            let order = DrillOrder::read(std::io::stdin().lock()).map_err(Failure::usage)?;
-            resources::yield_to_node(order.parent)?;
-            self.check.apply_node_options(order);
+            let settings = DrillSettings::read(std::io::stdin().lock()).map_err(Failure::usage)?;
+            resources::yield_to_node(settings.parent)?;
+            self.check.apply_node_options(settings);
         }
         self.check.run(async || self.once(global).await).await
     }

@@ -10,9 +10,9 @@ use crate::cli::connect::Global;
 use crate::cli::output::{Format, heading, known};
 use crate::clock;
 use crate::config::{Span, wait};
-use crate::wire::{BackupInfo, TroubleInfo};
+use crate::wire::{ArchivingFailureInfo, BackupInfo};
 
-/// After this time the node that is asked has heard from the one that archives that it took the order.
+/// After this time the node that is asked has heard from the one that archives that it took the request.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often `--wait` checks whether the snapshot is archived.
@@ -86,7 +86,8 @@ impl Status {
 fn remarks(backup: &BackupInfo) -> Vec<String> {
     let name = &backup.name;
     let mut remarks: Vec<String> = backup.idle.iter().map(|why| format!("{name}: {why}")).collect();
-    let fails = |trouble: &TroubleInfo| format!("{name}: archiving fails on node {}: {}", trouble.node, trouble.error);
+    let fails =
+        |trouble: &ArchivingFailureInfo| format!("{name}: archiving fails on node {}: {}", trouble.node, trouble.error);
     remarks.extend(backup.troubles.iter().map(fails));
     if let Some(proofs) = &backup.proofs {
         let failed = proofs.failed.iter();

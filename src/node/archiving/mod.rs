@@ -575,13 +575,6 @@ impl Node {
     }
 }
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::{
-    ArchivedPosition as Archived, ArchivedSnapshot as Full, ArchivingFailure as Trouble,
-    BackupChangeResult as BackupChanged, BackupTargetStatus as PlaceStatus, DeclarationParser as Declare,
-    DrillSettings as DrillOrder, VerificationStatus as Proofs,
-};
-
+// A name from earlier releases.
 #[doc(hidden)]
 pub use crate::backup::probe::ProbeResult as Tried;

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
-use crate::backup::plan::Target;
-use crate::backup::rebuild::{self, Reached, RebuildError};
-use crate::backup::stage::Staged;
+use crate::backup::plan::RestorePoint;
+use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
+use crate::backup::stage::StagedFiles;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, RESTORE_STAGE, write_identity};
 use crate::node::datadir::swap::{self, Swap};
 use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
@@ -97,7 +97,7 @@ pub struct RestoredCluster {
     /// What it has.
     pub made: Recovered,
     /// The point of the archive that it goes on from.
-    pub reached: Reached,
+    pub reached: ReplaySummary,
 }
 
 impl RestoreDirectory {
@@ -131,8 +131,8 @@ impl RestoreDirectory {
     /// directory again tells.
     pub async fn restore(
         self,
-        staged: Staged,
-        target: Target,
+        staged: StagedFiles,
+        target: RestorePoint,
         member: Member,
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
@@ -147,8 +147,8 @@ impl RestoreDirectory {
     pub async fn restore_within(
         self,
         memory: BuildMemory,
-        staged: Staged,
-        target: Target,
+        staged: StagedFiles,
+        target: RestorePoint,
         member: Member,
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
@@ -188,7 +188,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(cluster: ClusterId, target: Target, name: &str) -> Self {
+    fn new(cluster: ClusterId, target: RestorePoint, name: &str) -> Self {
         Self { cluster: cluster.get(), target: target.to_string(), name: name.to_owned() }
     }
 
@@ -225,7 +225,7 @@ impl UnfinishedRecovery {
     ///
     /// # Errors
     /// [`RecoverError::OtherExchange`] if not, and if it comes from a recovery.
-    pub fn is_restore_of(&self, cluster: ClusterId, target: Target, name: &str) -> Result<(), RecoverError> {
+    pub fn is_restore_of(&self, cluster: ClusterId, target: RestorePoint, name: &str) -> Result<(), RecoverError> {
         let made: Option<Request> = self.exchange.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         let what = match made {
             Some(made) if made == Request::new(cluster, target, name) => return Ok(()),
@@ -239,13 +239,13 @@ impl UnfinishedRecovery {
 /// Builds the state where the new member will have it, and makes the rest of the member.
 async fn make(
     memory: BuildMemory,
-    staged: Staged,
-    target: Target,
+    staged: StagedFiles,
+    target: RestorePoint,
     founder: &InitialMember,
     raise: RevisionBump,
     place: &Path,
     seen: impl Fn(usize) + Send + 'static,
-) -> Result<(Recovered, Reached), RestoreError> {
+) -> Result<(Recovered, ReplaySummary), RestoreError> {
     let (engine, draft) = (raft::first_engine(place)?, raft::begin_snapshot(place)?);
     let building = tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), seen));
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
@@ -261,23 +261,23 @@ async fn make(
 /// # Errors
 /// [`RestoreError`].
 pub fn state_at(
-    staged: &Staged,
-    target: Target,
+    staged: &StagedFiles,
+    target: RestorePoint,
     folder: &Path,
     seen: impl Fn(usize),
-) -> Result<(StateMachine, Reached), RestoreError> {
+) -> Result<(StateMachine, ReplaySummary), RestoreError> {
     build(BuildMemory::AMPLE, staged, target, folder, None, seen).map(|(machine, _, reached)| (machine, reached))
 }
 
 /// As [`state_at`]; a snapshot file that is begun takes over what the state begins with, and is given back.
 fn build(
     memory: BuildMemory,
-    staged: &Staged,
-    target: Target,
+    staged: &StagedFiles,
+    target: RestorePoint,
     folder: &Path,
     draft: Option<Draft>,
     seen: impl Fn(usize),
-) -> Result<(StateMachine, Option<Draft>, Reached), RestoreError> {
+) -> Result<(StateMachine, Option<Draft>, ReplaySummary), RestoreError> {
     let config = SledConfig { cache_bytes: memory.read, pinned_bytes: memory.written, ..SledConfig::default() };
     let engine = Arc::from(storage::open(folder, &config)?);
     let state = StateConfig::new(memory.overlay, memory.values);

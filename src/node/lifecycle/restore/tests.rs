@@ -42,7 +42,7 @@ impl Scene {
         let history = History::new(dir.path(), &entries, &[4]);
         let repository = repository();
         let catalogue = history.archive(&repository, &[(1, 6, true), (7, 12, true)], &Recipients::default()).await;
-        let plan = plan::plan(&catalogue, Target::Latest).unwrap();
+        let plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
         Self { repository, history, plan, dir }
     }
 
@@ -57,7 +57,7 @@ impl Scene {
         }
     }
 
-    async fn stage(&self, emptied: &RestoreDirectory) -> Staged {
+    async fn stage(&self, emptied: &RestoreDirectory) -> StagedFiles {
         let stage = Stage::open(&emptied.stage()).unwrap();
         stage.fill(&self.repository, &self.plan, &Identities::default(), |_| ()).await.unwrap()
     }
@@ -108,7 +108,7 @@ impl Scene {
         }
         let unseen = self.plan.revision_unseen(WallTime::ZERO);
         assert_eq!(node.revision(), unseen);
-        let (_, hash) = self.history.state_at(Target::Latest).unwrap();
+        let (_, hash) = self.history.state_at(RestorePoint::Latest).unwrap();
         let status = node.status();
         assert_eq!(status.state_hash, format!("{hash:032x}"));
         assert_ne!(status.cluster_id, CLUSTER);
@@ -201,7 +201,9 @@ async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
         let founder = InitialMember { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
         let preparation = swap::begin(&scene.data_dir()).unwrap();
         let raise = RevisionBump::To(scene.plan.revision_unseen(WallTime::ZERO));
-        make(BuildMemory::AMPLE, staged, Target::Latest, &founder, raise, &preparation.path(), |_| ()).await.unwrap();
+        make(BuildMemory::AMPLE, staged, RestorePoint::Latest, &founder, raise, &preparation.path(), |_| ())
+            .await
+            .unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
         write_identity(&preparation.path(), &identity, Level::FIRST).unwrap();
         let exchange = preparation.complete().unwrap();
@@ -235,7 +237,7 @@ async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
 
 #[tokio::test]
 async fn only_the_same_restore_goes_on_with_what_was_made() {
-    for note in [Some(Request::new(CLUSTER, Target::Latest, "n1")), None] {
+    for note in [Some(Request::new(CLUSTER, RestorePoint::Latest, "n1")), None] {
         let scene = Scene::new().await;
         drop(scene.emptied());
         let preparation = swap::begin(&scene.data_dir()).unwrap();
@@ -246,7 +248,7 @@ async fn only_the_same_restore_goes_on_with_what_was_made() {
         let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&scene.data_dir()) else {
             panic!("all that is new was complete")
         };
-        assert_eq!(unfinished.is_restore_of(CLUSTER, Target::Latest, "n1").is_ok(), note.is_some());
+        assert_eq!(unfinished.is_restore_of(CLUSTER, RestorePoint::Latest, "n1").is_ok(), note.is_some());
         // And a recovery does not finish what a restore began.
         match unfinished.is_recovery() {
             Ok(()) => assert!(note.is_none()),
@@ -255,10 +257,10 @@ async fn only_the_same_restore_goes_on_with_what_was_made() {
                 assert!(note.is_some() && refused.contains("as n1 ('quorate restore')"), "{refused}");
             }
         }
-        let index = Target::Index(crate::types::LogIndex::new(3));
+        let index = RestorePoint::Index(crate::types::LogIndex::new(3));
         let other = ClusterId::new(CLUSTER.get() + 1);
         for (cluster, target, name) in
-            [(other, Target::Latest, "n1"), (CLUSTER, index, "n1"), (CLUSTER, Target::Latest, "n2")]
+            [(other, RestorePoint::Latest, "n1"), (CLUSTER, index, "n1"), (CLUSTER, RestorePoint::Latest, "n2")]
         {
             let refused = unfinished.is_restore_of(cluster, target, name).unwrap_err().to_string();
             let said = if note.is_some() { "to the end of the archive as n1" } else { "a recovery" };
@@ -288,7 +290,7 @@ async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let error = emptied.restore(staged, Target::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
+    let error = emptied.restore(staged, RestorePoint::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert!(scene.refusal().contains("was not finished"));
     // The damaged file is found and fetched again.

@@ -17,20 +17,20 @@ use super::problem::Failure;
 use super::users::TOKENS;
 use crate::audit::Record;
 use crate::codec::text;
-use crate::service::{AuditEvent, PendingAuditWrite, RequestOutcome};
+use crate::service::{AuditEvent, PendingAuditWrite, RequestOutcome, ServiceError};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{redact_url_and_path, redact_urls};
 use crate::wire::Problem;
 
-/// The fields of orders that nobody else may read.
+/// The secret fields of admin requests.
 const SECRETS: [&str; 2] = ["password", "token"];
 
-/// So much of the path of a request that was refused is recorded, in characters.
+/// The most characters of a rejected request's path that are recorded.
 const REFUSED_PATH_CHARS_MAX: usize = 256;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-/// Method and path. Whoever names a token may take it for its id.
+/// Method and path. A client may send a whole token in place of its id, so only an id is recorded.
 fn line(call: &Call) -> String {
     let (method, path) = (&call.head.method, call.head.uri.path());
     let is_id = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -40,14 +40,14 @@ fn line(call: &Call) -> String {
     }
 }
 
-/// What is known of a request at its beginning.
+/// The record of a request that has just arrived.
 pub(super) fn request(call: &Call, client: Option<IpAddr>) -> Record {
     let user = call.head.extensions.get::<CertificateUser>().map(|user| user.0.clone());
     let request = line(call);
     Record { request, user, client, ..Record::default() }
 }
 
-/// Records how a request ended, if that is the rule.
+/// Records how a request ended, if required.
 pub(super) fn end(
     api: &Api,
     audit_event: Option<AuditEvent>,
@@ -57,13 +57,13 @@ pub(super) fn end(
     let Finished { call, response, failure } = finished;
     let status = response.status();
     let ended = || {
-        // What was not taken as it was meant may hold anything.
-        let is_taken = status.is_success() || status == StatusCode::GATEWAY_TIMEOUT;
+        // A rejected request may have a secret in any place.
+        let is_accepted = status.is_success() || status == StatusCode::GATEWAY_TIMEOUT;
         let mut request = line(call);
-        if let Some(query) = call.head.uri.query().filter(|_| is_taken) {
+        if let Some(query) = call.head.uri.query().filter(|_| is_accepted) {
             request = format!("{request}?{query}");
         }
-        if let Some((end, _)) = request.char_indices().nth(REFUSED_PATH_CHARS_MAX).filter(|_| !is_taken) {
+        if let Some((end, _)) = request.char_indices().nth(REFUSED_PATH_CHARS_MAX).filter(|_| !is_accepted) {
             request.truncate(end);
             request.push('…');
         }
@@ -72,7 +72,11 @@ pub(super) fn end(
             request_id: response.headers().get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
             code: failure.as_ref().map(|failure| failure.class().code.to_string()),
             revision: call.revision.unwrap_or_else(|| api.service().revision()).get(),
-            order: call.order.get().filter(|_| is_taken).and_then(|order| without_secrets(order)),
+            order: call.order.get().filter(|_| is_accepted).and_then(|order| without_secrets(order)),
+            jwt_rejection: match failure {
+                Some(Failure::Service(ServiceError::Jwt(rejection))) => Some(rejection.clone()),
+                _ => None,
+            },
         }
     };
     let refused = || (request(call, client), credentials::of(&call.head).unwrap_or_default());

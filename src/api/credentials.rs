@@ -1,16 +1,19 @@
 //! Extracts credentials from `Authorization` (RFC 9110 §11.6.2) or from the client certificate.
 //!
 //! Malformed credentials are rejected and never echoed. `service::access` verifies them.
+//!
+//! The first colon ends the user name of Basic authentication (RFC 7617), so that name is percent-decoded.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
+use percent_encoding::percent_decode_str;
 
 use crate::service::Credentials;
 use crate::wire::Invalid;
 
-/// The user that the certificate of a connection names: goes with each of its requests.
+/// The user named by a connection's client certificate. Attached to each of its requests.
 #[derive(Clone)]
 pub(crate) struct CertificateUser(pub(crate) String);
 
@@ -24,15 +27,16 @@ pub(super) fn of(head: &Parts) -> Result<Credentials, Invalid> {
     if values.next().is_some() {
         return Err(Invalid::request("the header authorization is given twice"));
     }
-    let shown = value.to_str().ok().and_then(|text| text.trim().split_once(' '));
-    let read = shown.and_then(|(scheme, shown)| {
-        let shown = shown.trim();
+    let parsed = value.to_str().ok().and_then(|text| text.trim().split_once(' '));
+    let read = parsed.and_then(|(scheme, parsed)| {
+        let parsed = parsed.trim();
         if scheme.eq_ignore_ascii_case("bearer") {
-            return Some(Credentials::Token(shown.to_owned()));
+            return Some(Credentials::Token(parsed.to_owned()));
         }
-        let text = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(shown).ok())??;
+        let text = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(parsed).ok())??;
         let (user, password) = std::str::from_utf8(&text).ok()?.split_once(':')?;
-        Some(Credentials::Password { user: user.to_owned(), password: password.to_owned() })
+        let user = percent_decode_str(user).decode_utf8_lossy().into_owned();
+        Some(Credentials::Password { user, password: password.to_owned() })
     });
     read.ok_or_else(|| {
         Invalid::request(
@@ -45,7 +49,7 @@ pub(super) fn of(head: &Parts) -> Result<Credentials, Invalid> {
 mod tests {
     use super::*;
 
-    fn shown(values: &[&str]) -> Result<String, String> {
+    fn parsed(values: &[&str]) -> Result<String, String> {
         let mut request = http::Request::new(()).into_parts().0;
         request.extensions.insert(CertificateUser("bob".into()));
         for value in values {
@@ -62,14 +66,17 @@ mod tests {
 
     #[test]
     fn tokens_and_passwords_are_read_as_clients_send_them() {
-        assert_eq!(shown(&[]).unwrap(), "bob by certificate");
-        assert_eq!(shown(&["Bearer abc_d"]).unwrap(), "token abc_d");
-        assert_eq!(shown(&["bearer  abc "]).unwrap(), "token abc");
-        assert_eq!(shown(&["Basic YWRhOnBhc3M6d29yZA=="]).unwrap(), "ada with pass:word");
+        assert_eq!(parsed(&[]).unwrap(), "bob by certificate");
+        assert_eq!(parsed(&["Bearer abc_d"]).unwrap(), "token abc_d");
+        assert_eq!(parsed(&["bearer  abc "]).unwrap(), "token abc");
+        assert_eq!(parsed(&["Basic YWRhOnBhc3M6d29yZA=="]).unwrap(), "ada with pass:word");
+        let basic = |text: &str| parsed(&[&format!("Basic {}", STANDARD.encode(text))]).unwrap();
+        assert_eq!(basic("ada@corp.example:50%25"), "ada@corp.example with 50%25");
+        assert_eq!(basic("system%3Aapi%253A:a:b"), "system:api%3A with a:b");
         for bad in
             [&["Bearer"][..], &["abc"], &["Digest abc"], &["Basic ???"], &["Basic YWRh"], &["Bearer a", "Bearer b"]]
         {
-            let refused = shown(bad).unwrap_err();
+            let refused = parsed(bad).unwrap_err();
             assert!(refused.contains("authorization") && !refused.contains("abc"), "{refused}");
         }
     }

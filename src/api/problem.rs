@@ -304,7 +304,7 @@ fn of_service(error: &ServiceError) -> Class {
         ServiceError::Busy(_) => Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
         ServiceError::DeadlinePassed => Class::later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
         ServiceError::Internal(_) => failed(),
-        ServiceError::SetupSecretRequired => of_denial(&Denial::NotSignedIn),
+        ServiceError::SetupSecretRequired | ServiceError::Jwt(_) => of_denial(&Denial::NotSignedIn),
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),
         ServiceError::Backup(error) => of_backup(error),

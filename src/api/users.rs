@@ -10,11 +10,12 @@ use http::{HeaderValue, StatusCode, header};
 use super::body;
 use super::call::{Call, json};
 use super::context::Api;
+use super::path;
 use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
 use crate::state::{Grant, Token, User};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
+    AuthReply, EnableAuthRequest, Invalid, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
     SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 
@@ -30,7 +31,14 @@ fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
     call.head.uri.path().strip_prefix(folder).unwrap_or_default()
 }
 
-/// An answer that nobody on the way may keep.
+/// The user name in the path, percent-decoded.
+fn user_name(call: &Call) -> Result<String, Invalid> {
+    let decoded = path::decode(name(call, USERS).as_bytes(), false).ok();
+    let name = decoded.and_then(|bytes| String::from_utf8(bytes.into_owned()).ok());
+    name.ok_or_else(|| Invalid::request("the user name in the path must be percent-encoded UTF-8; write % as %25"))
+}
+
+/// A response with a new token, which caches must not store.
 fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) -> Result<Response, Failure> {
     let NewToken { id, text, token: Token { user, expires, .. } } = new;
     let expires_unix_ms = expires.map(|expires| expires.get());
@@ -123,7 +131,7 @@ pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failu
 
 /// Get a user
 #[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "who"),
+    ("name" = String, Path, description = "the user name, percent-encoded"),
 ), responses(
     (status = 200, description = "the current state on this node", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -132,33 +140,38 @@ pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failu
 ))]
 pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = name(call, USERS);
+    let name = user_name(call)?;
+    let name = name.as_str();
     json(StatusCode::OK, &user_info(name, &api.service().user(call.request(api, name)?).await?))
 }
 
 /// Create or change a user
+///
+/// A name of the form `claim:CLAIM=VALUE` is a claim mapping: every JWT whose claim has that value gets its roles. A
+/// name with more than 64 characters, or with others than a-z, A-Z, 0-9, '.', '_' and '-', requires format level 9.
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the user name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
+    ("name" = String, Path, description = "the user name, percent-encoded: 1 to 255 bytes without spaces"),
 ), request_body(content = SetUserRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "the state after the change", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found: a role", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no administrator would be left",
+    (status = 409, description = "conflict: no administrator would be left, or the format level is too low",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let SetUserRequest { roles, password } = body::order(api, call, body, "{\"roles\": [\"reader\"]}").await?;
-    let name = name(call, USERS);
+    let name = user_name(call)?;
+    let name = name.as_str();
     let user = api.service().set_user(call.request(api, SetUser { name, roles, password })?).await?;
     json(StatusCode::OK, &user_info(name, &user))
 }
 
 /// Delete a user and its tokens
 #[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "who"),
+    ("name" = String, Path, description = "the user name, percent-encoded"),
 ), responses(
     (status = 200, description = "deleted; its last state", body = UserInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -170,7 +183,8 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
 ))]
 pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = name(call, USERS);
+    let name = user_name(call)?;
+    let name = name.as_str();
     json(StatusCode::OK, &user_info(name, &api.service().remove_user(call.request(api, name)?).await?))
 }
 
@@ -192,7 +206,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 
 /// Get a role
 #[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "which"),
+    ("name" = String, Path, description = "the role name"),
 ), responses(
     (status = 200, description = "the current state on this node", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -230,7 +244,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 
 /// Delete a role and remove it from its users
 #[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "which"),
+    ("name" = String, Path, description = "the role name"),
 ), responses(
     (status = 200, description = "deleted; its last state", body = RoleInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),

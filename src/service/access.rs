@@ -5,7 +5,7 @@
 //!
 //! Secrets are compared in constant time, and an unknown user takes as long as a wrong password. Only a few passwords
 //! are hashed at a time. Failed sign-ins delay the next one for that user or address. A token just created on another
-//! node is valid here. Nothing here is logged.
+//! node is valid here. A rejected JWT is logged with the reason; no secret is logged.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -24,43 +24,50 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use super::audit::AuditTrail;
+use super::jwt::{JwtCheck, JwtRejection};
 use super::{Freshness, OverloadReason, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::net::Limiter;
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Credential, Denial, Keys, Principal, Right, Token, Users};
-use crate::types::{Name, WallTime};
+use crate::types::{UserName, WallTime};
 
-/// What a token begins with, so that scanners for secrets find it.
+/// The prefix of this cluster's tokens. It lets secret scanners find them.
 const TOKEN_START: &str = "quorate_";
 
-/// So many passwords are worked on at a time: each takes 19 MiB and some tens of milliseconds.
+/// Every JWT begins with this: `{"` and a letter, in base64.
+const JWT_START: &str = "eyJ";
+
+/// How long a JWT of an unknown user waits for this node to catch up.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+/// How many passwords are hashed at a time: each takes 19 MiB and some tens of milliseconds.
 const HASHED_AT_ONCE: usize = 2;
 
-/// So many more may wait for that: whoever floods a node with passwords holds up nobody else.
+/// How many more may wait, so that a flood of passwords does not delay other requests.
 const WAITING_MAX: usize = 16;
 
-/// After so many wrong passwords in a row the next must wait, twice as long each time ...
+/// After this many wrong passwords in a row, the next attempt must wait. The wait doubles each time.
 const FREE_FAILURES: u32 = 3;
-/// ... up to this.
+/// The longest wait.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// From one address so many wrong passwords may come at once, for whichever users ...
+/// The burst of wrong passwords that one address may send, for all users together.
 const WRONG_FROM_ADDRESS: u32 = if cfg!(test) { 4 } else { 30 };
-/// ... and then one in this time.
+/// After the burst, an address may send one wrong password in this time.
 const WRONG_EVERY: Duration = Duration::from_secs(2);
 
-/// Users whose wrong passwords are remembered.
+/// The most users whose failed attempts are tracked.
 const FAILURES_MAX: usize = 10_000;
 
-/// A password that was right is not worked on again for so long.
-const KNOWN_FOR: Duration = Duration::from_secs(300);
+/// How long a verified password is cached.
+const CACHE_TTL: Duration = Duration::from_secs(300);
 
-/// Right passwords that are remembered, by their digests.
-const KNOWN_MAX: usize = 1_000;
+/// The most verified passwords in the cache, which holds their digests.
+const CACHE_ENTRIES_MAX: usize = 1_000;
 
-/// What a client shows of itself.
+/// The credentials of a request, not verified yet.
 #[derive(Default)]
 pub(crate) enum Credentials {
     #[default]
@@ -98,10 +105,7 @@ impl Caller {
 
     /// When the caller's credential expires, if it does.
     pub(crate) fn expires(&self, users: &Users) -> Option<WallTime> {
-        match self.principal.credential()? {
-            Credential::Jwt { expires } => Some(*expires),
-            _ => users.token(self.token()?)?.expires,
-        }
+        users.expiry(&self.principal)
     }
 
     /// The address that the request came from, if it is known.
@@ -121,43 +125,43 @@ impl Caller {
 
     /// Refuses an anonymous caller, a deleted user, a revoked or expired token, and a password that was changed since.
     pub(super) fn check(&self, users: &Users) -> Result<(), Denial> {
-        if users.are_asked() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
+        if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
     }
 }
 
-/// What is remembered of passwords.
+/// Verifies passwords, with a cache and limits on attempts.
 pub(super) struct Passwords {
-    turns: Arc<Semaphore>,
-    places: Limiter<OverloadReason>,
-    known: Mutex<HashMap<[u8; 32], Instant>>,
+    hashers: Arc<Semaphore>,
+    queue: Limiter<OverloadReason>,
+    verified: Mutex<HashMap<[u8; 32], Instant>>,
     failures: Mutex<HashMap<String, (u32, Instant)>>,
     wrong: KeyedRateLimiter<IpAddr>,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
-        let turns = Arc::new(Semaphore::new(HASHED_AT_ONCE));
-        let places = Limiter::new(HASHED_AT_ONCE + WAITING_MAX, OverloadReason::SignIns);
+        let hashers = Arc::new(Semaphore::new(HASHED_AT_ONCE));
+        let queue = Limiter::new(HASHED_AT_ONCE + WAITING_MAX, OverloadReason::SignIns);
         let wrong = KeyedRateLimiter::new(WRONG_EVERY, WRONG_FROM_ADDRESS);
-        Self { turns, places, known: Mutex::default(), failures: Mutex::default(), wrong }
+        Self { hashers, queue, verified: Mutex::default(), failures: Mutex::default(), wrong }
     }
 }
 
-/// A secret with what the cluster keeps of it.
+/// A new token: its secret, and the record that the cluster stores.
 pub(crate) struct NewToken {
     pub(crate) id: String,
-    /// What is shown once.
+    /// The token with its secret, which is shown once.
     pub(crate) text: String,
     pub(crate) token: Token,
 }
 
 impl NewToken {
-    /// For a user, good for so long; for ever without that.
+    /// Generates a token for a user. Without a TTL it does not expire.
     ///
-    /// `until` is the latest end that it may have.
+    /// `until` is the latest allowed expiry.
     pub(crate) fn new(
         user: &str,
-        lasts: Option<Duration>,
+        ttl: Option<Duration>,
         until: Option<WallTime>,
         note: String,
     ) -> Result<Self, ServiceError> {
@@ -165,23 +169,24 @@ impl NewToken {
         OsRng.try_fill_bytes(&mut bytes).map_err(|error| ServiceError::Internal(error.to_string()))?;
         let (id, secret) = bytes.split_at(8);
         let (id, secret) = (hex::encode(id), URL_SAFE_NO_PAD.encode(secret));
-        let expires = lasts.map(|lasts| WallTime::new(clock::wall().get().saturating_add(lasts.as_millis() as u64)));
+        let expires = ttl.map(|ttl| WallTime::new(clock::wall().get().saturating_add(ttl.as_millis() as u64)));
         let expires = expires.into_iter().chain(until).min();
         let token = Token { user: user.to_owned(), digest: Sha256::digest(&secret).into(), expires, note };
         Ok(Self { text: format!("{TOKEN_START}{id}_{secret}"), id, token })
     }
 
-    /// One that whoever asks has made, good for ever; `None` if it is none.
+    /// A token without expiry that the client generated; `None` if it is malformed.
     pub(crate) fn given(user: &str, text: String, note: String) -> Option<Self> {
         let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
-        let is_sound = id.len() == 16 && hex::decode(id).is_ok() && URL_SAFE_NO_PAD.decode(secret).ok()?.len() == 32;
+        let is_well_formed =
+            id.len() == 16 && hex::decode(id).is_ok() && URL_SAFE_NO_PAD.decode(secret).ok()?.len() == 32;
         let token = Token { user: user.to_owned(), digest: Sha256::digest(secret).into(), expires: None, note };
         let id = id.to_owned();
-        is_sound.then_some(Self { id, text, token })
+        is_well_formed.then_some(Self { id, text, token })
     }
 }
 
-/// Whose a token is, if it is good.
+/// The user of a token, if the token is valid.
 fn by_token(users: &Users, text: &str) -> Option<Principal> {
     let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
     let token = users.token(id)?;
@@ -190,7 +195,7 @@ fn by_token(users: &Users, text: &str) -> Option<Principal> {
     (is_right && token.is_good(clock::wall())).then(principal)
 }
 
-/// The hash of a password, as it is kept.
+/// The hash of a password, in its stored form.
 fn hash(password: &str) -> Result<String, String> {
     let mut salt = [0_u8; 16];
     OsRng.try_fill_bytes(&mut salt).map_err(|error| error.to_string())?;
@@ -198,27 +203,27 @@ fn hash(password: &str) -> Result<String, String> {
     Ok(Argon2::default().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?.to_string())
 }
 
-/// Stands in for the hash of whoever has none, so that it takes as long.
-static NOBODY: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
+/// Verified for a user without a password, so that the rejection takes as long as for a wrong one.
+static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
 
 fn is_right(password: &str, hash: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
 impl Passwords {
-    /// Works on a password where it holds up nobody.
+    /// Runs a hash computation on a blocking thread, within the concurrency limit.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
         let internal = |error: &dyn std::fmt::Display| ServiceError::Internal(error.to_string());
-        let _place = self.places.enter(1)?;
-        let turn = Arc::clone(&self.turns).acquire_owned().await.map_err(|error| internal(&error))?;
+        let _queued = self.queue.enter(1)?;
+        let permit = Arc::clone(&self.hashers).acquire_owned().await.map_err(|error| internal(&error))?;
         let working = host::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         });
         working.await.map_err(|error| internal(&error))
     }
 
-    /// Whether a password is that of a user, for somebody at this address.
+    /// Whether a password is the user's. Failures count against the user and the client's address.
     async fn check(
         &self,
         client: Option<IpAddr>,
@@ -226,17 +231,17 @@ impl Passwords {
         user: &str,
         password: String,
     ) -> Result<bool, ServiceError> {
-        if user.parse::<Name>().is_err() {
+        if UserName::of_caller(user).is_err() {
             return Ok(false);
         }
-        let kept = users.user(user).and_then(|user| user.password.clone());
+        let stored = users.user(user).and_then(|user| user.password.clone());
         let digest: [u8; 32] = {
-            let parts = [user.as_bytes(), password.as_bytes(), kept.as_deref().unwrap_or_default().as_bytes()];
+            let parts = [user.as_bytes(), password.as_bytes(), stored.as_deref().unwrap_or_default().as_bytes()];
             let add = |digest: Sha256, part: &[u8]| digest.chain_update(part.len().to_le_bytes()).chain_update(part);
             parts.into_iter().fold(Sha256::new(), add).finalize().into()
         };
         let now = clock::now();
-        if self.known.lock().get(&digest).is_some_and(|until| now < *until) {
+        if self.verified.lock().get(&digest).is_some_and(|until| now < *until) {
             return Ok(true);
         }
         let client = client.map(client_network);
@@ -244,34 +249,34 @@ impl Passwords {
         if must_wait || client.is_some_and(|client| !self.wrong.allows(&client)) {
             return Err(OverloadReason::SignIns.into());
         }
-        let has_one = kept.is_some();
-        let hash = kept.unwrap_or_else(|| NOBODY.clone());
+        let has_one = stored.is_some();
+        let hash = stored.unwrap_or_else(|| DUMMY_HASH.clone());
         let is_right = self.run(move || is_right(&password, &hash)).await? && has_one;
         if is_right {
             self.failures.lock().remove(user);
-            remember(&mut self.known.lock(), KNOWN_MAX, digest, now + KNOWN_FOR, |until| *until > now);
+            insert_bounded(&mut self.verified.lock(), CACHE_ENTRIES_MAX, digest, now + CACHE_TTL, |until| *until > now);
         } else {
             let mut failures = self.failures.lock();
             let so_far = failures.get(user).map_or(0, |(so_far, _)| *so_far) + 1;
             let pause = Duration::from_secs(1 << so_far.saturating_sub(FREE_FAILURES).min(5)).min(PAUSE_MAX);
             let until = if so_far < FREE_FAILURES { now } else { now + pause };
-            remember(&mut failures, FAILURES_MAX, user.to_owned(), (so_far, until), |(_, until)| *until > now);
+            insert_bounded(&mut failures, FAILURES_MAX, user.to_owned(), (so_far, until), |(_, until)| *until > now);
             client.map(|client| self.wrong.take(client));
         }
         Ok(is_right)
     }
 }
 
-/// Keeps a value under a key, among so many at most: those that are of no use any more go first, then whichever.
-fn remember<K: std::hash::Hash + Eq + Clone, V>(
+/// Inserts into a map of at most `most` entries. Evicts expired entries first, then an arbitrary one.
+fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
     all: &mut HashMap<K, V>,
     most: usize,
     key: K,
     value: V,
-    is_of_use: impl Fn(&V) -> bool,
+    is_live: impl Fn(&V) -> bool,
 ) {
     if all.len() >= most && !all.contains_key(&key) {
-        all.retain(|_, value| is_of_use(value));
+        all.retain(|_, value| is_live(value));
         let one = all.keys().next().filter(|_| all.len() >= most).cloned();
         one.map(|one| all.remove(&one));
     }
@@ -283,34 +288,34 @@ impl Service {
     pub(super) async fn authenticate(
         &self,
         caller: &mut Caller,
-        shown: Credentials,
+        credentials: Credentials,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
-        self.note_who(caller, &shown);
-        caller.principal = self.look_up(shown, caller.client, deadline).await?;
+        self.note_claimed_user(caller, &credentials);
+        caller.principal = self.look_up(credentials, caller.client, deadline).await?;
         self.note_user(caller);
         Ok(())
     }
 
     async fn look_up(
         &self,
-        shown: Credentials,
+        credentials: Credentials,
         client: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<Principal, ServiceError> {
         let users = self.node.applied_users()?;
-        match shown {
+        match credentials {
             Credentials::Nothing => Ok(Principal::Anonymous),
             Credentials::Malformed(why) => Err(Denial::Invalid(why).into()),
-            Credentials::Token(text) if !text.starts_with(TOKEN_START) && self.jwts.get().is_some() => {
-                let (user, expires) = self.jwts.get().and_then(|keys| keys.check(&text)).ok_or(Denial::NotSignedIn)?;
-                Ok(Principal::authenticated(user, Credential::Jwt { expires }))
+            Credentials::Token(text) if self.is_jwt(&text) => {
+                let principal = Box::pin(self.authenticate_jwt(&text, &users, deadline)).await;
+                Ok(principal.inspect_err(|rejection| self.log_jwt_rejection(rejection, client))?)
             }
             Credentials::Token(text) => {
                 if let Some(principal) = by_token(&users, &text) {
                     return Ok(principal);
                 }
-                // It may have been made a moment ago, through another node.
+                // It may have been created a moment ago, through another node.
                 Box::pin(self.node.read(Freshness::default().options(deadline))).await?;
                 Ok(by_token(&self.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }
@@ -325,7 +330,31 @@ impl Service {
         }
     }
 
-    /// The hash that is kept of a password.
+    fn is_jwt(&self, token: &str) -> bool {
+        !token.starts_with(TOKEN_START) && (self.jwts.get().is_some() || token.starts_with(JWT_START))
+    }
+
+    async fn authenticate_jwt(&self, token: &str, users: &Users, deadline: Instant) -> Result<Principal, JwtRejection> {
+        let keys = self.jwts.get().ok_or_else(|| JwtCheck::Configuration.failed("--jwt-keys is not set"))?;
+        let jwt = keys.check(token)?;
+        match jwt.principal(users) {
+            Err(rejection) if rejection.check == JwtCheck::UnknownUser => {
+                // The user or the mapping may have been created a moment ago, through another node.
+                self.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME)).await;
+                jwt.principal(&self.node.users())
+            }
+            principal => principal,
+        }
+    }
+
+    fn log_jwt_rejection(&self, rejection: &JwtRejection, client: Option<IpAddr>) {
+        let Some(suppressed) = self.jwt_log_throttle.admit() else { return };
+        let (reason, detail, user) = (rejection.check.name(), &rejection.detail, rejection.user.as_deref());
+        let (client, left_out) = (client.map(tracing::field::display), Some(suppressed).filter(|count| *count > 0));
+        tracing::warn!(reason, %detail, user, client, left_out, "rejected a JWT");
+    }
+
+    /// Hashes a password for storage.
     pub(super) async fn hash_password(&self, password: String) -> Result<String, ServiceError> {
         self.passwords.run(move || hash(&password)).await?.map_err(ServiceError::Internal)
     }
@@ -389,17 +418,17 @@ mod tests {
 
     #[test]
     fn a_password_is_kept_as_argon2id_and_known_again() {
-        let kept = hash("correct horse").unwrap();
-        assert!(kept.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{kept}");
-        assert!(is_right("correct horse", &kept) && !is_right("correct horsf", &kept) && !is_right("", ""));
-        assert_ne!(hash("correct horse").unwrap(), kept, "each has a salt of its own");
+        let stored = hash("correct horse").unwrap();
+        assert!(stored.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{stored}");
+        assert!(is_right("correct horse", &stored) && !is_right("correct horsf", &stored) && !is_right("", ""));
+        assert_ne!(hash("correct horse").unwrap(), stored, "each has a salt of its own");
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
         let mut all = HashMap::new();
         for number in 0..100 {
-            remember(&mut all, 10, number, number, |value| value % 2 == 0);
+            insert_bounded(&mut all, 10, number, number, |value| value % 2 == 0);
         }
         assert!(all.len() <= 10 && all.contains_key(&99));
     }

@@ -8,22 +8,22 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Caller, Credentials, EventThrottle, RequestKind, Service};
+use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind, Service};
 use crate::audit::{Access, AuditLog, Record};
 use crate::state::{Grant, Keys, Right, Users};
 
-/// More uses of keys than this stand in a record as one of all keys.
+/// Accesses beyond this number are recorded as one access to all keys.
 const ACCESSES_MAX: usize = 64;
 
-/// Records for one node.
+/// The audit log of a node, with its rules.
 pub(super) struct Auditor {
     log: AuditLog,
-    /// What is recorded of keys.
+    /// Which accesses to keys are recorded.
     rules: Arc<[Grant]>,
     refusals: EventThrottle,
 }
 
-/// What is found out about a request while it is worked on.
+/// Collects the caller and the accessed keys while a request runs.
 #[derive(Debug)]
 pub(crate) struct AuditTrail {
     rules: Arc<[Grant]>,
@@ -32,56 +32,58 @@ pub(crate) struct AuditTrail {
 
 #[derive(Debug, Default)]
 struct Observed {
-    who: Identity,
+    caller: Identity,
     keys: Vec<Access>,
 }
 
-/// Who somebody says to be.
+/// The user that a request claims to be from.
 #[derive(Debug, Default)]
 struct Identity {
     user: Option<String>,
     token: Option<String>,
 }
 
-/// A request of which something is to be recorded.
+/// A request that may need an audit record.
 pub(crate) struct AuditEvent {
     auditor: Arc<Auditor>,
     trail: Arc<AuditTrail>,
-    /// Gone once it is told, or there is nothing to tell.
+    /// `None` once the request has ended.
     record: Option<Record>,
-    is_order: bool,
+    is_admin_request: bool,
 }
 
-/// A record on its way.
+/// A record that is not written yet.
 pub(crate) struct PendingAuditWrite {
     log: AuditLog,
     record: Record,
-    surely: bool,
+    must_fsync: bool,
 }
 
 impl PendingAuditWrite {
     /// Returns once the request may be answered.
     pub(crate) async fn finish(self) {
-        self.log.tell(self.record, self.surely).await;
+        self.log.tell(self.record, self.must_fsync).await;
     }
 }
 
 /// How a request ended.
 pub(crate) struct RequestOutcome {
-    /// What was asked for, as far as it may be told now.
+    /// Method and target, without secrets.
     pub(crate) request: String,
     pub(crate) request_id: Option<String>,
     pub(crate) code: Option<String>,
     pub(crate) revision: u64,
-    /// What was ordered, without secrets.
+    /// The body of an admin request, without secrets.
     pub(crate) order: Option<serde_json::Value>,
+    /// Why the request's JWT was rejected, if it was.
+    pub(crate) jwt_rejection: Option<JwtRejection>,
 }
 
 impl AuditTrail {
-    /// Takes note of something that is done with keys, for which one of these rights is enough, if that is the rule.
+    /// Notes an access that needs one of these permissions, if a rule covers it.
     pub(super) fn note(&self, rights: &[Right], keys: Keys<'_>) {
-        let is_told = |right: &&Right| self.rules.iter().any(|rule| rule.meets(**right, keys));
-        let Some(right) = rights.iter().find(is_told) else { return };
+        let is_recorded = |right: &&Right| self.rules.iter().any(|rule| rule.meets(**right, keys));
+        let Some(right) = rights.iter().find(is_recorded) else { return };
         let access = |keys: Keys<'_>| match (keys.single(), keys.bounds()) {
             (Some(key), _) => Access::key(right.name(), key),
             (None, (start, end)) => Access::range(right.name(), start, end),
@@ -95,9 +97,9 @@ impl AuditTrail {
 }
 
 impl Identity {
-    /// Names that are none are left out: people type their password there.
-    fn of(shown: &Credentials, users: &Users) -> Self {
-        match shown {
+    /// Omits unknown user names, because people type their password there by mistake.
+    fn of(credentials: &Credentials, users: &Users) -> Self {
+        match credentials {
             Credentials::Nothing | Credentials::Malformed(_) => Self::default(),
             Credentials::Certificate(user) => Self { user: Some(user.clone()), token: None },
             Credentials::Password { user, .. } => {
@@ -111,7 +113,7 @@ impl Identity {
         }
     }
 
-    /// Names them in a record; whom it names already may be known by a certificate.
+    /// Puts the caller into a record. Without a user, the record keeps the one from the client certificate.
     fn fill(self, record: &mut Record) {
         record.user = self.user.or(record.user.take());
         record.token = self.token;
@@ -119,20 +121,20 @@ impl Identity {
 }
 
 impl AuditEvent {
-    /// The record with what was found out; `None` if there is nothing to record.
+    /// The record with the caller and the keys; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
         let (mut record, seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
-        let is_told = self.is_order || is_refused || !seen.keys.is_empty();
-        seen.who.fill(&mut record);
+        let is_recorded = self.is_admin_request || is_refused || !seen.keys.is_empty();
+        seen.caller.fill(&mut record);
         record.keys = seen.keys;
-        is_told.then_some(record)
+        is_recorded.then_some(record)
     }
 }
 
 impl Drop for AuditEvent {
     fn drop(&mut self) {
         let Some(record) = self.take(false) else { return };
-        // Strangers can begin as many as they like.
+        // Anonymous clients can start any number of requests.
         let admitted = if record.user.is_some() { Some(0) } else { self.auditor.refusals.admit() };
         if let Some(left_out) = admitted {
             self.auditor.log.note(Record { left_out, ..record });
@@ -141,7 +143,7 @@ impl Drop for AuditEvent {
 }
 
 impl Service {
-    /// From now on requests are recorded: what is done with keys as far as one of these rules says so.
+    /// Starts auditing. Accesses to keys are recorded if one of these rules covers them.
     pub(crate) fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
         let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: EventThrottle::default() }));
     }
@@ -158,31 +160,31 @@ impl Service {
         client: Option<IpAddr>,
         request: impl FnOnce() -> Record,
     ) -> (Caller, Option<AuditEvent>) {
-        let is_order = kind.is_some_and(RequestKind::is_audited);
-        let Some(auditor) = self.auditor.get().filter(|auditor| is_order || !auditor.rules.is_empty()) else {
+        let is_admin_request = kind.is_some_and(RequestKind::is_audited);
+        let Some(auditor) = self.auditor.get().filter(|auditor| is_admin_request || !auditor.rules.is_empty()) else {
             return (Caller::new(client, None), None);
         };
         let trail = Arc::new(AuditTrail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
         let caller = Caller::new(client, Some(Arc::clone(&trail)));
-        (caller, Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_order }))
+        (caller, Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_admin_request }))
     }
 
-    /// Takes note of who somebody says to be.
-    pub(super) fn note_who(&self, caller: &Caller, shown: &Credentials) {
+    /// Notes the user that unverified credentials name.
+    pub(super) fn note_claimed_user(&self, caller: &Caller, credentials: &Credentials) {
         if let Some(trail) = &caller.trail {
-            trail.seen.lock().who = Identity::of(shown, &self.node.users());
+            trail.seen.lock().caller = Identity::of(credentials, &self.node.users());
         }
     }
 
-    /// Takes note of who somebody turned out to be.
+    /// Notes the authenticated user.
     pub(super) fn note_user(&self, known: &Caller) {
         if let (Some(trail), Some(user)) = (&known.trail, known.user()) {
             let token = known.token().map(str::to_owned);
-            trail.seen.lock().who = Identity { user: Some(user.to_owned()), token };
+            trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
         }
     }
 
-    /// Records how a request ended, if that is the rule. Of one that was not begun only a refusal is.
+    /// Records how a request ended, if required. A request without an audit event is recorded only if it was denied.
     pub(crate) fn end(
         &self,
         audit_event: Option<AuditEvent>,
@@ -195,25 +197,30 @@ impl Service {
         if audit_event.is_none() && !is_denied {
             return None;
         }
-        // Orders that make no sense can come from anybody, too.
+        // Anyone can send malformed admin requests, so they are throttled too.
         let is_refused = is_denied
-            || (400..500).contains(&status) && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_order);
+            || (400..500).contains(&status)
+                && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_admin_request);
         let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.left_out()) };
-        let (is_order, record) = match audit_event {
-            Some(mut audit_event) => (audit_event.is_order, audit_event.take(is_refused)?),
+        let (is_admin_request, mut record) = match audit_event {
+            Some(mut audit_event) => (audit_event.is_admin_request, audit_event.take(is_refused)?),
             None => {
                 admitted?;
-                let (mut record, shown) = request();
-                Identity::of(&shown, &self.node.users()).fill(&mut record);
+                let (mut record, credentials) = request();
+                Identity::of(&credentials, &self.node.users()).fill(&mut record);
                 (false, record)
             }
         };
         let left_out = admitted?;
-        let RequestOutcome { request, request_id, code, revision, order } = ended();
+        let RequestOutcome { request, request_id, code, revision, order, jwt_rejection } = ended();
         let (status, revision) = (Some(status), Some(revision));
-        let order = order.filter(|_| is_order);
+        let mut order = order.filter(|_| is_admin_request);
+        if let Some(JwtRejection { check, detail, user }) = jwt_rejection {
+            order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));
+            record.user = user;
+        }
         let record = Record { request, request_id, status, code, revision, order, left_out, ..record };
-        Some(PendingAuditWrite { log: auditor.log.clone(), record, surely: is_order && !is_refused })
+        Some(PendingAuditWrite { log: auditor.log.clone(), record, must_fsync: is_admin_request && !is_refused })
     }
 }
 
@@ -228,10 +235,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let auditor = Arc::new(Auditor { log: log.clone(), rules: [].into(), refusals: EventThrottle::default() });
-        let begin = |request: &str, is_order| {
+        let begin = |request: &str, is_admin_request| {
             let trail = Arc::new(AuditTrail { rules: [].into(), seen: Mutex::default() });
             let record = Some(Record { request: request.to_owned(), ..Record::default() });
-            AuditEvent { auditor: Arc::clone(&auditor), trail, record, is_order }
+            AuditEvent { auditor: Arc::clone(&auditor), trail, record, is_admin_request }
         };
         drop(begin("PUT /v1/quotas", true));
         drop(begin("GET /v1/kv/a", false));

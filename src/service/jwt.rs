@@ -1,7 +1,10 @@
 //! Authentication by JSON Web Tokens (RFC 7519), verified with public keys from a file.
 //!
 //! A token must have the configured audience and issuer, an algorithm that fits its key, and an expiry. Keys are
-//! reloaded without a restart. A token for a user that does not exist here is rejected.
+//! reloaded without a restart. `claims` decides which user and roles a verified token has.
+
+mod claims;
+mod rejection;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,38 +19,41 @@ use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, decode, decode_header};
 use ring::signature as ring;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use self::claims::VerifiedJwt;
+use self::rejection::quoted;
+pub(crate) use self::rejection::{JwtCheck, JwtRejection};
 use crate::clock;
 use crate::codec::text;
 use crate::host;
 use crate::host::reload::ReloadTimer;
-use crate::types::{InvalidValue, Name, WallTime};
+use crate::types::{InvalidValue, UserName, WallTime};
 
-/// How often the file of keys is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often the key file is checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the clock of whoever makes tokens may be ahead. It gives none of them more time: their end is looked at with each request.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(30);
+/// How far the issuer's clock may be ahead. This does not extend a token's expiry, which is checked without leeway.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30);
 
-/// The largest file of keys, in bytes.
+/// The largest key file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Whose tokens count, and for what.
+/// Which JWTs a node accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtSettings {
     /// The file with the public keys, a JWKS (RFC 7517).
     pub keys: PathBuf,
-    /// Who must have made a token: its `iss`.
+    /// The required issuer (`iss`).
     pub issuer: String,
-    /// For whom it must be made: its `aud`.
+    /// The required audience (`aud`).
     pub audience: String,
-    /// What in it names the user.
+    /// The claim that holds the user name. Dots separate the parts of a nested claim.
     pub claim: String,
 }
 
-/// The keys, and what tokens must say. Cheap to clone.
+/// The issuer's public keys and the required claims. Cheap to clone.
 #[derive(Clone)]
 pub struct JwtKeys(Arc<Shared>);
 
@@ -60,7 +66,7 @@ struct Loaded {
     text: String,
     keys: Vec<Key>,
     /// What is wrong with each key that is malformed.
-    faults: Vec<InvalidValue>,
+    errors: Vec<InvalidValue>,
 }
 
 struct Key {
@@ -80,10 +86,10 @@ impl std::fmt::Debug for JwtKeys {
     }
 }
 
-/// Checks signatures by ring, as TLS does here.
-struct ByRing(Algorithm, DecodingKey);
+/// Verifies signatures with ring, which TLS uses too.
+struct RingVerifier(Algorithm, DecodingKey);
 
-impl Verifier<Vec<u8>> for ByRing {
+impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let checked = match (self.1.kind(), self.0) {
             (DecodingKeyKind::RsaModulusExponent { n, e }, algorithm) => {
@@ -112,24 +118,37 @@ impl Verifier<Vec<u8>> for ByRing {
     }
 }
 
-impl JwtVerifier for ByRing {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.0
     }
 }
 
-/// Nothing is signed here.
+/// Verifies only; a node signs no JWTs.
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(Error::from(ErrorKind::InvalidAlgorithm)),
     verifier_factory: |algorithm, key| match key.family() == algorithm.family() {
-        true => Ok(Box::new(ByRing(*algorithm, key.clone()))),
+        true => Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
         false => Err(Error::from(ErrorKind::InvalidAlgorithm)),
     },
     key_utils: KeyUtils::new_unimplemented(),
 };
 
+/// Java's `BigInteger` writes a zero byte before a number whose highest bit is set. RFC 7518 §6.3.1.1 warns of such keys.
+fn without_leading_zeros(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
+}
+
+/// A coordinate that was written as a plain number, with the leading zeros that its curve requires. One that is much shorter
+/// belongs to another curve, and stays too short.
+fn with_size(bytes: &[u8], size: usize) -> Vec<u8> {
+    let number = without_leading_zeros(bytes);
+    let padding = if bytes.len() + 2 >= size { size.saturating_sub(number.len()) } else { 0 };
+    [vec![0; padding], number].concat()
+}
+
 impl Key {
-    /// What can be used of a key, or what is wrong with it; `None` for other kinds, and for those that are for something else.
+    /// Parses a key; `None` if its type is unsupported or it is not for signatures.
     fn of(jwk: &Value) -> Result<Option<Self>, String> {
         let optional = |name: &str| match &jwk[name] {
             Value::Null => Ok(None),
@@ -137,14 +156,20 @@ impl Key {
             _ => Err(format!("\"{name}\" is not a string")),
         };
         let needed = |name: &str| optional(name)?.ok_or_else(|| format!("\"{name}\" is missing"));
-        let number = |name: &str, least: usize, most: usize| {
-            let text = needed(name)?;
-            let bytes = BASE64.decode(text).map_err(|_| format!("\"{name}\" is not base64url without padding"))?.len();
-            let allowed = if least == most { least.to_string() } else { format!("{least} to {most}") };
+        let bytes = |name: &str| {
+            BASE64.decode(needed(name)?).map_err(|_| format!("\"{name}\" is not base64url without padding"))
+        };
+        let sized = |name: &str, bytes: Vec<u8>, least: usize, most: usize| {
+            let (count, allowed) =
+                (bytes.len(), if least == most { least.to_string() } else { format!("{least} to {most}") });
             (least..=most)
-                .contains(&bytes)
-                .then_some(text)
-                .ok_or_else(|| format!("\"{name}\" has {bytes} bytes, not {allowed}"))
+                .contains(&count)
+                .then_some(bytes)
+                .ok_or_else(|| format!("\"{name}\" has {count} bytes, not {allowed}"))
+        };
+        let number = |name: &str, least, most| sized(name, without_leading_zeros(&bytes(name)?), least, most);
+        let coordinate = |name: &str, size| {
+            sized(name, with_size(&bytes(name)?, size), size, size).map(|bytes| BASE64.encode(bytes))
         };
         let Ok(named) = optional("alg")?.map(str::parse::<Algorithm>).transpose() else { return Ok(None) };
         if optional("use")?.is_some_and(|purpose| purpose != "sig") {
@@ -154,17 +179,20 @@ impl Key {
         let curve = if matches!(kind, "EC" | "OKP") { needed("crv")? } else { "" };
         let (key, mut algorithms) = match (kind, curve) {
             ("RSA", _) => (
-                DecodingKey::from_rsa_components(number("n", 256, 1_024)?, number("e", 1, 5)?),
+                Ok(DecodingKey::from_rsa_raw_components(&number("n", 256, 1_024)?, &number("e", 1, 5)?)),
                 AlgorithmFamily::Rsa.algorithms().to_vec(),
             ),
             ("EC", "P-256") => {
-                (DecodingKey::from_ec_components(number("x", 32, 32)?, number("y", 32, 32)?), vec![Algorithm::ES256])
+                (DecodingKey::from_ec_components(&coordinate("x", 32)?, &coordinate("y", 32)?), vec![Algorithm::ES256])
             }
             ("EC", "P-384") => {
-                (DecodingKey::from_ec_components(number("x", 48, 48)?, number("y", 48, 48)?), vec![Algorithm::ES384])
+                (DecodingKey::from_ec_components(&coordinate("x", 48)?, &coordinate("y", 48)?), vec![Algorithm::ES384])
             }
-            ("OKP", "Ed25519") => (DecodingKey::from_ed_components(number("x", 32, 32)?), vec![Algorithm::EdDSA]),
-            // Secrets, too: whoever reads the file could sign with one.
+            ("OKP", "Ed25519") => (
+                DecodingKey::from_ed_components(&BASE64.encode(sized("x", bytes("x")?, 32, 32)?)),
+                vec![Algorithm::EdDSA],
+            ),
+            // Including symmetric keys: anyone who can read the file could sign with one.
             _ => return Ok(None),
         };
         algorithms.retain(|algorithm| named.is_none_or(|named| named == *algorithm));
@@ -191,17 +219,68 @@ impl Loaded {
         let set: KeySet = serde_json::from_str(&text).map_err(|error| {
             wrong(&format!("it is not a JSON Web Key Set (JWKS), which begins with {{\"keys\": [: {error}"))
         })?;
-        let (mut keys, mut faults) = (Vec::new(), Vec::new());
+        let (mut keys, mut errors) = (Vec::new(), Vec::new());
         for (at, jwk) in set.keys.iter().enumerate() {
             match Key::of(jwk) {
                 Ok(key) => keys.extend(key),
                 Err(why) => {
                     let id = jwk.get("kid").map(|id| format!(" ({id})")).unwrap_or_default();
-                    faults.push(wrong(&format!("key {}{id}: {why}", at + 1)));
+                    errors.push(wrong(&format!("key {}{id}: {why}", at + 1)));
                 }
             }
         }
-        Ok(Self { text, keys, faults })
+        Ok(Self { text, keys, errors })
+    }
+}
+
+impl JwtSettings {
+    fn user_name(&self, claims: &Value) -> Option<String> {
+        let name = claims::find(claims, &self.claim)?.as_str()?;
+        UserName::of_caller(name).is_ok().then(|| name.to_owned())
+    }
+
+    /// Checks what the library leaves open: the user name, and the expiry without its leeway.
+    fn accept(&self, claims: Value) -> Result<VerifiedJwt, JwtRejection> {
+        let expires = WallTime::new((claims["exp"].as_f64().unwrap_or_default() * 1_000.0) as u64);
+        if expires <= clock::wall() {
+            return Err(self.rejection(JwtCheck::Expiry, &claims));
+        }
+        let user = self.user_name(&claims).ok_or_else(|| self.rejection(JwtCheck::UserName, &claims))?;
+        Ok(VerifiedJwt { user, expires, claims })
+    }
+
+    /// The rejection for an error of the library. It validates claims only after the signature.
+    fn explain(&self, error: &ErrorKind, token: &str) -> JwtRejection {
+        let check = match error {
+            ErrorKind::InvalidIssuer => JwtCheck::Issuer,
+            ErrorKind::InvalidAudience => JwtCheck::Audience,
+            ErrorKind::ExpiredSignature => JwtCheck::Expiry,
+            ErrorKind::ImmatureSignature => JwtCheck::NotBefore,
+            ErrorKind::MissingRequiredClaim(name) | ErrorKind::InvalidClaimFormat(name) => match name.as_str() {
+                "iss" => JwtCheck::Issuer,
+                "aud" => JwtCheck::Audience,
+                "nbf" => JwtCheck::NotBefore,
+                _ => JwtCheck::Expiry,
+            },
+            _ => return JwtCheck::Format.failed("the claims or the signature can't be parsed"),
+        };
+        let payload = token.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
+        let claims: Value = payload.and_then(|payload| serde_json::from_slice(&payload).ok()).unwrap_or_default();
+        self.rejection(check, &claims)
+    }
+
+    /// The rejection of a token whose signature is valid.
+    fn rejection(&self, check: JwtCheck, claims: &Value) -> JwtRejection {
+        let now = || format!("the time on this node is {}", clock::wall().get() / 1_000);
+        let (claim, expected) = match check {
+            JwtCheck::Issuer => ("iss", format!("--jwt-issuer is {:?}", self.issuer)),
+            JwtCheck::Audience => ("aud", format!("--jwt-audience is {:?}", self.audience)),
+            JwtCheck::Expiry => ("exp", now()),
+            JwtCheck::NotBefore => ("nbf", now()),
+            _ => (self.claim.as_str(), "it must be a user name".to_owned()),
+        };
+        let value = quoted(claims::find(claims, claim).unwrap_or(&Value::Null));
+        JwtRejection { check, detail: format!("'{claim}' is {value}; {expected}"), user: self.user_name(claims) }
     }
 }
 
@@ -211,11 +290,11 @@ impl JwtKeys {
     /// # Errors
     /// [`InvalidValue`], which names the file, and the key if one is malformed.
     pub fn open(settings: JwtSettings) -> Result<Self, InvalidValue> {
-        // Whoever has set another one before checks signatures as well.
+        // If the embedding program has installed a provider, that one verifies the signatures.
         let _ = PROVIDER.install_default();
         let mut loaded = Loaded::read(&settings.keys)?;
-        if !loaded.faults.is_empty() {
-            return Err(loaded.faults.remove(0));
+        if !loaded.errors.is_empty() {
+            return Err(loaded.errors.remove(0));
         }
         if loaded.keys.is_empty() {
             let (path, why) =
@@ -225,50 +304,54 @@ impl JwtKeys {
         Ok(Self(Arc::new(Shared { settings, loaded: ArcSwap::from_pointee(loaded) })))
     }
 
-    /// Whom a token names, and until when it is good; `None` if it does not count.
-    pub(super) fn check(&self, token: &str) -> Option<(String, WallTime)> {
+    /// Verifies a token's signature and its standard claims.
+    pub(super) fn check(&self, token: &str) -> Result<VerifiedJwt, JwtRejection> {
         let Shared { settings, loaded } = &*self.0;
-        let header = decode_header(token).ok()?;
+        // The parser's error could quote the token.
+        let header = decode_header(token).map_err(|_| JwtCheck::Format.failed("the header can't be parsed"))?;
         let mut rules = Validation::new(header.alg);
         rules.set_issuer(&[&settings.issuer]);
         rules.set_audience(&[&settings.audience]);
         rules.set_required_spec_claims(&["exp", "iss", "aud"]);
         rules.validate_nbf = true;
-        rules.leeway = CLOCKS_DIFFER.as_secs();
+        rules.leeway = CLOCK_SKEW_MAX.as_secs();
         let loaded = loaded.load();
-        let is_meant = |key: &&Key| {
+        let is_candidate = |key: &&Key| {
             (header.kid.is_none() || key.id.is_none() || key.id == header.kid) && key.algorithms.contains(&header.alg)
         };
-        let mut keys = loaded.keys.iter().filter(is_meant);
-        let claims = keys.find_map(|key| decode::<Map<String, Value>>(token, &key.key, &rules).ok())?.claims;
-        let user = claims.get(&settings.claim)?.as_str()?;
-        let expires = claims.get("exp")?.as_f64()? * 1_000.0;
-        let expires = WallTime::new(expires as u64);
-        (user.parse::<Name>().is_ok() && expires > clock::wall()).then(|| (user.to_owned(), expires))
+        let mut failed = JwtCheck::Key;
+        for key in loaded.keys.iter().filter(is_candidate) {
+            match decode::<Value>(token, &key.key, &rules) {
+                Ok(decoded) => return settings.accept(decoded.claims),
+                Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => failed = JwtCheck::Signature,
+                Err(error) => return Err(settings.explain(error.kind(), token)),
+            }
+        }
+        Err(failed.failed(format!("'kid' is {}, 'alg' is {:?}", quoted(&Value::from(header.kid.clone())), header.alg)))
     }
 
-    /// Takes over what changes in the file, until `stop`.
+    /// Reloads the key file when it changes, until `stop`.
     pub async fn follow_file(self, stop: CancellationToken) {
-        let (mut told, mut timer) = (false, ReloadTimer::new(LOOK_EVERY));
+        let (mut has_warned, mut timer) = (false, ReloadTimer::new(RELOAD_INTERVAL));
         while stop.run_until_cancelled(timer.wait()).await.is_some() {
             let path = self.0.settings.keys.clone();
             let Ok(read) = host::blocking(move || Loaded::read(&path)).await else { continue };
             match read {
                 Ok(new) if new.text != self.0.loaded.load().text => {
-                    // A malformed key must not keep one in force that was taken out beside it.
-                    for error in &new.faults {
+                    // A malformed key must not prevent the removal of another key.
+                    for error in &new.errors {
                         tracing::warn!(%error, "ignoring an invalid JWT key; the node would not start with it");
                     }
-                    // Also none: that is how all are taken back.
+                    // An empty set is loaded too: that revokes all keys.
                     tracing::info!(keys = new.keys.len(), "reloaded the JWT keys");
                     self.0.loaded.store(Arc::new(new));
-                    told = false;
+                    has_warned = false;
                 }
-                Ok(_) => told = false,
-                Err(_) if told => {}
+                Ok(_) => has_warned = false,
+                Err(_) if has_warned => {}
                 Err(error) => {
                     tracing::warn!(%error, "can't reload the JWT keys; keeping the previous keys");
-                    told = true;
+                    has_warned = true;
                 }
             }
         }
@@ -282,7 +365,7 @@ mod tests {
 
     use super::*;
 
-    /// Somebody who signs tokens.
+    /// An identity provider.
     struct Issuer(ring::EcdsaKeyPair);
 
     impl Issuer {
@@ -325,30 +408,34 @@ mod tests {
         let now = clock::wall().get() / 1_000;
         let header = json!({"alg": "ES256", "kid": "b"});
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": ["x", "quorate"], "exp": now + 60});
+        let accepted = |token: &str| keys.check(token).map(|jwt| (jwt.user, jwt.expires)).map_err(|error| error.check);
         let with = |name: &str, value: Value| {
             let mut claims = claims.clone();
             claims[name] = value;
-            keys.check(&issuer.token(&header, &claims))
+            accepted(&issuer.token(&header, &claims))
         };
-        let right = Some(("ada".to_owned(), WallTime::new((now + 60) * 1_000)));
-        assert_eq!(keys.check(&issuer.token(&header, &claims)), right);
-        assert_eq!(keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)), right, "every key is tried");
+        let right = Ok(("ada".to_owned(), WallTime::new((now + 60) * 1_000)));
+        assert_eq!(accepted(&issuer.token(&header, &claims)), right);
+        assert_eq!(accepted(&issuer.token(&json!({"alg": "ES256"}), &claims)), right, "every key is tried");
         assert_eq!(with("nbf", json!(now - 1)), right);
-        for (name, value) in [
-            ("exp", json!(now - 1)),
-            ("exp", Value::Null),
-            ("exp", json!("never")),
-            ("nbf", json!(now + 90)),
-            ("nbf", json!("now")),
-            ("iss", json!("https://id.example.com")),
-            ("iss", Value::Null),
-            ("aud", json!("others")),
-            ("aud", Value::Null),
-            ("sub", json!("no name")),
-            ("sub", json!(7)),
+        for (name, value, check) in [
+            ("exp", json!(now - 1), JwtCheck::Expiry),
+            ("exp", json!(now - 3_600), JwtCheck::Expiry),
+            ("exp", Value::Null, JwtCheck::Expiry),
+            ("exp", json!("never"), JwtCheck::Expiry),
+            ("nbf", json!(now + 90), JwtCheck::NotBefore),
+            ("nbf", json!("now"), JwtCheck::NotBefore),
+            ("iss", json!("https://id.example.com"), JwtCheck::Issuer),
+            ("iss", Value::Null, JwtCheck::Issuer),
+            ("aud", json!("others"), JwtCheck::Audience),
+            ("aud", Value::Null, JwtCheck::Audience),
+            ("sub", json!("no name"), JwtCheck::UserName),
+            ("sub", json!("claim:groups=ops"), JwtCheck::UserName),
+            ("sub", json!(7), JwtCheck::UserName),
         ] {
-            assert_eq!(with(name, value.clone()), None, "{name}: {value}");
+            assert_eq!(with(name, value.clone()), Err(check), "{name}: {value}");
         }
+        assert_eq!(with("sub", json!("system:serviceaccount:shop:api")).unwrap().0, "system:serviceaccount:shop:api");
         let token = issuer.token(&header, &claims);
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let foreign = other.token(&header, &claims);
@@ -358,8 +445,40 @@ mod tests {
         for wrong in
             [&format!("{signed}."), signed, &format!("{signed}x.{signature}"), &foreign, &without, &confused, ""]
         {
-            assert_eq!(keys.check(wrong), None, "{wrong}");
+            assert_eq!(keys.check(wrong).unwrap_err().user, None, "{wrong}");
         }
+        let unknown = issuer.token(&json!({"alg": "ES256", "kid": "c"}), &claims);
+        let checks = [&foreign, &unknown, &without].map(|token| accepted(token).unwrap_err());
+        assert_eq!(checks, [JwtCheck::Signature, JwtCheck::Key, JwtCheck::Format]);
+    }
+
+    #[test]
+    fn a_rejection_has_the_compared_values_for_the_log_and_not_for_the_client() {
+        let issuer = Issuer::new();
+        let keys = open(&json!({"keys": [issuer.jwk("a")]}).to_string()).unwrap();
+        let claims = json!({"sub": "ada", "iss": "https://id.example/", "aud": "quorate", "exp": u32::MAX});
+        let rejection = keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).unwrap_err();
+        assert_eq!(rejection.detail, r#"'iss' is "https://id.example/"; --jwt-issuer is "https://id.example""#);
+        assert!(rejection.user.as_deref() == Some("ada") && !rejection.to_string().contains("id.example"));
+        let header = json!({"alg": "ES256", "kid": "line\n".repeat(1_000)});
+        let detail = keys.check(&issuer.token(&header, &claims)).unwrap_err().detail;
+        assert!(detail.len() < 300 && !detail.contains('\n'), "{detail}");
+    }
+
+    #[test]
+    fn leading_zeros_in_the_numbers_of_a_key_do_not_matter() {
+        let padded = |bytes: &[u8]| BASE64.encode([&[0], bytes].concat());
+        let rsa = Key::of(&json!({"kty": "RSA", "n": padded(&[0xFF; 256]), "e": padded(&[1, 0, 1])})).unwrap().unwrap();
+        let DecodingKeyKind::RsaModulusExponent { n, e } = rsa.key.kind() else { panic!("not an RSA key") };
+        assert_eq!((&n[..], &e[..]), (&[0xFF; 256][..], &[1, 0, 1][..]));
+        assert_eq!(with_size(&[7; 31], 32), [&[0][..], &[7; 31]].concat());
+
+        let issuer = Issuer::new();
+        let mut jwk = issuer.jwk("a");
+        jwk["x"] = padded(&BASE64.decode(jwk["x"].as_str().unwrap()).unwrap()).into();
+        let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX});
+        let keys = open(&json!({"keys": [jwk]}).to_string()).unwrap();
+        keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).unwrap();
     }
 
     #[test]
@@ -397,7 +516,7 @@ mod tests {
         let keys = open_at(file.path(), &json!({"keys": [old.jwk("a")]}).to_string()).unwrap();
         tokio::spawn(keys.clone().follow_file(CancellationToken::new()));
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX});
-        let counts = |issuer: &Issuer| keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).is_some();
+        let counts = |issuer: &Issuer| keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).is_ok();
         for (content, expected) in [
             (json!("broken"), (true, false)),
             (json!({"keys": [old.jwk("a"), new.jwk("b")]}), (true, true)),
@@ -405,7 +524,7 @@ mod tests {
             (json!({"keys": []}), (false, false)),
         ] {
             std::fs::write(file.path(), content.to_string()).unwrap();
-            tokio::time::sleep(LOOK_EVERY * 3).await;
+            tokio::time::sleep(RELOAD_INTERVAL * 3).await;
             assert_eq!((counts(&old), counts(&new)), expected, "{content}");
         }
     }
@@ -434,7 +553,7 @@ mod tests {
         crate::test_support::fuzz::run([issuer.token(&header, &claims), claims.to_string(), set], |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let signed = serde_json::from_slice(bytes).map(|claims| issuer.token(&header, &claims));
-            open(&text).is_ok() | keys.check(&signed.unwrap_or_else(|_| text.to_string())).is_some()
+            open(&text).is_ok() | keys.check(&signed.unwrap_or_else(|_| text.to_string())).is_ok()
         });
     }
 }

@@ -36,6 +36,7 @@ pub(crate) use admission::{Admission, OverloadReason, Permit};
 pub(crate) use admit::RequestKind;
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use event_throttle::EventThrottle;
+pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
 pub(crate) use locks::{Claim, HeldLock, LockError};
@@ -74,6 +75,8 @@ pub(crate) enum ServiceError {
     #[error(transparent)]
     Denied(#[from] Denial),
     #[error(transparent)]
+    Jwt(#[from] JwtRejection),
+    #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -93,6 +96,8 @@ pub(crate) struct Service {
     passwords: access::Passwords,
     auditor: OnceLock<Arc<audit::Auditor>>,
     jwts: OnceLock<JwtKeys>,
+    /// Limits the log lines about rejected JWTs.
+    jwt_log_throttle: EventThrottle,
     setup: OnceLock<SetupSecret>,
     /// How often each client may ask, if that is bounded.
     rates: OnceLock<KeyedRateLimiter<Client>>,
@@ -108,12 +113,13 @@ impl Service {
             passwords: access::Passwords::default(),
             auditor: OnceLock::new(),
             jwts: OnceLock::new(),
+            jwt_log_throttle: EventThrottle::default(),
             setup: OnceLock::new(),
             rates: OnceLock::new(),
         }
     }
 
-    /// From now on users are also known by the web tokens that these keys have signed.
+    /// Also authenticates users by JWTs signed with these keys.
     pub(crate) fn set_jwt_keys(&self, keys: JwtKeys) {
         let _ = self.jwts.set(keys);
     }

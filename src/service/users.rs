@@ -3,7 +3,7 @@
 //! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is
 //! returned once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
 use crate::clock::Instant;
 use crate::node::Node;
-use crate::state::{ADMIN_ROLE, Denial, Grant, Keys, Principal, Right, Token, User, UserChange, Users};
+use crate::state::{ADMIN_ROLE, Denial, Grant, Keys, Level, Principal, Right, Token, User, UserChange, Users};
 
 /// The shortest password, in characters.
 const PASSWORD_CHARS_MIN: usize = 8;
@@ -78,8 +78,9 @@ fn token_ttl(seconds: Option<u64>) -> Result<Option<Duration>, ServiceError> {
 }
 
 fn account_in(users: &Users, caller: &Caller) -> Account {
-    let roles = caller.user().and_then(|name| users.user(name)).map(|user| user.roles.clone()).unwrap_or_default();
-    Account { auth_enabled: users.are_asked(), user: caller.user().map(str::to_owned), roles }
+    let roles: BTreeSet<&str> = users.roles_of(&caller.principal).collect();
+    let roles = roles.into_iter().map(str::to_owned).collect();
+    Account { auth_enabled: users.auth_enabled(), user: caller.user().map(str::to_owned), roles }
 }
 
 fn user_in(users: &Users, name: &str) -> Result<User, ServiceError> {
@@ -120,6 +121,7 @@ impl Service {
         // the loser of two concurrent ones gets a conflict.
         self.node.catch_up_before_change(deadline).await?;
         self.check_setup_secret(&caller)?;
+        self.check_level(&change)?;
         self.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
         let users = self.node.users();
         let is_admin = |name: &str| users.check(&Principal::User(name.to_owned()), Right::Admin, Keys::ALL).is_ok();
@@ -262,9 +264,20 @@ impl Service {
         deadline: Instant,
     ) -> Result<Users, ServiceError> {
         let node = self.authorize_change(caller, deadline).await?;
+        self.check_level(&change)?;
         let before = node.users();
         node.change_users(change, deadline).await?;
         Ok(before)
+    }
+
+    /// The node raises the format level as far as authentication needs. A higher one would rule out a downgrade, so the operator
+    /// must raise it.
+    fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
+        let needed = change.required_level();
+        if needed > Level::USERS {
+            self.node.has_level(needed)?;
+        }
+        Ok(())
     }
 
     /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry the caller.

@@ -217,7 +217,7 @@ pub(super) fn keep(
     let mut numbers: Numbers = internal::get_as(space, InternalKey::Answers, turn)?.unwrap_or_default();
     numbers.passed += at.get().saturating_sub(numbers.newest_at.get()).min(PASSED_MS_MAX);
     numbers.newest_at = at;
-    let user = command.principal.user().filter(|name| applied.users.user(name).is_some());
+    let user = command.principal.user().filter(|_| applied.users.knows(&command.principal));
     let owner = (applied.level >= Level::CHECKED_APPLY).then(|| user.unwrap_or_default());
     let mut update = IndexUpdate { space, turn, numbers, owner, shares: BTreeMap::new(), removed: Vec::new() };
     update.remove_expired(at, kept.len() as u64)?;

@@ -20,7 +20,7 @@ use super::users::{Denial, Holdings, UserChange, Users};
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
-use crate::types::{Key, KeyRange, LeaseId, WallTime};
+use crate::types::{Key, KeyRange, LeaseId, UserName, WallTime};
 
 /// The longest value that the `lock` permission may write. The whole request of an election candidate is no longer.
 pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -40,7 +40,7 @@ impl Users {
     /// # Errors
     /// [`Denial::NotSignedIn`].
     pub fn check_credential(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
-        if !self.are_asked() || self.is_authentic(principal, now) { Ok(()) } else { Err(Denial::NotSignedIn) }
+        if !self.auth_enabled() || self.is_authentic(principal, now) { Ok(()) } else { Err(Denial::NotSignedIn) }
     }
 
     /// Checks that the caller is authorized to make admin requests at `now`.
@@ -54,22 +54,25 @@ impl Users {
         if !self.restricts(principal) {
             return Ok(());
         }
-        let user = principal.user().filter(|_| self.is_authentic(principal, now)).ok_or(Denial::NotSignedIn)?;
-        self.check_user(user, &[Right::Admin], Keys::ALL)
+        if !self.is_authentic(principal, now) {
+            return Err(Denial::NotSignedIn);
+        }
+        self.check_roles(principal, &[Right::Admin], Keys::ALL)
     }
 
     /// Whether admin requests of this caller depend on its permissions.
     fn restricts(&self, principal: &Principal) -> bool {
         match principal.credential() {
             None | Some(Credential::SetupSecret | Credential::Embedded) => {
-                self.are_asked() && *principal != Principal::System
+                self.auth_enabled() && *principal != Principal::System
             }
             Some(_) => true,
         }
     }
 
     fn is_authentic(&self, principal: &Principal, now: WallTime) -> bool {
-        let Some((name, user)) = principal.user().and_then(|name| Some((name, self.user(name)?))) else {
+        let Some(name) = principal.user().filter(|name| !UserName::is_claim_mapping(name) && self.knows(principal))
+        else {
             return *principal == Principal::System;
         };
         match principal.credential() {
@@ -77,19 +80,20 @@ impl Users {
                 self.token(id).is_some_and(|token| token.user == name && token.is_good(now))
             }
             Some(shown @ Credential::Password { .. }) => {
-                user.password.as_deref().is_some_and(|hash| Credential::password(hash) == *shown)
+                let hash = self.user(name).and_then(|user| user.password.as_deref());
+                hash.is_some_and(|hash| Credential::password(hash) == *shown)
             }
-            Some(Credential::Jwt { expires }) => now < *expires,
+            Some(Credential::Jwt { expires } | Credential::MappedJwt { expires, .. }) => now < *expires,
             Some(Credential::SetupSecret) => false,
             Some(Credential::Certificate | Credential::Embedded) | None => true,
         }
     }
 
     /// When the caller's credential expires, if it does.
-    fn expiry(&self, principal: &Principal) -> Option<WallTime> {
+    pub(crate) fn expiry(&self, principal: &Principal) -> Option<WallTime> {
         match principal.credential()? {
             Credential::Token { id } => self.token(id)?.expires,
-            Credential::Jwt { expires } => Some(*expires),
+            Credential::Jwt { expires } | Credential::MappedJwt { expires, .. } => Some(*expires),
             _ => None,
         }
     }
@@ -99,7 +103,7 @@ impl Users {
         let refusal = match self.check_admin(principal, now) {
             Ok(()) => return Ok(()),
             // While authentication is enabled this changes nothing: it is a retry, or it is refused as a conflict.
-            Err(_) if self.are_asked() && matches!(change, UserChange::TurnOn { .. }) => return Ok(()),
+            Err(_) if self.auth_enabled() && matches!(change, UserChange::TurnOn { .. }) => return Ok(()),
             Err(Denial::NotSignedIn) => return Err(Denial::NotSignedIn),
             Err(refusal) => refusal,
         };
@@ -119,7 +123,7 @@ impl Users {
     fn check_command(&self, command: &Command, now: WallTime, state: &Held<'_>) -> Result<(), Stop> {
         let principal = &command.principal;
         match &command.operation {
-            Operation::Txn(_) if !self.are_asked() || *principal == Principal::System => Ok(()),
+            Operation::Txn(_) if !self.auth_enabled() || *principal == Principal::System => Ok(()),
             Operation::Txn(txn) => {
                 self.check_credential(principal, now)?;
                 self.check_txn(principal, txn, state)?;
@@ -267,7 +271,7 @@ pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> R
     let state = Held { store, revision: applied.revision, turn: applied.internal.turn };
     let (level, needed) = (applied.level, Level::CHECKED_APPLY);
     if level >= needed {
-        if matches!(command.principal, Principal::User(_)) && applied.users.are_asked() {
+        if matches!(command.principal, Principal::User(_)) && applied.users.auth_enabled() {
             // Proposed before the raise, without its credential. The proposing node sends it again with the credential.
             return Err(Denial::NotSignedIn.into());
         }

@@ -10,6 +10,9 @@ use super::command::Principal;
 use super::level::Level;
 use crate::types::WallTime;
 
+/// The most claim mappings that one JWT may match. Bounds the size of a command and the cost of authorizing it.
+pub(crate) const CLAIM_MAPPINGS_MAX: usize = 32;
+
 /// A caller with the credential that it showed. Written to the log from [`Level::CHECKED_APPLY`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -43,6 +46,13 @@ pub enum Credential {
     SetupSecret,
     /// The program that embeds the node vouches for the user. Valid while a user of that name exists.
     Embedded,
+    /// A JWT that matches claim mappings. Valid until it expires, while its user or one of the mappings exists.
+    MappedJwt {
+        /// Its `exp` claim.
+        expires: WallTime,
+        /// The names of the mappings. Their roles are looked up at each check, so a change takes effect at once.
+        mappings: Vec<String>,
+    },
 }
 
 impl Credential {
@@ -85,6 +95,11 @@ impl Principal {
         if let Self::Caller(identity) = self { Some(&identity.credential) } else { None }
     }
 
+    /// The names of the claim mappings that the caller's JWT matches.
+    pub(super) fn claim_mappings(&self) -> &[String] {
+        if let Some(Credential::MappedJwt { mappings, .. }) = self.credential() { mappings } else { &[] }
+    }
+
     /// The form in which a cluster at `level` logs this caller.
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
@@ -99,8 +114,13 @@ impl Principal {
     pub(crate) fn payload_len(&self) -> usize {
         /// Tags, lengths and the longest number.
         const CREDENTIAL_BYTES: usize = 32;
+        /// The length before each name.
+        const LENGTH_BYTES: usize = 5;
         let credential = match self.credential() {
             Some(Credential::Token { id }) => CREDENTIAL_BYTES + id.len(),
+            Some(Credential::MappedJwt { mappings, .. }) => {
+                CREDENTIAL_BYTES + mappings.iter().map(|name| LENGTH_BYTES + name.len()).sum::<usize>()
+            }
             Some(_) => CREDENTIAL_BYTES,
             None => 0,
         };

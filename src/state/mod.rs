@@ -56,6 +56,7 @@ mod view;
 
 pub(crate) use answer_usage::ResponseUsage;
 pub use batch::{Batch, BatchError};
+pub(crate) use caller::CLAIM_MAPPINGS_MAX;
 pub use caller::{Credential, Identity};
 pub use checkpoint::{CheckpointReport, Checkpointer, Work};
 pub use command::{

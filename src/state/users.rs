@@ -6,13 +6,17 @@
 //!
 //! A password is stored only as its argon2id hash, and a token as its SHA-256. While authentication is enabled, at
 //! least one administrator can always sign in. Users, roles and tokens are bounded in number and size.
+//!
+//! A claim mapping is stored as a user with a reserved name (see [`UserName`]), and has only roles.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::caller::CLAIM_MAPPINGS_MAX;
 use super::command::{Principal, Txn};
 use super::internal::{self, InternalChanges, InternalKey};
 use super::level::Level;
@@ -23,16 +27,16 @@ use super::store::Space;
 use super::txn::Stop;
 use crate::storage::Error;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{LeaseId, Name, Turn, WallTime};
+use crate::types::{LeaseId, Name, Turn, UserName, WallTime};
 
-/// The role that may do everything. It is always there, and never changes.
+/// The role with every permission. It always exists and can't be changed.
 pub const ADMIN_ROLE: &str = "admin";
 
-/// The most of each that there can be.
+/// The most users, including claim mappings.
 const USERS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
-/// As those.
+/// The most roles.
 const ROLES_MAX: usize = if cfg!(test) { 8 } else { 1_000 };
-/// As those.
+/// The most tokens.
 const TOKENS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// The most tokens of one user.
@@ -40,6 +44,9 @@ const USER_TOKENS_MAX: usize = if cfg!(test) { 4 } else { 100 };
 
 /// The most grants of a role, and roles of a user.
 const GRANTS_MAX: usize = 256;
+
+/// The most roles of a claim mapping.
+const MAPPING_ROLES_MAX: usize = 16;
 
 /// The longest hash of a password, in characters.
 const PASSWORD_CHARS_MAX: usize = 512;
@@ -50,27 +57,27 @@ const NOTE_CHARS_MAX: usize = 256;
 /// A user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// By which the rights come.
+    /// The roles, which grant the permissions.
     pub roles: Vec<String>,
-    /// The hash of the password, as argon2 writes it; `None` if there is none to sign in with.
+    /// The hash of the password, as argon2 writes it; `None` if the user has no password.
     pub password: Option<String>,
 }
 
 /// A token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Whose it is.
+    /// The user that the token authenticates.
     pub user: String,
     /// The SHA-256 of the secret.
     pub digest: [u8; 32],
-    /// Until when it is good; `None` for ever.
+    /// When it expires; `None` if never.
     pub expires: Option<WallTime>,
-    /// What it is for, in its owner's words.
+    /// A description of its purpose.
     pub note: String,
 }
 
 impl Token {
-    /// Whether it is good at a time.
+    /// Whether the token has not expired at this time.
     #[must_use]
     pub fn is_good(&self, at: WallTime) -> bool {
         self.expires.is_none_or(|expires| at < expires)
@@ -80,49 +87,49 @@ impl Token {
 /// A change of users, roles and tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserChange {
-    /// From now on only users are served. Makes the first administrator, who is known by this token.
+    /// Enables authentication, and creates the first administrator with this token.
     TurnOn {
         /// The id of the token.
         id: String,
         /// The token; it names the user.
         token: Token,
     },
-    /// From now on everybody is served again. Users, roles and tokens stay.
+    /// Disables authentication. Users, roles and tokens are kept.
     TurnOff,
-    /// Sets what a role allows; makes it if need be.
+    /// Creates a role, or replaces its permissions.
     SetRole {
-        /// Which.
+        /// Its name.
         name: String,
-        /// All that it allows.
+        /// All its permissions.
         grants: Vec<Grant>,
     },
-    /// Takes a role away, also from those who have it.
+    /// Removes a role, also from its users.
     RemoveRole {
-        /// Which.
+        /// Its name.
         name: String,
     },
-    /// Changes a user, or makes one.
+    /// Creates or changes a user or a claim mapping.
     SetUser {
-        /// Which.
+        /// Its name.
         name: String,
-        /// The roles from now on; `None` leaves them.
+        /// The new roles; `None` keeps the current ones.
         roles: Option<Vec<String>>,
-        /// The hash of the password from now on; `None` leaves it.
+        /// The hash of the new password; `None` keeps the current one.
         password: Option<String>,
     },
-    /// Takes a user out, with all tokens.
+    /// Removes a user and its tokens.
     RemoveUser {
-        /// Which.
+        /// Its name.
         name: String,
     },
-    /// Takes a token in.
+    /// Adds a token.
     AddToken {
         /// Its id.
         id: String,
         /// The token.
         token: Token,
     },
-    /// Takes a token back.
+    /// Revokes a token.
     RemoveToken {
         /// Its id.
         id: String,
@@ -130,6 +137,18 @@ pub enum UserChange {
 }
 
 impl UserChange {
+    /// The lowest format level that accepts this change.
+    pub(crate) fn required_level(&self) -> Level {
+        match self {
+            Self::TurnOn { token: Token { user: name, .. }, .. } | Self::SetUser { name, .. }
+                if name.parse::<Name>().is_err() && name.parse::<UserName>().is_ok() =>
+            {
+                Level::CHECKED_APPLY
+            }
+            _ => Level::USERS,
+        }
+    }
+
     /// Bytes of names and hashes.
     #[must_use]
     pub fn payload_len(&self) -> usize {
@@ -147,40 +166,40 @@ impl UserChange {
     }
 }
 
-/// Why somebody is not served, or a change of users is refused.
+/// Why a caller is denied, or a change of users is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denial {
-    /// Only users are served, and this is none, or none any more.
+    /// Authentication is enabled, and the caller has no valid credential.
     #[error("authentication required: send a valid token or password")]
     NotSignedIn,
-    /// A user has no right to this.
+    /// The user lacks a permission.
     #[error("{user} may not {right} {what}; grant the user a role with this permission")]
     NotAllowed {
-        /// Who.
+        /// The user.
         user: String,
-        /// What it takes.
+        /// The permission that is missing.
         right: Right,
         /// On which keys, in words.
         what: String,
     },
-    /// A lease is that of somebody else.
+    /// The lease belongs to another user.
     #[error("the lease {lease} belongs to another user")]
     LeaseOfOther {
-        /// Which.
+        /// The lease.
         lease: LeaseId,
     },
     /// There is no such user, role or token.
     #[error("there is no {kind} {name}")]
     Unknown {
-        /// Which of them.
+        /// `user`, `role` or `token`.
         kind: String,
-        /// What it was to be called.
+        /// The name or id that was not found.
         name: String,
     },
-    /// It goes against how things stand.
+    /// The change conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
-    /// It is none that there could be.
+    /// The change is invalid in any state.
     #[error("{0}")]
     Invalid(String),
 }
@@ -191,12 +210,12 @@ impl From<Denial> for Rejection {
     }
 }
 
-/// What has to be known of keys and leases to judge a transaction.
+/// The state of keys and leases that the authorization of a transaction depends on.
 pub(super) trait Holdings {
-    /// Whose a lease is; `None` if it is nobody's, or there is none.
+    /// The owner of a lease; `None` if it has none or does not exist.
     fn owner(&self, lease: LeaseId) -> Result<Option<String>, Error>;
 
-    /// The keys of a lease; `None` if there are more than go at once.
+    /// The keys of a lease; `None` if there are more than one command can delete.
     fn keys(&self, lease: LeaseId) -> Result<Option<Vec<Bytes>>, Error>;
 
     /// To which lease a key is attached; `None` if there is no such key.
@@ -216,12 +235,12 @@ impl From<Vec<Grant>> for Role {
     }
 }
 
-/// Who there is and what they may. Cheap to clone.
+/// All users, roles and tokens. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Users(Arc<Book>);
+pub struct Users(Arc<UserTables>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Book {
+struct UserTables {
     is_on: bool,
     roles: BTreeMap<String, Role>,
     /// Shared between copies, so that signing in does not copy every user.
@@ -230,10 +249,40 @@ struct Book {
 }
 
 impl Users {
-    /// Whether only users are served.
+    /// Whether authentication is enabled.
+    #[must_use]
+    pub fn auth_enabled(&self) -> bool {
+        self.0.is_on
+    }
+
+    /// The earlier name of [`Self::auth_enabled`].
+    #[doc(hidden)]
     #[must_use]
     pub fn are_asked(&self) -> bool {
-        self.0.is_on
+        self.auth_enabled()
+    }
+
+    /// Whether any claim mapping exists.
+    pub(crate) fn has_claim_mappings(&self) -> bool {
+        let mut from_prefix = self.0.users.range::<str, _>((Bound::Included(UserName::CLAIM_PREFIX), Bound::Unbounded));
+        from_prefix.next().is_some_and(|(name, _)| UserName::is_claim_mapping(name))
+    }
+
+    /// The caller's user and the claim mappings that its JWT matches, as far as they exist.
+    fn subjects<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = &'a User> {
+        let mappings = principal.claim_mappings().iter().take(CLAIM_MAPPINGS_MAX).map(String::as_str);
+        let names = principal.user().into_iter().chain(mappings.filter(|name| UserName::is_claim_mapping(name)));
+        names.filter_map(|name| self.user(name))
+    }
+
+    /// Whether the caller's user or one of its claim mappings exists.
+    pub(super) fn knows(&self, principal: &Principal) -> bool {
+        self.subjects(principal).next().is_some()
+    }
+
+    /// The roles of the caller's user and of its claim mappings. A role may occur twice.
+    pub(crate) fn roles_of<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = &'a str> {
+        self.subjects(principal).flat_map(|subject| &subject.roles).map(String::as_str)
     }
 
     /// A user.
@@ -247,7 +296,7 @@ impl Users {
         self.0.users.iter().map(|(name, user)| (name.as_str(), user))
     }
 
-    /// What a role allows; `None` if there is none of this name.
+    /// The permissions of a role; `None` if it does not exist.
     #[must_use]
     pub fn role(&self, name: &str) -> Option<&[Grant]> {
         self.0.roles.get(name).map(|role| &role.grants[..])
@@ -269,13 +318,13 @@ impl Users {
         self.0.tokens.iter().map(|(id, token)| (id.as_str(), token))
     }
 
-    /// Whether the other is a copy that nothing was changed in. Of two that are alike it may say that they are not.
+    /// Whether `other` is an unchanged clone. May be `false` for equal values.
     #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Whether somebody may do this with all of these keys.
+    /// Checks that the caller has this permission on all of these keys.
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`] and [`Denial::NotAllowed`].
@@ -283,21 +332,29 @@ impl Users {
         self.check_any(principal, &[right], keys)
     }
 
-    /// As [`Self::check`], where one of several rights is enough; a refusal names the first.
+    /// As [`Self::check`], where one of several permissions is enough; a denial names the first.
     ///
     /// # Errors
     /// As [`Self::check`].
     pub fn check_any(&self, principal: &Principal, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
-        self.asked(principal)?.map_or(Ok(()), |name| self.check_user(name, rights, keys))
+        self.restricted_user(principal)?.map_or(Ok(()), |_| self.check_roles(principal, rights, keys))
     }
 
-    /// Checks the permissions of a user, whether or not authentication is enabled.
+    /// Checks the permissions of a user's own roles, without claim mappings.
     pub(super) fn check_user(&self, name: &str, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
-        let user = self.user(name).ok_or(Denial::NotSignedIn)?;
-        if user.roles.iter().any(|role| role == ADMIN_ROLE) {
-            return Ok(());
+        self.check_roles(&Principal::User(name.to_owned()), rights, keys)
+    }
+
+    /// Checks the caller's permissions, whether or not authentication is enabled.
+    pub(super) fn check_roles(&self, principal: &Principal, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+        let name = principal.user().filter(|_| self.knows(principal)).ok_or(Denial::NotSignedIn)?;
+        let mut reaches: Vec<&Reach> = Vec::new();
+        for role in self.roles_of(principal) {
+            if role == ADMIN_ROLE {
+                return Ok(());
+            }
+            reaches.extend(self.0.roles.get(role).map(|role| &*role.reach));
         }
-        let reaches: Vec<&Reach> = user.roles.iter().filter_map(|role| Some(&*self.0.roles.get(role)?.reach)).collect();
         if rights.iter().any(|right| covers(&reaches, *right, keys)) {
             return Ok(());
         }
@@ -306,36 +363,36 @@ impl Users {
         Err(Denial::NotAllowed { user: name.to_owned(), right, what })
     }
 
-    /// The user whose rights count; `None` if nobody's do.
-    fn asked<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, Denial> {
+    /// The user whose permissions apply; `None` if the caller is unrestricted.
+    fn restricted_user<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, Denial> {
         if !self.0.is_on || *principal == Principal::System {
             return Ok(None);
         }
-        principal.user().filter(|name| self.user(name).is_some()).map(Some).ok_or(Denial::NotSignedIn)
+        principal.user().filter(|_| self.knows(principal)).map(Some).ok_or(Denial::NotSignedIn)
     }
 
-    /// Whether somebody may use a lease of this owner: their own, and those that nobody owns.
+    /// Checks that the lease is the caller's own or has no owner, unless the caller is an administrator.
     ///
     /// # Errors
     /// As [`Self::check`], and [`Denial::LeaseOfOther`].
     pub fn check_lease(&self, principal: &Principal, lease: LeaseId, owner: Option<&str>) -> Result<(), Denial> {
-        let Some(name) = self.asked(principal)? else { return Ok(()) };
+        let Some(name) = self.restricted_user(principal)? else { return Ok(()) };
         if owner.is_none_or(|owner| owner == name) || self.check(principal, Right::Admin, Keys::ALL).is_ok() {
             return Ok(());
         }
         Err(Denial::LeaseOfOther { lease })
     }
 
-    /// Whether somebody may run a transaction, as far as `state` tells of keys and leases.
+    /// Checks that the caller is authorized to run a transaction.
     pub(super) fn check_txn(&self, principal: &Principal, txn: &Txn, state: &impl Holdings) -> Result<(), Stop> {
         let denied = |denial: Denial| Stop::from(Rejection::from(denial));
-        if self.asked(principal).map_err(denied)?.is_none() {
+        if self.restricted_user(principal).map_err(denied)?.is_none() {
             return Ok(());
         }
         let use_lease = |lease| self.check_lease(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
         txn.uses(&mut |right, keys, claimed| match (self.check(principal, right, keys), claimed) {
             (Ok(()), _) => Ok(()),
-            // It must be one, and not only look so; and that of somebody else is theirs.
+            // The `lock` permission covers only real lock keys, and only those of the caller's leases.
             (Err(denial), Some(claimed)) if state.lease_of(keys.start())?.is_none_or(|lease| lease == claimed) => {
                 self.check(principal, Right::Lock, keys).map_err(|_| denied(denial))?;
                 if right == Right::Write { use_lease(claimed) } else { Ok(()) }
@@ -348,7 +405,7 @@ impl Users {
         leases.dedup();
         for (lease, is_ended) in leases.into_iter().filter(|(lease, _)| *lease != LeaseId::ZERO) {
             use_lease(lease)?;
-            // Of one that is nobody's the keys may be anybody's, and go with it.
+            // A lease without an owner may hold other users' keys, which its revocation deletes.
             if is_ended && state.owner(lease)?.is_none() {
                 let may_end = match state.keys(lease)? {
                     Some(keys) => keys.iter().all(|key| {
@@ -365,9 +422,9 @@ impl Users {
         Ok(())
     }
 
-    /// Who has the role that may do everything, and can sign in at any time.
+    /// The administrators that can sign in at any time.
     fn administrators(&self) -> impl Iterator<Item = &str> {
-        // A token with an end is none to count on.
+        // A token that expires does not count.
         let lasting = self.0.tokens.values().filter(|token| token.expires.is_none());
         let have_token: BTreeSet<&str> = lasting.map(|token| token.user.as_str()).collect();
         let can_sign_in = move |name: &str, user: &User| user.password.is_some() || have_token.contains(name);
@@ -375,38 +432,44 @@ impl Users {
         self.users().filter(move |(name, user)| is_admin(user) && can_sign_in(name, user)).map(|(name, _)| name)
     }
 
-    /// Carries out a change, and takes note of what it writes.
-    fn apply(&mut self, change: &UserChange, at: WallTime, changes: &mut InternalChanges) -> Result<(), Denial> {
+    /// Applies a change, and adds the records that it writes to `changes`.
+    fn apply(
+        &mut self,
+        change: &UserChange,
+        level: Level,
+        at: WallTime,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
         let mut new = Self(Arc::clone(&self.0));
-        let book = Arc::make_mut(&mut new.0);
+        let tables = Arc::make_mut(&mut new.0);
         match change {
-            // Given again, because its answer was lost.
-            UserChange::TurnOn { id, token } if book.is_on && book.tokens.get(id) == Some(token) => {}
-            UserChange::TurnOn { .. } if book.is_on => {
+            // A retry after a lost response.
+            UserChange::TurnOn { id, token } if tables.is_on && tables.tokens.get(id) == Some(token) => {}
+            UserChange::TurnOn { .. } if tables.is_on => {
                 return Err(Denial::Conflict("the cluster serves its users alone already; nothing was changed".into()));
             }
             UserChange::TurnOn { id, token } => {
-                book.is_on = true;
+                tables.is_on = true;
                 changes.put(InternalKey::UsersAsked, &true);
-                // Whatever stood under this name while everybody could write it counts no more.
-                book.drop_tokens(changes, |_, old| old.user == token.user);
-                let user = Arc::make_mut(&mut book.users).entry(checked("user", &token.user)?).or_default();
+                // Anyone could create credentials for this name while authentication was disabled.
+                tables.drop_tokens(changes, |_, old| old.user == token.user);
+                let user = Arc::make_mut(&mut tables.users).entry(valid_user_name(&token.user, level)?).or_default();
                 user.password = None;
                 if !user.roles.iter().any(|role| role == ADMIN_ROLE) {
                     user.roles.push(ADMIN_ROLE.to_owned());
                 }
                 changes.put(InternalKey::User(&token.user), user);
-                book.add_token(id, token, at, changes)?;
+                tables.add_token(id, token, at, changes)?;
             }
             UserChange::TurnOff => {
-                book.is_on = false;
+                tables.is_on = false;
                 changes.set(InternalKey::UsersAsked, None);
             }
-            UserChange::SetRole { name, grants } => book.set_role(name, grants, changes)?,
+            UserChange::SetRole { name, grants } => tables.set_role(name, grants, changes)?,
             UserChange::RemoveRole { name } => {
-                book.roles.remove(name).ok_or_else(|| unknown("role", name))?;
+                tables.roles.remove(name).ok_or_else(|| unknown("role", name))?;
                 changes.set(InternalKey::Role(name), None);
-                for (user, has) in Arc::make_mut(&mut book.users) {
+                for (user, has) in Arc::make_mut(&mut tables.users) {
                     if has.roles.iter().any(|role| role == name) {
                         has.roles.retain(|role| role != name);
                         changes.put(InternalKey::User(user), has);
@@ -414,16 +477,16 @@ impl Users {
                 }
             }
             UserChange::SetUser { name, roles, password } => {
-                book.set_user(name, roles.as_ref(), password.as_ref(), changes)?;
+                tables.set_user(valid_user_name(name, level)?, roles.as_ref(), password.as_ref(), changes)?;
             }
             UserChange::RemoveUser { name } => {
-                Arc::make_mut(&mut book.users).remove(name).ok_or_else(|| unknown("user", name))?;
+                Arc::make_mut(&mut tables.users).remove(name).ok_or_else(|| unknown("user", name))?;
                 changes.set(InternalKey::User(name), None);
-                book.drop_tokens(changes, |_, token| token.user == *name);
+                tables.drop_tokens(changes, |_, token| token.user == *name);
             }
-            UserChange::AddToken { id, token } => book.add_token(id, token, at, changes)?,
+            UserChange::AddToken { id, token } => tables.add_token(id, token, at, changes)?,
             UserChange::RemoveToken { id } => {
-                book.tokens.remove(id).ok_or_else(|| unknown("token", id))?;
+                tables.tokens.remove(id).ok_or_else(|| unknown("token", id))?;
                 changes.set(InternalKey::Token(id), None);
             }
         }
@@ -441,10 +504,22 @@ fn unknown(kind: &str, name: &str) -> Denial {
     Denial::Unknown { kind: kind.to_owned(), name: name.to_owned() }
 }
 
-/// A name that can stand in paths and logs.
-fn checked(kind: &str, name: &str) -> Result<String, Denial> {
+/// A name that is safe in paths and logs.
+fn valid_name(kind: &str, name: &str) -> Result<String, Denial> {
     let invalid = |error| Denial::Invalid(format!("the name of a {kind}: {error}"));
     name.parse::<Name>().map(|name| name.to_string()).map_err(invalid)
+}
+
+/// Members from before level 9 accept only a [`Name`].
+fn valid_user_name(name: &str, level: Level) -> Result<String, Denial> {
+    if level < Level::CHECKED_APPLY {
+        return valid_name("user", name);
+    }
+    name.parse::<UserName>().map(|name| name.to_string()).map_err(|error| Denial::Invalid(error.to_string()))
+}
+
+fn mapping_with_credentials() -> Denial {
+    Denial::Invalid("a claim mapping can't have a password or a token; give them to a user".to_owned())
 }
 
 fn check_number(kind: &str, number: usize, most: usize) -> Result<(), Denial> {
@@ -455,7 +530,7 @@ fn check_number(kind: &str, number: usize, most: usize) -> Result<(), Denial> {
     }
 }
 
-impl Book {
+impl UserTables {
     fn set_role(&mut self, name: &str, grants: &[Grant], changes: &mut InternalChanges) -> Result<(), Denial> {
         if name == ADMIN_ROLE {
             return Err(Denial::Conflict("the role admin may do everything, and can't be changed".into()));
@@ -464,7 +539,7 @@ impl Book {
             let why = format!("a role has {GRANTS_MAX} rights at most, on prefixes of {KEY_BYTES_MAX} bytes at most");
             return Err(Denial::Invalid(why));
         }
-        let name = checked("role", name)?;
+        let name = valid_name("role", name)?;
         if !self.roles.contains_key(&name) {
             check_number("roles", self.roles.len(), ROLES_MAX)?;
         }
@@ -478,12 +553,19 @@ impl Book {
 
     fn set_user(
         &mut self,
-        name: &str,
+        name: String,
         roles: Option<&Vec<String>>,
         password: Option<&String>,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
-        let name = checked("user", name)?;
+        if UserName::is_claim_mapping(&name) {
+            if password.is_some() {
+                return Err(mapping_with_credentials());
+            }
+            if roles.is_some_and(|roles| roles.len() > MAPPING_ROLES_MAX) {
+                return Err(Denial::Invalid(format!("a claim mapping has at most {MAPPING_ROLES_MAX} roles")));
+            }
+        }
         if !self.users.contains_key(&name) {
             check_number("users", self.users.len(), USERS_MAX)?;
         }
@@ -511,7 +593,7 @@ impl Book {
         Ok(())
     }
 
-    /// Takes a token in, and forgets those that have expired.
+    /// Adds a token, and removes expired ones.
     fn add_token(
         &mut self,
         id: &str,
@@ -520,9 +602,12 @@ impl Book {
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
         self.drop_tokens(changes, |_, token| !token.is_good(at));
-        let id = checked("token", id)?;
+        let id = valid_name("token", id)?;
         if !self.users.contains_key(&token.user) {
             return Err(unknown("user", &token.user));
+        }
+        if UserName::is_claim_mapping(&token.user) {
+            return Err(mapping_with_credentials());
         }
         if token.note.len() > NOTE_CHARS_MAX {
             return Err(Denial::Invalid(format!("the note on a token has {NOTE_CHARS_MAX} characters at most")));
@@ -533,7 +618,7 @@ impl Book {
         check_number("tokens", self.tokens.len(), TOKENS_MAX)?;
         let own = self.tokens.iter().filter(|(_, other)| other.user == token.user);
         if own.clone().count() >= USER_TOKENS_MAX {
-            // The one that ends first makes room, so that whoever signs in again and again can go on.
+            // Evict the token that expires first, so that repeated sign-ins keep working.
             let first = own.filter_map(|(id, other)| Some((other.expires?, id.clone()))).min();
             let (_, first) = first.ok_or_else(|| {
                 Denial::Conflict(format!(
@@ -549,18 +634,18 @@ impl Book {
         Ok(())
     }
 
-    fn drop_tokens(&mut self, changes: &mut InternalChanges, goes: impl Fn(&str, &Token) -> bool) {
+    fn drop_tokens(&mut self, changes: &mut InternalChanges, is_removed: impl Fn(&str, &Token) -> bool) {
         self.tokens.retain(|id, token| {
-            let goes = goes(id, token);
-            if goes {
+            let is_removed = is_removed(id, token);
+            if is_removed {
                 changes.set(InternalKey::Token(id), None);
             }
-            !goes
+            !is_removed
         });
     }
 }
 
-/// Carries out a change, or refuses it and changes nothing.
+/// Applies a change, or rejects it and changes nothing.
 pub(super) fn apply(
     internal: &Space,
     applied: &mut Applied,
@@ -570,15 +655,15 @@ pub(super) fn apply(
     if applied.level < Level::USERS {
         return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed: Level::USERS }));
     }
-    let mut changes = InternalChanges::default();
-    if let Err(denial) = applied.users.apply(change, at, &mut changes) {
+    let (mut changes, level) = (InternalChanges::default(), applied.level);
+    if let Err(denial) = applied.users.apply(change, level, at, &mut changes) {
         return Ok(Err(denial.into()));
     }
     internal::change(internal, applied, changes)?;
     Ok(Ok(()))
 }
 
-/// All that there are at a turn.
+/// Loads all users, roles and tokens at an internal revision.
 pub(super) fn load(space: &Space, at: Turn) -> Result<Users, Error> {
     fn all<T: serde::de::DeserializeOwned>(space: &Space, kind: u8, at: Turn) -> Result<BTreeMap<String, T>, Error> {
         let found = internal::page(space, &[kind], None, at, usize::MAX)?;
@@ -590,7 +675,7 @@ pub(super) fn load(space: &Space, at: Turn) -> Result<Users, Error> {
         found.into_iter().map(named).collect()
     }
     let roles: BTreeMap<String, Vec<Grant>> = all(space, internal::ROLE, at)?;
-    Ok(Users(Arc::new(Book {
+    Ok(Users(Arc::new(UserTables {
         is_on: internal::get_as(space, InternalKey::UsersAsked, at)?.unwrap_or(false),
         roles: roles.into_iter().map(|(name, grants)| (name, grants.into())).collect(),
         users: Arc::new(all(space, internal::USER, at)?),

@@ -12,6 +12,7 @@ mod prefixes;
 mod redact;
 mod sink;
 pub(crate) mod units;
+mod user_name;
 
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use ids::{ClusterId, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, Turn, WallTime};
@@ -20,3 +21,4 @@ pub use member::{Member, MemberV1, Wish};
 pub use prefixes::prefixes_of;
 pub use redact::{redact_url, redact_url_and_path, redact_urls};
 pub use sink::{Brokers, Sink, SinkKind};
+pub use user_name::{USER_NAME_BYTES_MAX, UserName};

@@ -285,7 +285,9 @@ impl Machine {
         let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
         let router = self.outside.is_some().then(|| {
             let metrics = Metrics::new().register(ApiMetrics::register);
-            api::router(Api::new(node.clone(), ApiConfig::default(), metrics, String::new))
+            let api = Api::new(node.clone(), ApiConfig::default(), metrics, String::new);
+            api.set_jwt_keys(crate::jwt::keys());
+            api::router(api)
         });
         let epoch = quorate::clock::now();
         drop(inside);

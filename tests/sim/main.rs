@@ -6,6 +6,7 @@
 mod clients;
 mod faults;
 mod invariants;
+mod jwt;
 mod machine;
 mod old_level;
 mod plan;
@@ -221,8 +222,10 @@ fn with_users(steps: u64, access: Access) -> Plan {
 /// The invariants prove nothing unless requests are served, refused and overtaken by changes of permissions.
 fn check_users(access: Access, final_level: Level) {
     let report = run_through(&with_users(10_000, access));
-    let Events { access: AccessEvents { effects, disclosures, denied, overtaken, changes }, .. } = report.came_about;
+    let Events { access: AccessEvents { effects, disclosures, denied, overtaken, changes, by_claims }, .. } =
+        report.came_about;
     assert!(effects >= 30 && disclosures >= 20 && denied >= 30 && overtaken >= 3 && changes >= 30, "{report}");
+    assert!(by_claims >= 3 || final_level < Level::CHECKED_APPLY, "{report}");
     let Events { delivered, mirrored, level, .. } = report.came_about;
     assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
 }

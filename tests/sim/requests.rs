@@ -8,6 +8,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use serde_json::json;
 
+use crate::jwt::{self, GROUPS, GUEST};
 use crate::syncs::{FEED, MIRROR, MIRROR_PREFIX};
 use crate::users::bearer;
 use crate::wire::Place;
@@ -28,11 +29,13 @@ pub(crate) const SECRET: &str = "secret-";
 pub(crate) struct Credential {
     pub(crate) token: String,
     pub(crate) user: &'static str,
+    /// The groups in the token, if it is a JWT.
+    pub(crate) groups: Option<Vec<&'static str>>,
 }
 
 impl Credential {
     pub(crate) fn numbered(number: usize, user: &'static str) -> Self {
-        Self { token: format!("{number:016x}"), user }
+        Self { token: format!("{number:016x}"), user, groups: None }
     }
 }
 
@@ -127,6 +130,24 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, place: Place, tokens: &[Crede
     Request { id, place, credential: credential.cloned(), body_delay, ..request }
 }
 
+/// Draws a request with a JWT, or one with which `root` changes a claim mapping.
+pub(crate) fn draw_with_claims(random: &mut SmallRng, id: u64, place: Place, tokens: &[Credential]) -> Request {
+    if random.random_bool(0.25) {
+        let name = jwt::mapping(pick(random, &GROUPS[..2]));
+        let request = if random.random_bool(0.25) {
+            let remove = Request::new("DELETE", format!("/v1/auth/users/{name}"), Need::Admin);
+            remove.asking(Effect::Users(UserChange::RemoveUser { name }), None)
+        } else {
+            set_user(&name, pick::<&[&str]>(random, &[&["admin"], &["one"], &["two"], &ROLES, &[]]))
+        };
+        return Request { id, place, credential: tokens.first().cloned(), ..request };
+    }
+    let groups = GROUPS.into_iter().filter(|_| random.random_bool(0.6)).collect();
+    let user = pick(random, &[GUEST, GUEST, USERS[0]]);
+    let credential = Some(Credential { token: "jwt".to_owned(), user, groups: Some(groups) });
+    Request { credential, ..draw(random, id, place, tokens) }
+}
+
 fn data(random: &mut SmallRng, id: u64) -> Request {
     let prefix = if random.random_bool(0.1) { MIRROR_PREFIX } else { pick(random, &PREFIXES) };
     let key = format!("{prefix}{}", random.random_range(0..3));
@@ -164,7 +185,7 @@ fn admin(random: &mut SmallRng, tokens: &[Credential]) -> Request {
         16..29 => set_user(user, pick::<&[&str]>(random, &[&["admin"], &["admin"], &["one"], &["two"], &ROLES, &[]])),
         29..31 => change("DELETE", format!("/v1/auth/users/{user}"), UserChange::RemoveUser { name: user.into() }),
         31..36 => {
-            let Some(Credential { token, user }) = tokens.iter().rfind(|token| token.user == user) else {
+            let Some(Credential { token, user, .. }) = tokens.iter().rfind(|token| token.user == user) else {
                 return set_user(user, &["admin"]);
             };
             let revoke =

@@ -1,7 +1,7 @@
 //! Users: HTTP requests with tokens and slow bodies, while roles, users and tokens change.
 //!
 //! Requests go through the product's router and service layer, without a socket. Tokens are issued through `Node`, because the
-//! API draws their secrets from the operating system. Leaves out: passwords, JWTs, certificates, leases and locks.
+//! API draws their secrets from the operating system. Leaves out: passwords, the expiry of JWTs, certificates, leases and locks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +28,9 @@ use crate::invariants::{Moment, Violation};
 use crate::machine::WALL_BEGIN;
 use crate::plan::{Kind, MACHINES, random_for};
 use crate::requests::{self, Credential, Request, USERS};
-use crate::syncs;
 use crate::wire::Place;
 use crate::world::{Planted, World};
+use crate::{jwt, syncs};
 
 /// The step at which users begin: the cluster has had the time to form.
 const BEGIN: u64 = 700;
@@ -75,6 +75,9 @@ fn secret(id: &str) -> String {
 
 /// What a client sends as its bearer token.
 pub(crate) fn bearer(credential: &Credential) -> String {
+    if let Some(groups) = &credential.groups {
+        return jwt::issue(credential.user, groups);
+    }
     format!("quorate_{}_{}", credential.token, secret(&credential.token))
 }
 
@@ -118,11 +121,20 @@ impl World {
         }
         if active && self.users.random.random_ratio(1, REQUEST_INTERVAL) {
             let running: Vec<Place> = (0..MACHINES).filter(|place| self.machines[*place].runs()).collect();
+            // A claim mapping would raise the format level.
+            let has_mappings = self.checks.level() >= Level::CHECKED_APPLY;
             let Users { random, tokens, sent, .. } = &mut self.users;
             let Some(&place) = running.get(random.random_range(0..running.len().max(1))) else { return };
             *sent += 1;
             let request = requests::draw(random, *sent, place, tokens);
+            let with_claims = (has_mappings && random.random_bool(0.5)).then(|| {
+                *sent += 1;
+                requests::draw_with_claims(random, *sent, place, tokens)
+            });
             self.send(request);
+            if let Some(request) = with_claims {
+                self.send(request);
+            }
         }
     }
 

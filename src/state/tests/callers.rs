@@ -233,6 +233,113 @@ fn a_credential_that_is_no_longer_valid_is_rejected() {
     });
 }
 
+fn set_user(name: &str, roles: &[&str]) -> UserChange {
+    let roles = Some(roles.iter().map(|role| (*role).to_owned()).collect());
+    UserChange::SetUser { name: name.into(), roles, password: None }
+}
+
+fn by_claims(user: &str, mappings: &[&str]) -> Principal {
+    let mappings = mappings.iter().map(|name| (*name).to_owned()).collect();
+    Principal::authenticated(user, Credential::MappedJwt { expires: WallTime::new(5_000), mappings })
+}
+
+fn is_invalid(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(Rejection::Denied(Denial::Invalid(_))))
+}
+
+#[test]
+fn provider_names_and_claim_mappings_are_accepted_from_level_9() {
+    let mut cluster = Cluster::new(Level::LINKED_VALUES);
+    let changes = [
+        set_user("system:serviceaccount:shop:api", &[]),
+        set_user("claim:groups=ops", &[]),
+        UserChange::TurnOn { id: "first".into(), token: token("ada@corp.example") },
+    ];
+    for change in changes.clone() {
+        assert_eq!(change.required_level(), Level::CHECKED_APPLY);
+        assert!(is_invalid(&cluster.apply(Principal::System, Operation::Users(change))));
+    }
+    assert_eq!(cluster.applied().users.users().count(), 0);
+    assert_eq!(["ada", "a b"].map(|name| set_user(name, &[]).required_level()), [Level::USERS; 2]);
+    cluster.system(Operation::Raise(Level::CHECKED_APPLY));
+    for change in changes {
+        cluster.change(change);
+    }
+    assert_eq!(cluster.applied().users.users().count(), 3);
+}
+
+#[test]
+fn a_claim_mapping_grants_its_roles_at_the_position_of_the_command() {
+    let mut cluster = Cluster::new(Level::CHECKED_APPLY);
+    cluster.enable();
+    cluster.user("ada", &["write:ada/"]);
+    cluster.set_role("ops", &["write:ops/"]);
+    let (ada, guest) = (by_claims("ada", &["claim:groups=ops"]), by_claims("auth0|1", &["claim:groups=ops"]));
+    let compact = || Operation::Compact(Revision::new(1));
+    assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN, "a role of the same name is no mapping");
+    cluster.change(set_user("claim:groups=ops", &["ops"]));
+    for (caller, name) in [(&guest, "ops/1"), (&ada, "ops/1"), (&ada, "ada/1")] {
+        cluster.write(caller, put_op(name, "v")).unwrap();
+    }
+    assert!(
+        is_forbidden(&cluster.write(&guest, put_op("ada/1", "v"))) && is_forbidden(&cluster.run(&guest, compact()))
+    );
+
+    cluster.write(&guest, grant(1)).unwrap();
+    assert!(cluster.may_keep_alive(&guest, 1) && !cluster.may_keep_alive(&ada, 1));
+    cluster.write_once(&guest, "once", put_op("ops/2", "v")).unwrap();
+    assert_eq!((cluster.outcome_for(&guest, "once"), cluster.outcome_for(&ada, "once")), (Ok(true), Ok(false)));
+
+    cluster.change(set_user("claim:groups=ops", &[ADMIN_ROLE]));
+    cluster.run(&guest, compact()).unwrap();
+    cluster.change(UserChange::RemoveUser { name: "claim:groups=ops".into() });
+    assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN);
+    assert!(!cluster.may_keep_alive(&guest, 1) && is_forbidden(&cluster.write(&ada, put_op("ops/1", "v"))));
+
+    cluster.change(set_user("claim:groups=ops", &["ops"]));
+    cluster.now = WallTime::new(5_000);
+    assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN);
+}
+
+#[test]
+fn nobody_authenticates_as_a_claim_mapping_or_uses_a_user_as_one() {
+    let (mut cluster, name) = (Cluster::new(Level::CHECKED_APPLY), "claim:groups=ops");
+    cluster.change(set_user(name, &[ADMIN_ROLE]));
+    for change in [
+        UserChange::SetUser { name: name.into(), roles: None, password: Some("hash".into()) },
+        UserChange::AddToken { id: "a".into(), token: token(name) },
+        UserChange::TurnOn { id: "a".into(), token: token(name) },
+        set_user(name, &[ADMIN_ROLE; 17]),
+    ] {
+        assert!(is_invalid(&cluster.apply(Principal::System, Operation::Users(change))));
+    }
+    cluster.enable();
+    let jwt = Credential::Jwt { expires: WallTime::new(5_000) };
+    for caller in [Principal::authenticated(name, jwt), by_claims(name, &[name]), by_claims("eve", &["root"])] {
+        assert_eq!(cluster.write(&caller, put_op("k", "v")), NOT_SIGNED_IN, "{caller:?}");
+    }
+}
+
+#[test]
+fn callers_without_a_user_have_their_own_shares_of_stored_responses() {
+    let mut cluster = Cluster::new(Level::CHECKED_APPLY);
+    cluster.enable();
+    cluster.change(set_user("claim:groups=ops", &[ADMIN_ROLE]));
+    let [one, other] = ["auth0|1", "auth0|2"].map(|user| by_claims(user, &["claim:groups=ops"]));
+    let stored = (0..=ANSWERS_MAX).filter(|at| cluster.write_once(&one, &at.to_string(), put_op("k", "v")).is_ok());
+    assert_eq!(stored.count() as u64, ANSWERS_MAX);
+    cluster.write_once(&other, "0", put_op("k", "v")).unwrap();
+}
+
+#[test]
+fn a_caller_with_claim_mappings_keeps_its_encoding_and_is_counted_in_full() {
+    let bytes = postcard::to_stdvec(&by_claims("a", &["claim:g=o"])).unwrap();
+    assert_eq!(bytes, b"\x03\x01\x01a\x06\x88\x27\x01\x09claim:g=o");
+    let long = "n".repeat(255);
+    let largest = by_claims(&long, &[long.as_str(); CLAIM_MAPPINGS_MAX]);
+    assert!(postcard::to_stdvec(&largest).unwrap().len() <= largest.payload_len());
+}
+
 #[test]
 fn users_manage_their_own_tokens_and_cannot_extend_their_access() {
     at_both_levels(|mut cluster| {

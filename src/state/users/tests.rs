@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::state::{
-    Batch, Command, Compare, CompareOperator, CompareTarget, Operation, Outcome, Reply, StateConfig, StateMachine,
-    TxnOp, load,
+    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, Operation, Outcome, Reply, StateConfig,
+    StateMachine, TxnOp, load,
 };
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;
@@ -261,7 +261,20 @@ impl Holdings for NoClaims {
     }
 }
 
-/// A million requests by users with rights by chance, against the plain meaning of a prefix.
+/// A user, with or without claim mappings, and the numbers of all that may give it roles.
+fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec<usize>) {
+    let subjects: Vec<usize> = (0..random.random_range(1..4)).map(|_| random.random_range(0..numbers)).collect();
+    let user = format!("u{}", subjects[0]);
+    if subjects.len() == 1 {
+        return (Principal::User(user), subjects);
+    }
+    let mut mappings: Vec<String> = subjects[1..].iter().map(|number| format!("claim:groups=g{number}")).collect();
+    // The name of a user is not a mapping, and grants nothing.
+    mappings.push(format!("u{}", random.random_range(0..numbers)));
+    (Principal::authenticated(user, Credential::MappedJwt { expires: WallTime::new(1), mappings }), subjects)
+}
+
+/// A million requests by callers with random permissions, against the plain meaning of a prefix.
 #[test]
 fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     use rand::rngs::SmallRng;
@@ -275,7 +288,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     };
     // What each user was granted, as plainly as it can be told.
     let mut granted: Vec<Vec<(Right, String)>> = Vec::new();
-    let mut book = Book { is_on: true, ..Book::default() };
+    let mut tables = UserTables { is_on: true, ..UserTables::default() };
     for user in 0..USERS {
         let grants = (0..random.random_range(0..4))
             .map(|_| (Right::ALL[random.random_range(0..Right::ALL.len())], text(&mut random, 0)));
@@ -283,16 +296,18 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         let roles = grants.iter().enumerate().map(|(at, (right, prefix))| {
             let name = format!("{user}-{at}");
             let grant = Grant { right: *right, prefix: prefix.clone().into() };
-            book.roles.insert(name.clone(), vec![grant].into());
+            tables.roles.insert(name.clone(), vec![grant].into());
             name
         });
         let roles = roles.collect();
-        Arc::make_mut(&mut book.users).insert(format!("u{user}"), User { roles, password: None });
+        let user_record = User { roles, password: None };
+        Arc::make_mut(&mut tables.users).insert(format!("claim:groups=g{user}"), user_record.clone());
+        Arc::make_mut(&mut tables.users).insert(format!("u{user}"), user_record);
         granted.push(grants);
     }
-    let users = Users(Arc::new(book));
-    let may = |user: usize, right: Right, key: &str| {
-        granted[user].iter().any(|(has, prefix)| {
+    let users = Users(Arc::new(tables));
+    let may = |granted: &[&(Right, String)], right: Right, key: &str| {
+        granted.iter().any(|(has, prefix)| {
             let takes_in = match has {
                 Right::Admin => true,
                 Right::Read => right == Right::Read || right == Right::Watch,
@@ -304,7 +319,9 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     };
     let (mut allowed, mut refused) = (0, 0);
     while allowed + refused < REQUESTS {
-        let user = random.random_range(0..USERS);
+        // The numbers from `USERS` on have neither a user nor a mapping.
+        let (principal, subjects) = random_caller(&mut random, USERS + 5);
+        let granted: Vec<_> = subjects.iter().filter_map(|number| granted.get(*number)).flatten().collect();
         let (one, other) = (text(&mut random, 1), text(&mut random, 1));
         // What it is about, and keys that it could tell of or change: the first, one right behind it, and the last ones.
         let (rest, last) = other.split_at(other.len() - 1);
@@ -320,14 +337,9 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         } else {
             target = CompareTarget::Every { end, target: Box::new(target) };
         }
-        let principal = Principal::User(format!("u{user}"));
         for right in [Right::Watch, Right::Lock] {
             let is_allowed = users.check(&principal, right, (&about).into()).is_ok();
-            assert!(
-                !is_allowed || keys.iter().all(|key| may(user, right, key)),
-                "{right} {about:?} {:?}",
-                granted[user]
-            );
+            assert!(!is_allowed || keys.iter().all(|key| may(&granted, right, key)), "{right} {about:?} {granted:?}");
         }
         let of = |op| Txn { success: vec![op], ..Txn::default() };
         let (read, write, both) = (&[Right::Read][..], &[Right::Write][..], &[Right::Read, Right::Write][..]);
@@ -352,8 +364,8 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
             };
         }
         let is_allowed = users.check_txn(&principal, &txn, &NoClaims).is_ok();
-        let every = keys.iter().all(|key| rights.iter().all(|right| may(user, *right, key)));
-        assert!(every || !is_allowed, "{principal:?} {:?} {txn:?}", granted[user]);
+        let every = keys.iter().all(|key| rights.iter().all(|right| may(&granted, *right, key)));
+        assert!(every || !is_allowed, "{principal:?} {granted:?} {txn:?}");
         if is_allowed { allowed += 1 } else { refused += 1 }
     }
     assert!(allowed > REQUESTS / 20 && refused > REQUESTS / 20, "{allowed} {refused}");

@@ -14,6 +14,7 @@ use quorate::types::Selector;
 use super::Violation;
 use super::permissions::Permissions;
 use super::reference::Accepted;
+use crate::jwt::GUEST;
 use crate::machine::WALL_BEGIN;
 use crate::requests::{Effect, Need, PREFIXES, Request, SECRET};
 use crate::users::Received;
@@ -44,6 +45,8 @@ pub(crate) struct AccessEvents {
     pub(crate) overtaken: u64,
     /// Changes of users, roles and tokens.
     pub(crate) changes: u64,
+    /// Served while authentication was enabled, to a caller with claim mappings and no user.
+    pub(crate) by_claims: u64,
 }
 
 /// A request whose outcome is not known yet, or never will be; or a watch.
@@ -217,6 +220,8 @@ impl Access {
         let (request, head) = (open.request.clone(), open.head);
         let is_denied = matches!(status, 401 | 403);
         self.events.denied += u64::from(is_denied);
+        let is_guest = request.credential.as_ref().is_some_and(|credential| credential.user == GUEST);
+        self.events.by_claims += u64::from(is_guest && status < 300 && self.permissions().is_enabled());
         if request.effect.is_none() && matches!(status, 200 | 404) {
             let written = body.match_indices(SECRET).filter_map(|(at, _)| {
                 let digits = body[at + SECRET.len()..].bytes().take_while(u8::is_ascii_digit).count();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate::state::{Grant, Right, UserChange};
 
+use crate::jwt;
 use crate::requests::{Credential, Need};
 
 /// The permissions at one point in the log.
@@ -66,13 +67,24 @@ impl Permissions {
 
     /// Whether the token is valid, or none is needed.
     pub(super) fn accepts(&self, credential: Option<&Credential>, wall: u64) -> bool {
+        if let Some(jwt) = credential.filter(|credential| credential.groups.is_some()) {
+            return !self.is_enabled || self.roles_of(jwt).is_some();
+        }
         let token = credential.and_then(|credential| self.tokens.get(&credential.token));
         !self.is_enabled || token.is_some_and(|(_, expires)| wall < *expires)
     }
 
+    /// The roles of the user and of the groups that have a mapping; `None` if none of them exists.
+    fn roles_of(&self, credential: &Credential) -> Option<Vec<String>> {
+        let mappings = credential.groups.iter().flatten().map(|group| jwt::mapping(group));
+        let names = mappings.chain([credential.user.to_owned()]);
+        names.filter_map(|name| self.users.get(&name).cloned()).reduce(|one, other| [one, other].concat())
+    }
+
     /// Whether the user of the credential has the permission, whatever has become of the token.
     pub(super) fn allows_user(&self, credential: Option<&Credential>, need: &Need) -> bool {
-        let Some((name, roles)) = credential.and_then(|credential| self.users.get_key_value(credential.user)) else {
+        let Some((name, roles)) = credential.and_then(|credential| Some((credential.user, self.roles_of(credential)?)))
+        else {
             return !self.is_enabled;
         };
         if !self.is_enabled || roles.iter().any(|role| role == "admin") {
@@ -80,7 +92,7 @@ impl Permissions {
         }
         match need {
             Need::Admin => false,
-            Need::OwnerOrAdmin(owner) => name == owner,
+            Need::OwnerOrAdmin(owner) => name == *owner,
             Need::Keys(right, keys) => roles.iter().filter_map(|role| self.roles.get(role)).flatten().any(|grant| {
                 let includes = grant.right == *right || (grant.right, *right) == (Right::Read, Right::Watch);
                 includes && keys.as_bytes().starts_with(&grant.prefix)

@@ -72,7 +72,7 @@ impl Generator {
             0 => {
                 "n".repeat(self.pick(&[64, 65, 256, 257, KEY_BYTES_MAX - 2, KEY_BYTES_MAX - 1, KEY_BYTES_MAX, 70_000]))
             }
-            1 => self.pick(&["", "\n", "a\n", "a\nb", "a\n1\nb", "\0", "é", ADMIN_ROLE]).to_owned(),
+            1 => self.pick(&["", "\n", "a\n", "a\nb", "a\n1\nb", "\0", "é", "claim:a=b", ADMIN_ROLE]).to_owned(),
             _ => self.pick(&["a", "b"]).to_owned(),
         }
     }
@@ -112,10 +112,14 @@ impl Generator {
     }
 
     fn principal(&mut self) -> Principal {
-        let credential = match self.below(5) {
+        let credential = match self.below(6) {
             0 => Credential::Token { id: self.name() },
             1 => Credential::password(&self.name()),
             2 => Credential::Jwt { expires: WallTime::new(self.number()) },
+            3 => Credential::MappedJwt {
+                expires: WallTime::new(self.number()),
+                mappings: vec![self.name(), self.name()],
+            },
             _ => self.pick(&[Credential::Certificate, Credential::SetupSecret, Credential::Embedded]),
         };
         match self.below(10) {

@@ -135,7 +135,7 @@ const MODULES: &[Module] = &[
     // `migrate::etcd_gateway` only to re-export its types under their old paths.
     Module {
         name: "client",
-        may_use: &["types", "clock", "tls", "wire", "migrate::etcd_gateway"],
+        may_use: &["types", "codec", "host", "clock", "tls", "wire", "migrate::etcd_gateway"],
         crates: &["reqwest", "http"],
     },
     Module { name: "migrate", may_use: &["types", "codec", "tls", "client", "wire"], crates: &["reqwest", "http"] },

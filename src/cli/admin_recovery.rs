@@ -13,10 +13,10 @@ use super::encryption_key::EncryptionArg;
 use super::output::Format;
 use super::run_server::signal;
 use crate::clock;
-use crate::config::{Name, Span, wait};
+use crate::config::{Span, wait};
 use crate::node::admin_recovery::{LIFETIME_MAX, RecoveryError, Request, RequestFiles};
 use crate::service::NewToken;
-use crate::types::WallTime;
+use crate::types::{UserName, WallTime};
 
 /// How often the command looks for the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -35,8 +35,8 @@ pub(super) struct RecoverAdmin {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// The administrator that gets the token; created if there is no such user
-    #[arg(long, value_name = "NAME", default_value = "root")]
-    user: Name,
+    #[arg(long, value_name = "NAME", default_value = "root", value_parser = UserName::of_caller)]
+    user: UserName,
     /// How long the token is valid [default: it does not expire]
     #[arg(long, value_name = "DURATION", value_parser = wait)]
     ttl: Option<Span>,

@@ -16,7 +16,7 @@ use crate::client::Error;
 use crate::config::{InvalidValue, Name, Span, wait};
 use crate::service::NewToken;
 use crate::state::Grant;
-use crate::types::WallTime;
+use crate::types::{UserName, WallTime};
 use crate::wire::{NewTokenReply, NewTokenRequest, RightInfo, SetRoleRequest, SetUserRequest, SignInRequest};
 
 /// Manage authentication and RBAC: users, roles and tokens
@@ -55,8 +55,8 @@ pub(super) struct Status {}
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(super) struct Enable {
     /// Name of the first administrator
-    #[arg(value_name = "NAME", default_value = "root")]
-    user: Name,
+    #[arg(value_name = "NAME", default_value = "root", value_parser = UserName::of_caller)]
+    user: UserName,
 }
 
 /// Disable authentication; users, roles and tokens are kept
@@ -69,8 +69,8 @@ pub(super) struct Disable {}
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth sign-in ada)")]
 pub(super) struct SignIn {
     /// User name
-    #[arg(value_name = "NAME")]
-    user: Name,
+    #[arg(value_name = "NAME", value_parser = UserName::of_caller)]
+    user: UserName,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "12h", value_parser = wait)]
     ttl: Span,
@@ -85,12 +85,16 @@ pub(super) enum UserCommand {
     List(ListUsers),
 }
 
-/// Create or update a user
+/// Create or update a user, or map a JWT claim to roles
+///
+/// A user name can be the subject of a JWT, such as ada@corp.example. With a name of the form claim:CLAIM=VALUE, every
+/// JWT whose claim has that value gets the roles, whether or not its user exists.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth user set billing --role app --role reader")]
+#[command(after_help = "Examples:\n  quorate auth user set billing --role app --role reader\n  \
+                        quorate auth user set claim:realm_access.roles=billing --role app")]
 pub(super) struct SetUser {
-    /// User name
-    name: Name,
+    /// User name, or claim:CLAIM=VALUE
+    name: UserName,
     /// Role of the user; can be repeated, and replaces all previous roles. The role 'admin' has every permission
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<Name>,
@@ -106,8 +110,8 @@ pub(super) struct SetUser {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth user remove ada")]
 pub(super) struct RemoveUser {
-    /// User name
-    name: Name,
+    /// User name, or claim:CLAIM=VALUE
+    name: UserName,
 }
 
 /// List users with their roles
@@ -167,8 +171,8 @@ pub(super) enum TokenCommand {
 #[command(after_help = "Example:\n  quorate auth token create --user billing --ttl 90d")]
 pub(super) struct CreateToken {
     /// User who owns the token [default: you]
-    #[arg(long, value_name = "NAME")]
-    user: Option<Name>,
+    #[arg(long, value_name = "NAME", value_parser = UserName::of_caller)]
+    user: Option<UserName>,
     /// How long the token is valid [default: it does not expire]
     #[arg(long, value_name = "DURATION", value_parser = wait)]
     ttl: Option<Span>,
@@ -190,7 +194,7 @@ pub(super) struct RevokeToken {
 #[command(after_help = "Example:\n  quorate auth token list")]
 pub(super) struct ListTokens {}
 
-/// A right as it is typed.
+/// A permission on the command line.
 #[derive(Debug, Clone)]
 struct RightArgument(RightInfo);
 
@@ -218,7 +222,7 @@ fn print(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
     out.finish()
 }
 
-/// Says how something stands, or what was done.
+/// Prints a status or the result of a change.
 fn print_result(global: &Global, value: &impl serde::Serialize, text: &str) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
@@ -276,7 +280,7 @@ impl AuthCommand {
             Self::Enable(Enable { user }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());
                 let own = own.map_err(|error| Failure::unavailable(error.to_string()))?.text;
-                let new = global.client()?.enable_auth(&user, Some(own.clone())).await;
+                let new = global.client()?.enable_auth_as(&user, Some(own.clone())).await;
                 let new = new.map_err(|error| match error {
                     Error::OutcomeUnknown { .. } => {
                         Failure::from(error).with(&format!("if authentication was enabled, the token is {own}"))
@@ -320,11 +324,11 @@ impl UserCommand {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
                 let password = if asks { Some(password(&format!("New password for {name}: "))?) } else { None };
-                let reply = client.set_user(&name, &SetUserRequest { roles, password }).await?.value;
+                let reply = client.put_user(&name, &SetUserRequest { roles, password }).await?.value;
                 print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
             }
             Self::Remove(RemoveUser { name }) => {
-                print_result(global, &client.remove_user(&name).await?.value, &format!("removed the user {name}"))
+                print_result(global, &client.delete_user(&name).await?.value, &format!("removed the user {name}"))
             }
             Self::List(ListUsers {}) => {
                 let reply = client.users().await?.value;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use super::output::Format;
 use super::{Failure, Output, secret_file};
 use crate::client::{Builder, Client, Consistency, ENDPOINT_DEFAULT, ReadOptions};
-use crate::codec::text;
+use crate::codec::secret;
 use crate::config::{Span, wait};
 use crate::host::files;
 use crate::tls::ClientTls;
-use crate::types::{Key, KeyRange, Revision};
+use crate::types::{Key, KeyRange, Revision, UserName};
 use crate::workload::Access;
 
 /// The most bytes that are read from standard input or a file.
@@ -35,7 +35,7 @@ pub(super) fn ensure_file_limit(clients: usize) -> Result<(), Failure> {
     )))
 }
 
-/// What nobody else may read.
+/// A value that `Debug` does not show.
 #[derive(Clone)]
 pub(super) struct Secret(String);
 
@@ -53,7 +53,14 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// Where to turn to, how long to wait, and how to answer.
+/// The credentials of a command.
+enum Credentials<'a> {
+    Token(&'a str),
+    TokenFile(&'a Path),
+    PasswordFile(&'a UserName, &'a Path),
+}
+
+/// Endpoints, timeout, output format and credentials.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct Global {
@@ -68,12 +75,19 @@ pub(super) struct Global {
     #[arg(long, global = true, env = "QUORATE_TIMEOUT", value_name = "DURATION", default_value = "10s")]
     #[arg(hide_env_values = true, value_parser = wait)]
     pub(super) timeout: Span,
-    /// File with the authentication token; QUORATE_TOKEN can hold the token itself
+    /// File with a token or JWT, reread when it changes; QUORATE_TOKEN can hold the token itself
     #[arg(long, global = true, env = "QUORATE_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
     token_file: Option<PathBuf>,
     /// The token itself. Accepted only from the environment, because arguments are visible to other users
     #[arg(long, global = true, env = "QUORATE_TOKEN", value_name = "TOKEN", hide = true, hide_env_values = true)]
     token: Option<Secret>,
+    /// User to authenticate as, with the password in --password-file
+    #[arg(long, global = true, env = "QUORATE_LOGIN", value_name = "NAME", hide_env_values = true)]
+    #[arg(value_parser = UserName::of_caller)]
+    login: Option<UserName>,
+    /// File with the password of --login, reread when it changes
+    #[arg(long, global = true, env = "QUORATE_PASSWORD_FILE", value_name = "FILE", hide_env_values = true)]
+    password_file: Option<PathBuf>,
     /// CA certificates to trust for https:// endpoints, in PEM [default: the system's]
     #[arg(long, global = true, env = "QUORATE_CACERT", value_name = "FILE", hide_env_values = true)]
     cacert: Option<PathBuf>,
@@ -100,7 +114,7 @@ impl Global {
         Ok(self.secured(builder)?.build()?)
     }
 
-    /// How nodes are spoken to over TLS; `None` if nothing was said about it.
+    /// The TLS settings; `None` if no TLS option was given.
     fn tls(&self) -> Result<Option<ClientTls>, Failure> {
         let identity = match (&self.cert, &self.cert_key) {
             (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
@@ -115,37 +129,55 @@ impl Global {
         tls.map(Some).map_err(|error| Failure::usage(error.to_string()))
     }
 
-    /// The token that says who asks, if there is one.
-    fn token(&self) -> Result<Option<String>, Failure> {
-        match (&self.token_file, &self.token) {
-            (Some(path), _) if !path.exists() && is_token(&path.to_string_lossy()) => Err(Failure::usage(
+    /// The credentials that the options name.
+    fn credentials(&self) -> Result<Option<Credentials<'_>>, Failure> {
+        let has_token = self.token_file.is_some() || self.token.is_some();
+        match (&self.login, &self.password_file, &self.token_file) {
+            (Some(_), None, _) | (None, Some(_), _) => {
+                Err(Failure::usage("--login and --password-file must be given together"))
+            }
+            (Some(_), Some(_), _) if has_token => {
+                Err(Failure::usage("give either --login or a token (--token-file, QUORATE_TOKEN), not both"))
+            }
+            (Some(user), Some(path), _) => {
+                secret_file::require("--password-file", Some(path))?;
+                Ok(Some(Credentials::PasswordFile(user, path)))
+            }
+            (None, None, Some(path)) if !path.exists() && is_token(&path.to_string_lossy()) => Err(Failure::usage(
                 "--token-file was given a token, not a file name; put the token in a file, or in QUORATE_TOKEN",
             )),
-            (Some(path), _) => {
+            (None, None, Some(path)) => {
                 secret_file::require("--token-file", Some(path))?;
-                let unreadable = |why: String| Failure::usage(format!("{}: {why}", path.display()));
-                let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
-                let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;
-                Ok(Some(text.trim().to_owned()))
+                Ok(Some(Credentials::TokenFile(path)))
             }
-            (None, Some(token)) => Ok(Some(token.0.trim().to_owned())),
-            (None, None) => Ok(None),
+            (None, None, None) => Ok(self.token.as_ref().map(|token| Credentials::Token(token.0.trim()))),
         }
     }
 
-    /// What it takes to be served, for loads.
+    /// The TLS settings and the token of a load generator.
     pub(super) fn access(&self) -> Result<Access, Failure> {
-        Ok(Access { tls: self.tls()?, token: self.token()? })
+        let token = self.credentials()?.map(|credentials| match credentials {
+            Credentials::Token(token) => Ok(token.to_owned()),
+            Credentials::TokenFile(path) => {
+                secret::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+            }
+            Credentials::PasswordFile(..) => {
+                Err(Failure::usage("this command needs a token, not --login; get one with 'quorate auth sign-in'"))
+            }
+        });
+        Ok(Access { tls: self.tls()?, token: token.transpose()? })
     }
 
     fn secured(&self, mut builder: Builder) -> Result<Builder, Failure> {
         if let Some(tls) = self.tls()? {
             builder = builder.tls(tls);
         }
-        if let Some(token) = self.token()? {
-            builder = builder.token(token);
-        }
-        Ok(builder)
+        Ok(match self.credentials()? {
+            Some(Credentials::Token(token)) => builder.token(token),
+            Some(Credentials::TokenFile(path)) => builder.token_file(path),
+            Some(Credentials::PasswordFile(user, path)) => builder.password_file(user.clone(), path),
+            None => builder,
+        })
     }
 
     /// A client of one endpoint that is not among those given for all commands.

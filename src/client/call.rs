@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
+use super::credentials::Credentials;
 use super::{Answer, Client, Error, legacy};
 use crate::clock::{self, Instant};
 use crate::tls;
@@ -122,6 +123,12 @@ impl Miss {
             Self::Problem(problem, ..) => problem.outcome == OutcomeKind::Unknown,
             Self::Foreign(status, _) => !status.is_client_error(),
         }
+    }
+
+    /// Whether the credentials were rejected, and nothing was changed.
+    fn is_unauthenticated(&self) -> bool {
+        let Self::Problem(problem, ..) = self else { return false };
+        problem.code == Code::Unauthenticated && !matches!(problem.outcome, OutcomeKind::Unknown | OutcomeKind::Applied)
     }
 
     fn reason(&self) -> Option<Reason> {
@@ -260,22 +267,19 @@ impl Client {
         let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.shared.timeout));
         let (mut deadline, end) = (now + timeout, now + timeout.max(call.work));
         let endpoints = &self.shared.endpoints;
-        let mut waits = backon::ExponentialBuilder::new()
-            .with_min_delay(BACKOFF_MIN)
-            .with_max_delay(BACKOFF_MAX)
-            .without_max_times()
-            .with_jitter()
-            .build();
+        let mut waits = backoff();
         let first = endpoints.preferred();
+        let mut authorization = self.authorization(call).await;
         let (mut attempts, mut rejections, mut unknown) = (0, 0, None);
         loop {
             let place = first + attempts as usize;
             let endpoint = endpoints.at(place);
             attempts += 1;
             let began = clock::now();
-            let miss = match self.attempt(call, endpoint, end, collect).await {
+            let miss = match self.attempt(call, authorization.as_ref(), endpoint, end, collect).await {
                 Ok(response) => {
                     endpoints.prefer(place);
+                    self.shared.credentials.iter().for_each(Credentials::mark_accepted);
                     return Ok(response);
                 }
                 Err(miss) => miss,
@@ -284,6 +288,13 @@ impl Client {
             rejections = if matches!(miss, Miss::CertificateRejected(_)) { rejections + 1 } else { 0 };
             if rejections == endpoints.len() && unknown.is_none() {
                 return Err(unauthenticated(format!("{endpoint}: {miss}")).into());
+            }
+            // New credentials may be another user's, whose idempotency key would not find an earlier attempt.
+            let may_renew = unknown.is_none() && miss.is_unauthenticated() && attempts < ATTEMPTS_MAX;
+            if may_renew && let Some(renewed) = Box::pin(self.renew_authorization(call, authorization.as_ref(), end)).await
+            {
+                authorization = Some(renewed);
+                continue;
             }
             if call.ends_where_refused
                 && let Miss::Problem(problem, ..) = &miss
@@ -325,7 +336,14 @@ impl Client {
     }
 
     /// Sends the request once.
-    async fn attempt(&self, call: &Call, endpoint: &str, until: Instant, collect: bool) -> Result<Response, Miss> {
+    async fn attempt(
+        &self,
+        call: &Call,
+        authorization: Option<&HeaderValue>,
+        endpoint: &str,
+        until: Instant,
+        collect: bool,
+    ) -> Result<Response, Miss> {
         let left = until.saturating_duration_since(clock::now());
         let budget = match call.effect {
             // A write that was sent must be waited for: giving up on it early would only make its outcome unknown.
@@ -340,6 +358,9 @@ impl Client {
         let give_up = clock::now() + budget + ANSWER_GRACE;
         let mut request = self.shared.http.request(call.method.clone(), format!("{endpoint}{}", call.target));
         request = request.header(TIMEOUT_HEADER, format!("{}ms", budget.as_millis().max(1)));
+        if let Some(value) = authorization {
+            request = request.header(header::AUTHORIZATION, value);
+        }
         for (name, value) in &call.headers {
             request = request.header(name, value);
         }
@@ -372,6 +393,12 @@ impl Client {
             miss => Err(miss),
         }
     }
+}
+
+/// The waits between rounds over the endpoints.
+fn backoff() -> backon::ExponentialBackoff {
+    let builder = backon::ExponentialBuilder::new().with_min_delay(BACKOFF_MIN).with_max_delay(BACKOFF_MAX);
+    builder.without_max_times().with_jitter().build()
 }
 
 /// A successful answer; its body is in `whole` or still to come from `stream`.

@@ -8,6 +8,7 @@ mod audit;
 mod backups;
 mod call;
 mod cluster;
+mod credentials;
 mod endpoints;
 mod error;
 mod kv;
@@ -22,6 +23,7 @@ mod tests;
 mod users;
 mod watch;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -39,12 +41,12 @@ pub use watch::WatchOptions;
 pub use crate::migrate::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey, EtcdPage};
 pub(crate) use call::root_cause;
 
+use credentials::{CredentialSource, Credentials};
 use endpoints::Endpoints;
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderValue};
+use http::HeaderMap;
 
 use crate::tls::{self, ClientTls};
-use crate::types::Revision;
+use crate::types::{Revision, UserName};
 
 /// The node that is talked to where none is named: the default client listener on this machine.
 pub const ENDPOINT_DEFAULT: &str = "http://127.0.0.1:7480";
@@ -83,8 +85,7 @@ struct Shared {
     attempts_max: u32,
     /// Whether writes get names.
     names: AtomicBool,
-    /// Whether each request shows a token.
-    has_token: bool,
+    credentials: Option<Credentials>,
 }
 
 /// What a [`Client`] is made of.
@@ -95,7 +96,7 @@ pub struct Builder {
     attempts_max: u32,
     names: bool,
     tls: Option<ClientTls>,
-    token: Option<String>,
+    credentials: Option<CredentialSource>,
 }
 
 /// Without the token.
@@ -119,7 +120,7 @@ impl Client {
             attempts_max,
             names: false,
             tls: None,
-            token: None,
+            credentials: None,
         }
     }
 
@@ -167,34 +168,43 @@ impl Builder {
         self
     }
 
-    /// The token that says on whose behalf this client asks, for a cluster that serves its users alone.
+    /// Authenticates with a token or a JWT. Use [`Self::token_file`] for one that expires.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(token.into());
+        self.credentials = Some(CredentialSource::Token(token.into()));
+        self
+    }
+
+    /// Authenticates with the token or JWT in a file, and reads the file again when the token is renewed.
+    ///
+    /// If the cluster rejects a token that worked before, the call waits for a new one within its timeout. Watches and
+    /// other long-running work thus continue.
+    #[must_use]
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.credentials = Some(CredentialSource::TokenFile(path.into()));
+        self
+    }
+
+    /// Authenticates each request with the password in a file, so that no token can expire. The file is read again like a
+    /// [`Self::token_file`].
+    #[must_use]
+    pub fn password_file(mut self, user: UserName, path: impl Into<PathBuf>) -> Self {
+        self.credentials = Some(CredentialSource::PasswordFile(user, path.into()));
         self
     }
 
     /// Builds the client. Connects to nothing yet.
     ///
     /// # Errors
-    /// [`Error::Usage`] if there are no endpoints, one of them is no URL that this client can speak, or nobody is known who could be
-    /// trusted there.
+    /// [`Error::Usage`] if there is no endpoint, an endpoint is not a valid URL, no CA is trusted, or the file with the token
+    /// or password can't be read.
     pub fn build(self) -> Result<Client, Error> {
         let endpoints = Endpoints::new(self.endpoints)?;
-        let authorization = self.token.map(|token| HeaderValue::try_from(format!("Bearer {token}")));
-        let authorization = authorization
-            .transpose()
-            .map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
-        let mut headers = HeaderMap::new();
-        if let Some(mut value) = authorization {
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
-        }
-        let has_token = headers.contains_key(AUTHORIZATION);
-        let http = http_client(self.tls, endpoints.are_encrypted(), headers)?;
+        let credentials = self.credentials.map(Credentials::open).transpose()?;
+        let http = http_client(self.tls, endpoints.are_encrypted(), HeaderMap::new())?;
         let Self { timeout, attempts_max, names, .. } = self;
         Ok(Client {
-            shared: Arc::new(Shared { http, endpoints, timeout, attempts_max, names: names.into(), has_token }),
+            shared: Arc::new(Shared { http, endpoints, timeout, attempts_max, names: names.into(), credentials }),
         })
     }
 }

@@ -1,24 +1,31 @@
 //! Client calls for users, roles and tokens. A token's secret is returned only when it is created.
 
 use http::{HeaderValue, Method, header};
+use percent_encoding::percent_encode;
 use serde::Serialize;
 
 use super::call::{Call, Effect};
+use super::kv::SEGMENT;
 use super::{Answer, Client, Error};
 use crate::clock;
-use crate::types::Name;
+use crate::types::{Name, UserName};
 use crate::wire::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleInfo, RolesReply, SetRoleRequest, SetUserRequest,
     SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 
 const AUTH: &str = "/v1/auth";
+pub(super) const SIGN_IN: &str = "/v1/auth/sign-in";
 
 /// A write with a body in JSON.
-fn order(method: Method, target: String, body: &impl Serialize) -> Result<Call, Error> {
+fn json_write(method: Method, target: String, body: &impl Serialize) -> Result<Call, Error> {
     let body = serde_json::to_vec(body).map_err(|error| Error::Usage(error.to_string()))?;
     let json = HeaderValue::from_static("application/json");
     Ok(Call::write(method, target).header(header::CONTENT_TYPE, json).body(body.into()))
+}
+
+fn user_path(name: &UserName) -> String {
+    format!("{AUTH}/users/{}", percent_encode(name.as_str().as_bytes(), SEGMENT))
 }
 
 impl Client {
@@ -30,24 +37,32 @@ impl Client {
         self.call(Call::read(Method::GET, AUTH.to_owned())).await?.json()
     }
 
-    /// Has the cluster serve users alone, this one being the first administrator. With a token of one's own it is sent again until its
-    /// outcome is known.
+    /// Enables authentication, with this user as the first administrator. If you give a token, the request is retried until
+    /// its outcome is known.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be so, and without a token of one's own nobody knows it.
+    /// [`Error`]. After [`Error::OutcomeUnknown`], authentication may be enabled, and a generated token is lost.
     pub async fn enable_auth(&self, user: &Name, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
+        self.enable_auth_as(&user.into(), token).await
+    }
+
+    /// Like [`Self::enable_auth`], for any [`UserName`].
+    ///
+    /// # Errors
+    /// As [`Self::enable_auth`].
+    pub async fn enable_auth_as(&self, user: &UserName, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
         let request = EnableAuthRequest { user: user.to_string(), token };
-        let call = order(Method::POST, format!("{AUTH}/enable"), &request)?;
+        let call = json_write(Method::POST, format!("{AUTH}/enable"), &request)?;
         let Some(token) = &request.token else { return self.call(call).await?.json() };
-        let shown = HeaderValue::try_from(format!("Bearer {token}"));
-        let shown = shown.map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
+        let bearer = HeaderValue::try_from(format!("Bearer {token}"));
+        let bearer = bearer.map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
         let call = Call { effect: Effect::Once, ..call };
-        // Once it is so, whoever repeats it must be known.
-        let as_administrator = call.clone().header(header::AUTHORIZATION, shown);
-        if !self.shared.has_token {
+        // Once authentication is enabled, a retry must be authenticated.
+        let as_administrator = call.clone().header(header::AUTHORIZATION, bearer);
+        if self.shared.credentials.is_none() {
             return self.call(as_administrator).await?.json();
         }
-        // What this client shows may be the setup secret: needed until it is so, and refused from then on.
+        // This client's token may be the setup secret, which is required before the change and rejected after it.
         let deadline = clock::now() + self.shared.timeout;
         match self.call(call).await {
             Err(unknown @ Error::OutcomeUnknown { .. }) if clock::now() < deadline => {
@@ -58,7 +73,7 @@ impl Client {
         }
     }
 
-    /// Has the cluster serve everybody again.
+    /// Disables authentication.
     ///
     /// # Errors
     /// [`Error`].
@@ -66,12 +81,12 @@ impl Client {
         self.call(Call::write(Method::POST, format!("{AUTH}/disable"))).await?.json()
     }
 
-    /// Gets a token by a password.
+    /// Exchanges a password for a token.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn sign_in(&self, request: &SignInRequest) -> Result<Answer<NewTokenReply>, Error> {
-        self.call(order(Method::POST, format!("{AUTH}/sign-in"), request)?).await?.json()
+        self.call(json_write(Method::POST, SIGN_IN.to_owned(), request)?).await?.json()
     }
 
     /// All users.
@@ -82,12 +97,20 @@ impl Client {
         self.call(Call::read(Method::GET, format!("{AUTH}/users"))).await?.json()
     }
 
-    /// Makes a user, or changes one.
+    /// Creates or changes a user.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn set_user(&self, name: &Name, request: &SetUserRequest) -> Result<Answer<UserInfo>, Error> {
-        self.call(order(Method::PUT, format!("{AUTH}/users/{name}"), request)?).await?.json()
+        self.put_user(&name.into(), request).await
+    }
+
+    /// Like [`Self::set_user`], for any [`UserName`], including a claim mapping.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn put_user(&self, name: &UserName, request: &SetUserRequest) -> Result<Answer<UserInfo>, Error> {
+        self.call(json_write(Method::PUT, user_path(name), request)?).await?.json()
     }
 
     /// Deletes a user and its tokens, and returns its last state.
@@ -95,7 +118,15 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn remove_user(&self, name: &Name) -> Result<Answer<UserInfo>, Error> {
-        self.call(Call::write(Method::DELETE, format!("{AUTH}/users/{name}"))).await?.json()
+        self.delete_user(&name.into()).await
+    }
+
+    /// Like [`Self::remove_user`], for any [`UserName`], including a claim mapping.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn delete_user(&self, name: &UserName) -> Result<Answer<UserInfo>, Error> {
+        self.call(Call::write(Method::DELETE, user_path(name))).await?.json()
     }
 
     /// All roles.
@@ -106,12 +137,12 @@ impl Client {
         self.call(Call::read(Method::GET, format!("{AUTH}/roles"))).await?.json()
     }
 
-    /// Makes a role, or changes one.
+    /// Creates or changes a role.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn set_role(&self, name: &Name, request: &SetRoleRequest) -> Result<Answer<RoleInfo>, Error> {
-        self.call(order(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
+        self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
     }
 
     /// Deletes a role, removes it from its users, and returns its last state.
@@ -130,15 +161,15 @@ impl Client {
         self.call(Call::read(Method::GET, format!("{AUTH}/tokens"))).await?.json()
     }
 
-    /// Makes a token.
+    /// Creates a token.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn new_token(&self, request: &NewTokenRequest) -> Result<Answer<NewTokenReply>, Error> {
-        self.call(order(Method::POST, format!("{AUTH}/tokens"), request)?).await?.json()
+        self.call(json_write(Method::POST, format!("{AUTH}/tokens"), request)?).await?.json()
     }
 
-    /// Takes a token back.
+    /// Revokes a token.
     ///
     /// # Errors
     /// [`Error`].

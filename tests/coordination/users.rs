@@ -2,6 +2,7 @@
 
 mod callers;
 mod disclosure;
+mod identity;
 
 use std::time::Duration;
 

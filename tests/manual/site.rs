@@ -105,7 +105,7 @@ fn web_token(site: &Path) -> String {
     let key = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
     let keys = json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key.public_key()) }] });
     fs::write(site.join("jwks.json"), keys.to_string()).unwrap();
-    let claims = json!({ "preferred_username": "ada", "iss": "https://127.0.7.99", "aud": "quorate", "exp": u32::MAX });
+    let claims = json!({ "sub": "ada", "realm_access": { "roles": ["billing"] }, "iss": "https://127.0.7.99", "aud": "quorate", "exp": u32::MAX });
     let signed = [json!({ "alg": "EdDSA" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes())))
 }

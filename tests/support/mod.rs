@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate::api::ApiConfig;
+use quorate::api::{ApiConfig, JwtKeys};
 use quorate::config::DECLARE;
 use quorate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
@@ -77,12 +77,28 @@ pub(crate) async fn single_node() -> TestNode {
 }
 
 pub(crate) async fn single_node_with(change: impl FnOnce(&mut ApiConfig)) -> TestNode {
-    let dir = tempfile::tempdir().unwrap();
     let mut api = ApiConfig::default();
     change(&mut api);
+    start_single(FrontEnd { api, jwt: None }).await
+}
+
+/// A node that also accepts JWTs signed with these keys.
+pub(crate) async fn single_node_with_jwt(keys: JwtKeys) -> TestNode {
+    start_single(FrontEnd { jwt: Some(keys), ..FrontEnd::default() }).await
+}
+
+/// The settings of a node's API.
+#[derive(Default)]
+struct FrontEnd {
+    api: ApiConfig,
+    jwt: Option<JwtKeys>,
+}
+
+async fn start_single(front_end: FrontEnd) -> TestNode {
+    let dir = tempfile::tempdir().unwrap();
     let peers = bind();
     let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
-    let mut node = run("n1", dir.path(), &first, Timers::default(), api, bind(), peers);
+    let mut node = run("n1", dir.path(), &first, Timers::default(), front_end, bind(), peers);
     ready(&mut node).await;
     node._dir = Some(dir);
     node
@@ -98,7 +114,7 @@ pub(crate) async fn single_node_at_first_level() -> TestNode {
         let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
         let start = || {
             let (clients, peers) = (clients.try_clone().unwrap(), peers.try_clone().unwrap());
-            run("n1", dir.path(), &first, Timers::default(), ApiConfig::default(), clients, peers)
+            run("n1", dir.path(), &first, Timers::default(), FrontEnd::default(), clients, peers)
         };
         ready(&mut start()).await;
         let mut node = start();
@@ -126,7 +142,7 @@ pub(crate) async fn cluster_with(nodes: usize, timers: Timers) -> TestCluster {
         .iter()
         .zip(sockets)
         .map(|(name, (clients, peers))| {
-            run(name, &dir.path().join(name), &first, timers, ApiConfig::default(), clients, peers)
+            run(name, &dir.path().join(name), &first, timers, FrontEnd::default(), clients, peers)
         })
         .collect();
     for node in &mut nodes {
@@ -167,7 +183,7 @@ fn run(
     dir: &Path,
     first: &BTreeMap<String, String>,
     timers: Timers,
-    api: ApiConfig,
+    FrontEnd { api, jwt }: FrontEnd,
     clients: std::net::TcpListener,
     peers: std::net::TcpListener,
 ) -> TestNode {
@@ -206,7 +222,7 @@ fn run(
                 // As every node that is started by a command has an audit log.
                 let rule = |right| Grant { right, prefix: "audited/".into() };
                 let audit = Audit { rules: vec![rule(Right::Read), rule(Right::Write)], bytes_max: 1024 * 1024 };
-                let extras = Extras { audit: Some(audit), ..Extras::default() };
+                let extras = Extras { audit: Some(audit), jwt, ..Extras::default() };
                 let server = Server::open_on_with(extras, config, clients, peers).unwrap();
                 opened.send(server.node().clone()).unwrap();
                 tokio::select! {

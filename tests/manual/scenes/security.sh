@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034,SC2329 # blocks and stage.sh use them
-# security.md: TLS on one machine; users, web tokens and the audit log on another.
+# security.md: TLS on one machine; users, JWTs and the audit log on another.
 
 SCHEME=https REST=${REST#--name n1}
 printed security 'tls init'
@@ -20,6 +20,10 @@ quorate put secrets/1 hidden
 
 printed security '--jwt-keys'
 QUORATE_TOKEN=$WEB_TOKEN says hidden quorate get secrets/1
+printed security 'claim:realm_access'
+QUORATE_TOKEN=$WEB_TOKEN says 'admin, app' quorate auth status
+echo 'correct horse' >ada.password
+QUORATE_TOKEN='' says hidden quorate --login ada --password-file ada.password get secrets/1
 
 QUORATE_TOKEN=$(<root.token)
 quorate auth disable

@@ -291,7 +291,8 @@ impl Client {
             }
             // New credentials may be another user's, whose idempotency key would not find an earlier attempt.
             let may_renew = unknown.is_none() && miss.is_unauthenticated() && attempts < ATTEMPTS_MAX;
-            if may_renew && let Some(renewed) = Box::pin(self.renew_authorization(call, authorization.as_ref(), end)).await
+            if may_renew
+                && let Some(renewed) = Box::pin(self.renew_authorization(call, authorization.as_ref(), end)).await
             {
                 authorization = Some(renewed);
                 continue;

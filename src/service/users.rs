@@ -275,7 +275,7 @@ impl Service {
     fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
         let needed = change.required_level();
         if needed > Level::USERS {
-            self.node.has_level(needed)?;
+            self.node.require_level(needed)?;
         }
         Ok(())
     }

@@ -4,9 +4,10 @@
 
 use std::fmt;
 
+use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
 
-use crate::types::{InvalidValue, Name};
+use crate::types::{InvalidValue, Name, UserName};
 
 const SCHEME: &str = "quorate://";
 
@@ -62,12 +63,22 @@ pub(super) fn member(certificate: &CertificateDer<'_>) -> Result<MemberName, Inv
     })
 }
 
-/// The user of a cluster that a client's certificate names; `None` if it names none there.
-pub(super) fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option<Name> {
+/// The user that a client's certificate names in this cluster, if any. The name is percent-encoded in the URI.
+pub(super) fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option<UserName> {
     match names(certificate).ok()?.as_slice() {
-        [name] => name.strip_prefix(cluster.as_str())?.strip_prefix('/')?.strip_prefix(CLIENTS)?.parse().ok(),
+        [name] => user_in(name, cluster),
         _ => None,
     }
+}
+
+/// The user in `CLUSTER/client/NAME`.
+fn user_in(name: &str, cluster: &Name) -> Option<UserName> {
+    let encoded = name.strip_prefix(cluster.as_str())?.strip_prefix('/')?.strip_prefix(CLIENTS)?;
+    // These end a path segment, so a CA may have approved only the part before them.
+    if encoded.contains(['/', '?', '#']) {
+        return None;
+    }
+    UserName::of_caller(&percent_decode_str(encoded).decode_utf8().ok()?).ok()
 }
 
 /// The cluster that an authority is for; `None` for one that somebody else has made.
@@ -78,6 +89,16 @@ pub(super) fn cluster(certificate: &CertificateDer<'_>) -> Option<Name> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_certificate_can_name_the_subject_of_a_provider() {
+        let user = |name: &str| user_in(name, &"test".parse().unwrap()).map(|user| user.to_string());
+        assert_eq!(user("test/client/ada@corp.example").as_deref(), Some("ada@corp.example"));
+        assert_eq!(user("test/client/auth0%7C5f%2F7").as_deref(), Some("auth0|5f/7"));
+        for name in ["test/client/a/b", "test/client/a%0Ab", "test/client/claim:groups=ops", "other/client/ada"] {
+            assert_eq!(user(name), None, "{name}");
+        }
+    }
 
     #[test]
     fn fuzzed_certificates_and_keys_are_read_or_refused() {

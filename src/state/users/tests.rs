@@ -1,5 +1,6 @@
 //! Tests of user and role commands, and of authorization in the state machine.
 
+use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
 use crate::state::{
     Batch, Command, Compare, CompareOperator, CompareTarget, Credential, Operation, Outcome, Reply, StateConfig,
@@ -115,7 +116,7 @@ fn of_two_who_turn_it_on_one_is_refused_and_an_administrator_always_stays() {
         UserChange::SetUser { name: "root".into(), roles: Some(Vec::new()), password: None },
     ] {
         let refused = machine.change(change).unwrap_err().to_string();
-        assert!(refused.starts_with("nobody would be left"), "{refused}");
+        assert!(refused.starts_with("no administrator would be left"), "{refused}");
     }
     machine.change(UserChange::SetUser { name: "root".into(), roles: None, password: Some("hash".into()) }).unwrap();
     machine.change(UserChange::RemoveToken { id: "t0".into() }).unwrap();

@@ -1,0 +1,164 @@
+//! Changes the tables of users, roles and tokens, within their limits.
+
+use std::sync::Arc;
+
+use super::{ADMIN_ROLE, Denial, Token, UserTables, unknown, valid_name};
+use crate::state::internal::{InternalChanges, InternalKey};
+use crate::state::rights::Grant;
+use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::{UserName, WallTime};
+
+/// The most users, including claim mappings.
+const USERS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+/// The most roles.
+pub(super) const ROLES_MAX: usize = if cfg!(test) { 8 } else { 1_000 };
+/// The most tokens.
+const TOKENS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+
+/// The most tokens of one user.
+pub(super) const USER_TOKENS_MAX: usize = if cfg!(test) { 4 } else { 100 };
+
+/// The most grants of a role, and roles of a user.
+const GRANTS_MAX: usize = 256;
+
+/// The most roles of a claim mapping.
+const MAPPING_ROLES_MAX: usize = 16;
+
+/// The longest hash of a password, in characters.
+const PASSWORD_CHARS_MAX: usize = 512;
+
+/// The longest note on a token, in characters.
+const NOTE_CHARS_MAX: usize = 256;
+
+fn mapping_with_credentials() -> Denial {
+    Denial::Invalid("a claim mapping can't have a password or a token; give them to a user".to_owned())
+}
+
+fn check_number(kind: &str, number: usize, most: usize) -> Result<(), Denial> {
+    if number < most {
+        Ok(())
+    } else {
+        Err(Denial::Conflict(format!("the limit of {most} {kind} is reached; remove some")))
+    }
+}
+
+impl UserTables {
+    pub(super) fn set_role(
+        &mut self,
+        name: &str,
+        grants: &[Grant],
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
+        if name == ADMIN_ROLE {
+            return Err(Denial::Conflict("the role admin has every permission and can't be changed".into()));
+        }
+        if grants.len() > GRANTS_MAX || grants.iter().any(|grant| grant.prefix.len() > KEY_BYTES_MAX) {
+            let why =
+                format!("a role has at most {GRANTS_MAX} permissions, on prefixes of at most {KEY_BYTES_MAX} bytes");
+            return Err(Denial::Invalid(why));
+        }
+        let name = valid_name("role", name)?;
+        if !self.roles.contains_key(&name) {
+            check_number("roles", self.roles.len(), ROLES_MAX)?;
+        }
+        let mut grants = grants.to_vec();
+        grants.sort_unstable();
+        grants.dedup();
+        changes.put(InternalKey::Role(&name), &grants);
+        self.roles.insert(name, grants.into());
+        Ok(())
+    }
+
+    pub(super) fn set_user(
+        &mut self,
+        name: String,
+        roles: Option<&Vec<String>>,
+        password: Option<&String>,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
+        if UserName::is_claim_mapping(&name) {
+            if password.is_some() {
+                return Err(mapping_with_credentials());
+            }
+            if roles.is_some_and(|roles| roles.len() > MAPPING_ROLES_MAX) {
+                return Err(Denial::Invalid(format!("a claim mapping has at most {MAPPING_ROLES_MAX} roles")));
+            }
+        }
+        if !self.users.contains_key(&name) {
+            check_number("users", self.users.len(), USERS_MAX)?;
+        }
+        if password.is_some_and(|password| password.len() > PASSWORD_CHARS_MAX) {
+            return Err(Denial::Invalid(format!("the hash of a password has {PASSWORD_CHARS_MAX} characters at most")));
+        }
+        if let Some(role) =
+            roles.into_iter().flatten().find(|role| *role != ADMIN_ROLE && !self.roles.contains_key(*role))
+        {
+            return Err(unknown("role", role));
+        }
+        if roles.is_some_and(|roles| roles.len() > GRANTS_MAX) {
+            return Err(Denial::Invalid(format!("a user has {GRANTS_MAX} roles at most")));
+        }
+        let user = Arc::make_mut(&mut self.users).entry(name.clone()).or_default();
+        if let Some(roles) = roles {
+            user.roles.clone_from(roles);
+            user.roles.sort_unstable();
+            user.roles.dedup();
+        }
+        if let Some(password) = password {
+            user.password = Some(password.clone());
+        }
+        changes.put(InternalKey::User(&name), user);
+        Ok(())
+    }
+
+    /// Adds a token, and removes expired ones.
+    pub(super) fn add_token(
+        &mut self,
+        id: &str,
+        token: &Token,
+        at: WallTime,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
+        self.drop_tokens(changes, |_, token| !token.is_good(at));
+        let id = valid_name("token", id)?;
+        if !self.users.contains_key(&token.user) {
+            return Err(unknown("user", &token.user));
+        }
+        if UserName::is_claim_mapping(&token.user) {
+            return Err(mapping_with_credentials());
+        }
+        if token.note.len() > NOTE_CHARS_MAX {
+            return Err(Denial::Invalid(format!("the note on a token has {NOTE_CHARS_MAX} characters at most")));
+        }
+        if self.tokens.contains_key(&id) {
+            return Err(Denial::Conflict(format!("the token {id} already exists")));
+        }
+        check_number("tokens", self.tokens.len(), TOKENS_MAX)?;
+        let own = self.tokens.iter().filter(|(_, other)| other.user == token.user);
+        if own.clone().count() >= USER_TOKENS_MAX {
+            // Evict the token that expires first, so that repeated sign-ins keep working.
+            let first = own.filter_map(|(id, other)| Some((other.expires?, id.clone()))).min();
+            let (_, first) = first.ok_or_else(|| {
+                Denial::Conflict(format!(
+                    "{} has reached the limit of {USER_TOKENS_MAX} tokens; revoke some",
+                    token.user
+                ))
+            })?;
+            self.tokens.remove(&first);
+            changes.set(InternalKey::Token(&first), None);
+        }
+        changes.put(InternalKey::Token(&id), token);
+        self.tokens.insert(id, token.clone());
+        Ok(())
+    }
+
+    pub(super) fn drop_tokens(&mut self, changes: &mut InternalChanges, is_removed: impl Fn(&str, &Token) -> bool) {
+        self.tokens.retain(|id, token| {
+            let is_removed = is_removed(id, token);
+            if is_removed {
+                changes.set(InternalKey::Token(id), None);
+            }
+            !is_removed
+        });
+    }
+}

@@ -1,5 +1,6 @@
 //! `import`: arguments, progress and output. [`crate::migrate`] does the work.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
@@ -17,30 +18,39 @@ use super::{Failure, fields, secret_file};
 use crate::client::Client;
 use crate::config::Name;
 use crate::migrate::etcd_gateway::Etcd;
-use crate::migrate::etcd_source::{EtcdSource, Followed, Lag, extra_keys};
-use crate::migrate::formats::summarize;
-use crate::migrate::import::{self, Existing, Importer, Phase};
+use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
+use crate::migrate::formats::{Header, Parsed, ReadOptions, TableOptions, excerpt, summarize};
+use crate::migrate::import::{Existing, Importer, Phase};
+use crate::migrate::{folder, input};
 use crate::tls::ClientTls;
 
-/// Import keys and values from a file or from etcd
+/// Import keys and values from a file, a folder or etcd
 ///
 /// The whole input is checked first. If it has an error, nothing is written. Keys that already have the same value are
-/// not written again, so the same command resumes an interrupted import. Besides the formats below, it reads the files
-/// of 'etcdctl snapshot save'.
+/// not written again, so the same command resumes an interrupted import. Besides the formats below, it reads folders
+/// (one key for each file), gzip, and the output of 'etcdctl snapshot save', 'etcdctl get -w json' and 'quorate list
+/// --output json'. The detected format is reported on standard error.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quorate import app.jsonl --dry-run\n  quorate import .env --prefix app/ --existing replace\n  consul kv export | quorate import -\n  quorate import etcd.db --prefix old/\n  quorate import http://etcd.example:2379 --follow"
+    after_help = "Examples:\n  quorate import app.jsonl --dry-run\n  quorate import .env --prefix app/ --existing replace\n  quorate import config.yaml --prefix app/\n  consul kv export | quorate import -\n  quorate import etcd.db --prefix old/\n  quorate import http://etcd.example:2379 --follow"
 )]
 pub(super) struct Import {
-    /// A file, '-' for standard input, or the URL of a running etcd (3.4 or later)
+    /// A file, a folder, '-' for standard input, or the URL of a running etcd (3.4 or later)
     #[arg(value_name = "FILE|URL")]
     file: PathBuf,
     /// Prefix to add to every key
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// File format [default: detected from the file name or the content]
+    /// File format [default: detected from the file name and the content]
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<FormatName>,
+    /// Column separator of a table: one character, or 'tab' [default: detected]
+    #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
+    separator: Option<char>,
+    /// Line number of a table's header, or 'none'. Lines above it are skipped. Unless it names the columns key and
+    /// value, they are the first two [default: detected]
+    #[arg(long, value_name = "LINE", value_parser = parse_header)]
+    header: Option<Header>,
     /// What to do with keys that exist with another value
     #[arg(long, value_name = "WHAT", value_enum, default_value_t = ExistingName::Fail)]
     existing: ExistingName,
@@ -51,7 +61,20 @@ pub(super) struct Import {
     running: EtcdArgs,
 }
 
-/// What becomes of keys that are there with another value.
+fn parse_separator(text: &str) -> Result<char, &'static str> {
+    let separator = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
+    separator.filter(|separator| !"\" \r\n".contains(*separator)).ok_or("expected 'tab' or one character, such as ';'")
+}
+
+fn parse_header(text: &str) -> Result<Header, &'static str> {
+    match text.parse() {
+        Ok(line @ 1..) => Ok(Header::Line(line)),
+        _ if text == "none" => Ok(Header::Absent),
+        _ => Err("expected a line number from 1, or 'none'"),
+    }
+}
+
+/// What to do with keys that exist with another value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ExistingName {
     /// Write nothing, and list the conflicting keys
@@ -72,7 +95,7 @@ impl From<ExistingName> for Existing {
     }
 }
 
-/// How an etcd is reached, and what is done behind the copy.
+/// How to connect to etcd, and whether to follow it after the copy.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Options for a running etcd")]
 struct EtcdArgs {
@@ -110,35 +133,38 @@ impl Import {
             ));
         }
         let mut source = if is_url(&name) { Some(self.running.open(&name).await?) } else { None };
-        let (parsed, leased) = match &mut source {
-            Some(source) => ((std::mem::take(&mut source.pairs), Vec::new()), source.leased),
-            None => import::parse(&name, self.read_file(&name)?, self.format.map(Into::into))?,
-        };
-        if leased > 0 {
-            note(&format!("keys with leases were skipped ({leased}), because their owners can't keep them alive here"));
+        let mut parsed = Parsed::default();
+        if let Some(source) = &mut source {
+            parsed.pairs = std::mem::take(&mut source.pairs);
+            parsed.warn_of_leases(source.leased);
+        } else {
+            parsed = self.read().map_err(|reason| Failure::usage(format!("{name}: {reason}")))?;
+            note(&format!("{name}: read as {}", parsed.description));
         }
         let prefix = Bytes::copy_from_slice(self.prefix.as_encoded_bytes());
         let importer = Importer { prefix: &prefix, existing: self.existing.into(), dry_run: self.dry_run };
-        let (entries, again) = importer.checked(&name, parsed)?;
+        let validated = importer.validate(&name, &mut parsed);
+        parsed.warnings.iter().for_each(|warning| note(warning));
+        let (entries, duplicates) = validated?;
 
         let line = progress(entries.len() as u64);
         let show = |phase: Phase, keys: usize| {
             line.set_message(if phase == Phase::Comparing { "comparing" } else { "writing" });
             line.set_position(keys as u64);
         };
-        let tally = importer.run(&client, &entries, show).await;
+        let counts = importer.run(&client, &entries, show).await;
         line.finish_and_clear();
-        let tally = tally?;
+        let counts = counts?;
         fields::print(
             global,
             vec![
                 ("file", json!(name)),
                 ("dry_run", json!(self.dry_run)),
-                ("written", json!(tally.written)),
-                ("replaced", json!(tally.replaced)),
-                ("same", json!(tally.same)),
-                ("skipped", json!(tally.skipped)),
-                ("given_again", json!(again)),
+                ("written", json!(counts.written)),
+                ("replaced", json!(counts.replaced)),
+                ("same", json!(counts.same)),
+                ("skipped", json!(counts.skipped)),
+                ("given_again", json!(duplicates)),
             ],
         )?;
 
@@ -154,19 +180,27 @@ impl Import {
         follow(global, &source, &client, &prefix).await
     }
 
-    fn read_file(&self, name: &str) -> Result<Vec<u8>, Failure> {
-        let wrong = |why: String| Failure::usage(format!("{name}: {why}"));
+    /// Reads the file, the folder or standard input.
+    fn read(&self) -> Result<Parsed, String> {
+        let name = self.file.to_string_lossy();
         if name.contains("://") {
-            return Err(wrong("unsupported URL; give a file, or the http:// or https:// URL of an etcd".to_owned()));
+            return Err("unsupported URL; give a file, or the http:// or https:// URL of an etcd".to_owned());
         }
-        let mut bytes = Vec::new();
-        let read_all = if self.file == Path::new("-") {
-            std::io::stdin().lock().read_to_end(&mut bytes)
+        let table = TableOptions { separator: self.separator, header: self.header };
+        let options = ReadOptions { format: self.format.map(Into::into), table };
+        let bytes = if self.file == Path::new("-") {
+            let mut bytes = Vec::new();
+            std::io::stdin().lock().read_to_end(&mut bytes).map(|_| bytes)
+        } else if !self.file.is_dir() {
+            std::fs::read(&self.file)
+        } else if options == ReadOptions::default() {
+            return folder::read(&self.file).map_err(|error| error.to_string());
         } else {
-            std::fs::File::open(&self.file).and_then(|mut file| file.read_to_end(&mut bytes))
+            return Err(
+                "each file in a folder is one value, so --format, --separator and --header don't apply".to_owned()
+            );
         };
-        read_all.map_err(|error| wrong(error.to_string()))?;
-        Ok(bytes)
+        input::parse(&name, bytes.map_err(|error| error.to_string())?, options)
     }
 }
 
@@ -192,20 +226,29 @@ impl EtcdArgs {
 /// Follows etcd until a signal arrives. Fails if the cluster has not caught up by then.
 async fn follow(global: &Global, source: &EtcdSource, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
     let line = ProgressBar::new_spinner();
-    let show = |lag: Lag| match lag {
-        Lag::CaughtUp { revision, is_new } => {
-            line.set_message(format!("caught up with revision {revision} of etcd; press Ctrl-C to stop"));
-            if is_new && !std::io::stderr().is_terminal() {
-                note(&format!("caught up with revision {revision} of etcd"));
-            }
+    // Without a terminal there is no status line, so each change of status is printed.
+    let printed = Cell::new(String::new());
+    let status = |message: String| {
+        if !std::io::stderr().is_terminal() && printed.replace(message.clone()) != message {
+            note(&message);
         }
-        Lag::Revisions(count) => line.set_message(format!("{count} revisions behind etcd")),
-        Lag::Unknown(error) => line.set_message(error.to_string()),
+        line.set_message(format!("{message}; press Ctrl-C to stop"));
+    };
+    let show = |event: FollowEvent| match event {
+        FollowEvent::CaughtUp(revision) => status(format!("caught up with revision {revision} of etcd")),
+        FollowEvent::Lagging(count) => status(format!("{count} revisions behind etcd")),
+        FollowEvent::Unreachable(error) => status(error.to_string()),
+        FollowEvent::Leased(key) => line.suspend(|| {
+            note(&format!("the key '{}' got a lease in etcd, so it is deleted here", excerpt(key)));
+        }),
     };
     let followed = source.follow(client, prefix, signal()?, show).await;
     line.finish_and_clear();
-    let Followed { revision: applied, changes } = followed?;
-    fields::print(global, vec![("followed_to", json!(applied)), ("changes", json!(changes))])?;
+    let FollowResult { revision: applied, changes, leased } = followed?;
+    fields::print(
+        global,
+        vec![("followed_to", json!(applied)), ("changes", json!(changes)), ("deleted_for_lease", json!(leased))],
+    )?;
     let newest = source.etcd.revision().await?;
     if newest > applied {
         let behind = newest - applied;
@@ -220,12 +263,25 @@ fn is_url(name: &str) -> bool {
     name.starts_with("http://") || name.starts_with("https://")
 }
 
-/// A line that is drawn anew while it goes on; on a standard error that is no terminal, nothing.
+/// A progress bar. It is hidden if standard error is not a terminal.
 fn progress(keys: u64) -> ProgressBar {
     let line = ProgressBar::new(keys);
-    // A template that is wrong would only cost the looks.
+    // An invalid template only leaves the default style.
     if let Ok(style) = ProgressStyle::with_template("{bar:20} {pos} of {len}, {per_sec}  {msg}") {
         line.set_style(style);
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_options_accept_only_usable_values() {
+        assert_eq!(["tab", "\\t", ";"].map(parse_separator), [Ok('\t'), Ok('\t'), Ok(';')]);
+        assert!(["", ",,", "\"", " "].map(parse_separator).iter().all(Result::is_err));
+        assert_eq!(["none", "3"].map(parse_header), [Ok(Header::Absent), Ok(Header::Line(3))]);
+        assert!(["0", "yes"].map(parse_header).iter().all(Result::is_err));
+    }
 }

@@ -6,25 +6,25 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-use super::formats::Format;
 use super::formats::read::read;
+use super::formats::{Format, ReadOptions};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::client::{self, Client, WriteOptions};
 use crate::types::Key;
 use crate::wire::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
 
-/// What the cluster has under a key, compared with the file.
+/// How the cluster's value of a key compares with the imported one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Comparison {
-    Nothing,
+    Absent,
     Same,
-    /// Another value, of this revision.
-    Other(u64),
+    /// Holds the revision of the existing value.
+    Different(u64),
 }
 
-/// What the cluster has under a few keys.
+/// Compares each entry of a batch with the cluster.
 pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Vec<Comparison>, Error> {
-    let (mut found, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
+    let (mut comparison, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
     while let Some(part) = waiting.pop() {
         let get = |(key, _): &Entry| {
             TxnOp::Get(TxnGet { selector: Selector::Key(key.as_bytes().clone()), limit: None, keys_only: false })
@@ -32,7 +32,7 @@ pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Ve
         let request = TxnRequest { compare: Vec::new(), success: part.iter().map(get).collect(), failure: Vec::new() };
         let answer = match client.txn(&request, WriteOptions::default()).await {
             Ok(answer) => answer.value,
-            // What is there may be larger than what comes, and more than one answer holds.
+            // The existing values may be too large for one response.
             Err(error) if part.len() > 1 && error.code() == Some(Code::BadRequest) => {
                 let (first, second) = part.split_at(part.len() / 2);
                 waiting.extend([second, first]);
@@ -47,14 +47,14 @@ pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Ve
                 )
                 .into());
             };
-            found.push(match reply.items.first() {
-                None => Comparison::Nothing,
+            comparison.push(match reply.items.first() {
+                None => Comparison::Absent,
                 Some(record) if record.value.as_ref() == Some(value) => Comparison::Same,
-                Some(record) => Comparison::Other(record.mod_revision),
+                Some(record) => Comparison::Different(record.mod_revision),
             });
         }
     }
-    Ok(found)
+    Ok(comparison)
 }
 
 /// Removes the keys that have the same value in the cluster from a file of JSON lines. Returns how many keys are left.
@@ -65,19 +65,20 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut saved = BufReader::new(File::open(path).map_err(failed)?).lines().peekable();
     let mut out = BufWriter::new(NamedTempFile::new_in(folder).map_err(failed)?);
+    let options = ReadOptions { format: Some(Format::Jsonl), ..ReadOptions::default() };
     let mut kept = 0;
     while saved.peek().is_some() {
         let (mut lines, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
-            let entry =
-                read(Format::Jsonl, &line).0.pop().and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
+            let pair = read("", line.as_bytes(), options).ok().and_then(|mut parsed| parsed.pairs.pop());
+            let entry = pair.and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
             batch.push(entry.ok_or_else(|| failed(io::Error::other("the file was changed by another process")))?);
             bytes += line.len();
             lines.push(line);
         }
-        for (line, found) in lines.iter().zip(compare_batch(client, &batch).await?) {
-            if found != Comparison::Same {
+        for (line, comparison) in lines.iter().zip(compare_batch(client, &batch).await?) {
+            if comparison != Comparison::Same {
                 writeln!(out, "{line}").map_err(failed)?;
                 kept += 1;
             }

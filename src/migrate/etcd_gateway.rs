@@ -16,35 +16,41 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::formats::excerpt;
 use crate::client::{Error, http_client, root_cause};
 use crate::tls::ClientTls;
 use crate::types::redact_url;
 
-/// Keys of a page. Each value may have 1.5 MiB, as etcd is set up.
+/// Keys per page. By default, each of etcd's values can have 1.5 MiB.
 const PAGE_KEYS: u64 = 200;
 
-/// What etcd takes for the first of all keys as the beginning of a range, and for no end at its end.
+/// To etcd, this is the first key at the start of a range, and no limit at its end.
 const OPEN: &[u8] = &[0];
 
-/// How long an answer may take, and the next piece of one.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a response, and for each further chunk of it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a request is sent that brings no answer, and the pause between.
+/// The attempts for a request that gets no response, and the pause between them.
 const TRIES: u32 = 5;
 const TRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// So much is told of an answer that is none.
+/// How much of an unexpected response an error quotes.
 const EXCERPT_CHARS_MAX: usize = 200;
 
 /// The longest message of a watch.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// An etcd that answers.
+const AUTHENTICATE_PATH: &str = "/v3/auth/authenticate";
+
+/// The reasons for which etcd cancels a watch that a new token would be accepted for.
+const TOKEN_EXPIRED: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
+
+/// A client of one etcd.
 #[derive(Clone)]
 pub struct Etcd {
     http: reqwest::Client,
     url: String,
-    /// By whom it is asked, if it asks who that is.
+    /// The user name and password, if etcd has authentication enabled.
     user: Option<(String, String)>,
     token: Arc<Mutex<Option<HeaderValue>>>,
 }
@@ -63,11 +69,11 @@ pub struct EtcdKey {
     pub key: Bytes,
     /// Its value.
     pub value: Bytes,
-    /// Whether it ends with a lease.
+    /// Whether the key is attached to a lease.
     pub is_leased: bool,
 }
 
-/// What became of a key that has no lease. One that gets a lease is deleted in this sense; one that had one is nothing to tell of.
+/// A change of a key without a lease. A key that gets a lease counts as deleted. Later changes of it are omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EtcdChange {
     /// It was written.
@@ -76,24 +82,26 @@ pub enum EtcdChange {
     Delete(Bytes),
 }
 
-/// Some keys, as they were at a revision.
+/// A page of keys at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdPage {
     /// The keys, in order.
     pub keys: Vec<EtcdKey>,
-    /// The newest revision when it was asked.
+    /// The latest revision at the time of the request.
     pub revision: u64,
     /// Whether there are more.
     pub more: bool,
 }
 
-/// Changes as they come.
+/// A watch on all keys.
 #[derive(Debug)]
 pub struct EtcdChanges {
     etcd: Etcd,
-    /// Everything up to this revision was given.
+    /// All changes up to this revision have been returned.
     pub given: u64,
-    answer: Option<(reqwest::Response, BytesMut)>,
+    response: Option<(reqwest::Response, BytesMut)>,
+    /// The keys that the latest changes delete only because they got a lease.
+    pub(super) newly_leased: Vec<Bytes>,
 }
 
 #[derive(Deserialize, Default)]
@@ -104,7 +112,7 @@ struct Header {
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Stored {
+struct KeyValue {
     key: String,
     value: String,
     lease: String,
@@ -115,7 +123,7 @@ struct Stored {
 #[serde(default)]
 struct RangeReply {
     header: Header,
-    kvs: Vec<Stored>,
+    kvs: Vec<KeyValue>,
     more: bool,
 }
 
@@ -141,8 +149,8 @@ struct WatchResult {
 #[serde(default)]
 struct Event {
     r#type: String,
-    kv: Stored,
-    prev_kv: Option<Stored>,
+    kv: KeyValue,
+    prev_kv: Option<KeyValue>,
 }
 
 impl Event {
@@ -160,35 +168,39 @@ impl Event {
     }
 }
 
-/// Why a request brought nothing.
+/// Why a request failed.
 enum RequestError {
     Refused(StatusCode, String),
     Lost(String),
 }
 
-fn strange(why: impl std::fmt::Display) -> Error {
-    Error::Integrity(format!("unexpected response for an etcd: {why}"))
+fn unexpected(reason: impl std::fmt::Display) -> Error {
+    Error::Integrity(format!("unexpected response for an etcd: {reason}"))
 }
 
 fn number(text: &str) -> Result<u64, Error> {
-    if text.is_empty() { Ok(0) } else { text.parse().map_err(|_| strange(format!("'{text}' is not a number"))) }
+    if text.is_empty() {
+        Ok(0)
+    } else {
+        text.parse().map_err(|_| unexpected(format!("'{}' is not a number", excerpt(text))))
+    }
 }
 
 fn bytes(text: &str) -> Result<Bytes, Error> {
-    STANDARD.decode(text).map(Bytes::from).map_err(strange)
+    STANDARD.decode(text).map(Bytes::from).map_err(unexpected)
 }
 
-impl Stored {
+impl KeyValue {
     fn read(&self) -> Result<EtcdKey, Error> {
         Ok(EtcdKey { key: bytes(&self.key)?, value: bytes(&self.value)?, is_leased: number(&self.lease)? != 0 })
     }
 }
 
 impl Etcd {
-    /// Signs in, if a name and a password are given.
+    /// Authenticates, if a name and a password are given.
     ///
     /// # Errors
-    /// [`Error`], also where something else answers there.
+    /// [`Error`], also if the server is not an etcd.
     pub async fn open(url: &str, tls: Option<ClientTls>, user: Option<(String, String)>) -> Result<Self, Error> {
         let url = url.trim_end_matches('/').to_owned();
         let http = http_client(tls, url.starts_with("https:"), http::HeaderMap::new())?;
@@ -199,9 +211,9 @@ impl Etcd {
 
     async fn sign_in(&self) -> Result<(), Error> {
         let Some((name, password)) = &self.user else { return Ok(()) };
-        let path = "/v3/auth/authenticate";
-        let answer = Box::pin(self.ask::<Value>(path, &json!({ "name": name, "password": password }))).await?;
-        let mut token = HeaderValue::try_from(answer["token"].as_str().unwrap_or_default()).map_err(strange)?;
+        let response =
+            Box::pin(self.request::<Value>(AUTHENTICATE_PATH, &json!({ "name": name, "password": password }))).await?;
+        let mut token = HeaderValue::try_from(response["token"].as_str().unwrap_or_default()).map_err(unexpected)?;
         token.set_sensitive(true);
         *self.token.lock() = Some(token);
         Ok(())
@@ -209,57 +221,59 @@ impl Etcd {
 
     async fn try_once(&self, path: &str, body: &Value) -> Result<reqwest::Response, RequestError> {
         let mut request = self.http.post(format!("{}{path}", self.url)).body(body.to_string());
-        if let Some(token) = self.token.lock().clone() {
+        // etcd rejects even an authentication request if it carries an expired token.
+        if let Some(token) = self.token.lock().clone().filter(|_| path != AUTHENTICATE_PATH) {
             request = request.header(AUTHORIZATION, token);
         }
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await;
-        let answer =
-            answer.map_err(|_| RequestError::Lost(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())))?;
-        let answer = answer.map_err(|error| RequestError::Lost(root_cause(&error)))?;
-        let status = answer.status();
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request.send()).await;
+        let response =
+            response.map_err(|_| RequestError::Lost(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())))?;
+        let response = response.map_err(|error| RequestError::Lost(root_cause(&error)))?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let text = answer.text().await.unwrap_or_default();
-        let told: Option<Value> = serde_json::from_str(&text).ok();
-        let told = told.as_ref().and_then(|told| told["message"].as_str().or(told["error"].as_str()));
-        let excerpt: String =
+        let text = response.text().await.unwrap_or_default();
+        let message: Option<Value> = serde_json::from_str(&text).ok();
+        let message = message.as_ref().and_then(|message| message["message"].as_str().or(message["error"].as_str()));
+        let start: String =
             text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(EXCERPT_CHARS_MAX).collect();
-        Err(RequestError::Refused(status, told.map_or(excerpt, str::to_owned)))
+        Err(RequestError::Refused(status, message.map_or(start, str::to_owned)))
     }
 
-    /// Does what takes an answer, again where it is lost, and after signing in anew where that has run out.
-    async fn again<T>(&self, work: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Error> {
+    /// Runs a request. Retries if the response is lost, and authenticates again if the token has expired.
+    async fn with_retries<T>(&self, work: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Error> {
         let (mut last, mut signed_in) = (String::new(), false);
         for _ in 0..TRIES {
             match work().await {
                 Ok(done) => return Ok(done),
                 Err(RequestError::Refused(StatusCode::UNAUTHORIZED, _)) if self.user.is_some() && !signed_in => {
                     signed_in = true;
-                    self.token.lock().take();
                     Box::pin(self.sign_in()).await?;
                     continue;
                 }
-                Err(RequestError::Refused(status, why)) if !status.is_server_error() => {
-                    return Err(Error::Usage(format!("{}: {status}: {why}", redact_url(&self.url))));
+                Err(RequestError::Refused(status, reason)) if !status.is_server_error() => {
+                    return Err(Error::Usage(format!("{}: {status}: {reason}", redact_url(&self.url))));
                 }
-                Err(RequestError::Refused(status, why)) => last = format!("{}: {status}: {why}", redact_url(&self.url)),
-                Err(RequestError::Lost(why)) => last = format!("{}: {why}", redact_url(&self.url)),
+                Err(RequestError::Refused(status, reason)) => {
+                    last = format!("{}: {status}: {reason}", redact_url(&self.url))
+                }
+                Err(RequestError::Lost(reason)) => last = format!("{}: {reason}", redact_url(&self.url)),
             }
             tokio::time::sleep(TRY_PAUSE).await;
         }
         Err(Error::Unavailable { attempts: TRIES, last, problem: None })
     }
 
-    async fn ask<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Error> {
-        let text = self.again(async || self.whole(path, body).await).await?;
-        serde_json::from_slice(&text).map_err(strange)
+    async fn request<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Error> {
+        let text = self.with_retries(async || self.fetch_body(path, body).await).await?;
+        serde_json::from_slice(&text).map_err(unexpected)
     }
 
-    async fn whole(&self, path: &str, body: &Value) -> Result<BytesMut, RequestError> {
-        let (mut answer, mut text) = (self.try_once(path, body).await?, BytesMut::new());
+    async fn fetch_body(&self, path: &str, body: &Value) -> Result<BytesMut, RequestError> {
+        let (mut response, mut text) = (self.try_once(path, body).await?, BytesMut::new());
         loop {
-            match tokio::time::timeout(ANSWER_TIMEOUT, answer.chunk()).await {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, response.chunk()).await {
                 Ok(Ok(Some(chunk))) => text.extend_from_slice(&chunk),
                 Ok(Ok(None)) => return Ok(text),
                 Ok(Err(error)) => return Err(RequestError::Lost(error.to_string())),
@@ -268,29 +282,29 @@ impl Etcd {
         }
     }
 
-    /// The keys behind one, or the first of all, as they were at a revision, or are now.
+    /// The page of keys after `after`, or the first page. Revision 0 means the latest.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn page(&self, behind: Option<&[u8]>, revision: u64) -> Result<EtcdPage, Error> {
-        let from = behind.map_or_else(|| OPEN.to_vec(), |key| [key, &[0]].concat());
+    pub async fn page(&self, after: Option<&[u8]>, revision: u64) -> Result<EtcdPage, Error> {
+        let from = after.map_or_else(|| OPEN.to_vec(), |key| [key, &[0]].concat());
         let [from, open] = [&from[..], OPEN].map(|key| STANDARD.encode(key));
-        let text = self.again(async || {
+        let text = self.with_retries(async || {
             let mut limit = PAGE_KEYS;
             loop {
                 let body = json!({ "key": from, "range_end": open, "limit": limit, "revision": revision });
-                match self.whole("/v3/kv/range", &body).await {
+                match self.fetch_body("/v3/kv/range", &body).await {
                     // Older gateways pass on 4 MiB at most.
                     Err(RequestError::Refused(StatusCode::TOO_MANY_REQUESTS, _)) if limit > 1 => limit /= 4,
                     done => return done,
                 }
             }
         });
-        let RangeReply { header, kvs, more } = serde_json::from_slice(&text.await?).map_err(strange)?;
+        let RangeReply { header, kvs, more } = serde_json::from_slice(&text.await?).map_err(unexpected)?;
         if header.revision.is_empty() {
-            return Err(strange("it has no revision"));
+            return Err(unexpected("it has no revision"));
         }
-        let keys = kvs.iter().map(Stored::read).collect::<Result<_, _>>()?;
+        let keys = kvs.iter().map(KeyValue::read).collect::<Result<_, _>>()?;
         Ok(EtcdPage { keys, revision: number(&header.revision)?, more })
     }
 
@@ -299,70 +313,89 @@ impl Etcd {
     /// # Errors
     /// [`Error`].
     pub async fn revision(&self) -> Result<u64, Error> {
-        // Of a key that nobody has, which costs nothing.
+        // Counting a key that does not exist is cheap.
         let body = json!({ "key": STANDARD.encode(OPEN), "count_only": true });
-        let RangeReply { header, .. } = self.ask("/v3/kv/range", &body).await?;
+        let RangeReply { header, .. } = self.request("/v3/kv/range", &body).await?;
         number(&header.revision)
     }
 
-    /// Every change behind a revision.
+    /// Watches every change after a revision.
     #[must_use]
-    pub fn changes(&self, behind: u64) -> EtcdChanges {
-        EtcdChanges { etcd: self.clone(), given: behind, answer: None }
+    pub fn changes(&self, after: u64) -> EtcdChanges {
+        EtcdChanges { etcd: self.clone(), given: after, response: None, newly_leased: Vec::new() }
     }
 }
 
 impl EtcdChanges {
-    /// The next changes, in order. Cancelled while it waits, it loses none.
+    /// The next changes, in order. Cancel safe.
     ///
     /// # Errors
-    /// [`Error`]; [`Error::Usage`] if etcd has given up the history that is needed.
+    /// [`Error`]; [`Error::Usage`] if etcd has compacted the history that is needed.
     pub async fn next(&mut self) -> Result<Vec<EtcdChange>, Error> {
+        let mut is_token_new = false;
         loop {
-            let Some((answer, text)) = &mut self.answer else {
+            let Some((response, text)) = &mut self.response else {
                 let open = STANDARD.encode(OPEN);
                 let from = json!({
                     "key": open, "range_end": open, "start_revision": self.given + 1, "prev_kv": true, "fragment": true,
                 });
                 let body = json!({ "create_request": from });
-                let answer = self.etcd.again(async || self.etcd.try_once("/v3/watch", &body).await).await?;
-                self.answer = Some((answer, BytesMut::new()));
+                let response = self.etcd.with_retries(async || self.etcd.try_once("/v3/watch", &body).await).await?;
+                self.response = Some((response, BytesMut::new()));
                 continue;
             };
             if let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line = text.split_to(end + 1);
-                let WatchReply { result, error } = serde_json::from_slice(&line).map_err(strange)?;
+                let WatchReply { result, error } = serde_json::from_slice(&line).map_err(unexpected)?;
                 if !error.is_null() {
-                    // It ends with that; the next one tells whether it lasts.
-                    self.answer = None;
+                    // The watch ends after an error. The next request shows whether the error persists.
+                    self.response = None;
                     tokio::time::sleep(TRY_PAUSE).await;
                     continue;
                 }
+                // For a watch, etcd reports an expired token in the stream, not with status 401.
+                let is_expired = TOKEN_EXPIRED.iter().any(|reason| result.cancel_reason.contains(reason));
+                if result.canceled && is_expired && self.etcd.user.is_some() && !is_token_new {
+                    self.response = None;
+                    self.etcd.sign_in().await?;
+                    is_token_new = true;
+                    continue;
+                }
+                is_token_new = false;
                 if result.canceled {
                     let (given, oldest) = (self.given, number(&result.compact_revision)?);
-                    let why = match oldest {
+                    let reason = match oldest {
                         0 => format!("etcd cancelled the watch: {}", result.cancel_reason),
                         oldest => format!(
                             "etcd has compacted its history up to revision {oldest}, but the changes after {given} are \
                              needed; start the import again"
                         ),
                     };
-                    return Err(Error::Usage(why));
+                    return Err(Error::Usage(reason));
                 }
                 let Some(last) = result.events.last() else { continue };
                 let given = number(&last.kv.mod_revision)?;
-                let changes = result.events.iter().filter_map(|event| event.read().transpose());
-                let changes = changes.collect::<Result<_, _>>()?;
-                // Of a revision that came in part all comes again, if it breaks off here.
+                let mut changes = Vec::new();
+                self.newly_leased.clear();
+                for event in &result.events {
+                    let Some(change) = event.read()? else { continue };
+                    if let EtcdChange::Delete(key) = &change
+                        && event.r#type != "DELETE"
+                    {
+                        self.newly_leased.push(key.clone());
+                    }
+                    changes.push(change);
+                }
+                // If the connection breaks within a revision, the whole revision is requested again.
                 self.given = if result.fragment { self.given } else { given };
                 return Ok(changes);
             }
-            match answer.chunk().await {
+            match response.chunk().await {
                 Ok(Some(chunk)) if text.len() + chunk.len() <= MESSAGE_BYTES_MAX => text.extend_from_slice(&chunk),
-                Ok(Some(_)) => return Err(strange(format!("a message has more than {MESSAGE_BYTES_MAX} bytes"))),
-                // What had come of a message comes again, whole.
+                Ok(Some(_)) => return Err(unexpected(format!("a message has more than {MESSAGE_BYTES_MAX} bytes"))),
+                // The next watch repeats a message that arrived in part.
                 Ok(None) | Err(_) => {
-                    self.answer = None;
+                    self.response = None;
                     tokio::time::sleep(TRY_PAUSE).await;
                 }
             }

@@ -13,17 +13,17 @@ use sha2::{Digest, Sha256};
 
 use super::formats::Pair;
 
-/// What the meta pages of bbolt begin with, behind the head of the page.
+/// The start of a meta page, after the page header.
 const MAGIC: u32 = 0xED0C_DAED;
 
-/// The format that is known.
+/// The supported version of bbolt's format.
 const VERSION: u32 = 2;
 
-/// The head of a page: id, flags, count, overflow.
-const PAGE_HEAD: usize = 16;
+/// The page header: id, flags, count, overflow.
+const PAGE_HEADER: usize = 16;
 
-/// The head of a bucket: its root, and a sequence.
-const BUCKET_HEAD: usize = 16;
+/// The bucket header: its root page and a sequence number.
+const BUCKET_HEADER: usize = 16;
 
 /// An element of a page.
 const ELEMENT: usize = 16;
@@ -33,29 +33,29 @@ const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const IS_BUCKET: u32 = 1;
 
-/// The part of a meta page that its checksum covers, and where that stands.
+/// The part of a meta page that its checksum covers. The checksum follows it.
 const META_BYTES: usize = 56;
 
-/// No tree is deeper that fits a disk.
+/// No tree that fits on a disk is deeper.
 const DEPTH_MAX: usize = 64;
 
-/// A revision: two numbers, with a sign between them.
+/// A revision: two numbers, with a separator between them.
 const REVISION_BYTES: usize = 17;
 
 /// etcd's file has whole blocks of this size, unless a hash follows.
 const BLOCK_BYTES: usize = 512;
 const HASH_BYTES: usize = 32;
 
-/// What a snapshot comes to.
+/// The live keys of a snapshot.
 pub(super) struct Snapshot {
     pub(super) pairs: Vec<Pair>,
     /// Keys that were left out because they have leases.
     pub(super) leased: usize,
 }
 
-/// Whether bytes are those of such a file.
+/// Whether `bytes` are a bbolt database.
 pub(super) fn is_snapshot(bytes: &[u8]) -> bool {
-    u32_at(bytes, PAGE_HEAD) == Some(MAGIC)
+    u32_at(bytes, PAGE_HEADER) == Some(MAGIC)
 }
 
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -83,12 +83,12 @@ fn fnv(bytes: &[u8]) -> u64 {
 struct Pages<'a> {
     bytes: &'a [u8],
     size: usize,
-    /// How many may still be read: each belongs to one tree, and stands there once.
+    /// How many pages may still be read. A valid file refers to each page once.
     left: Cell<usize>,
 }
 
-/// What is done with each element of a tree, in the order of keys.
-type Each<'a, 'b> = &'b mut dyn FnMut(u32, &'a [u8], &'a [u8]) -> Option<()>;
+/// Visits each element of a tree, in key order.
+type Visitor<'a, 'b> = &'b mut dyn FnMut(u32, &'a [u8], &'a [u8]) -> Option<()>;
 
 impl<'a> Pages<'a> {
     fn page(&self, number: u64) -> Option<&'a [u8]> {
@@ -102,10 +102,10 @@ impl<'a> Pages<'a> {
         self.bytes.get(begin..begin.checked_add(self.size.checked_mul(more.checked_add(1)?)?)?)
     }
 
-    /// Walks the tree below a page; `None` where it is damaged.
-    fn walk(&self, page: &'a [u8], depth: usize, each: Each<'a, '_>) -> Option<()> {
+    /// Walks the tree below a page; `None` if it is corrupt.
+    fn walk(&self, page: &'a [u8], depth: usize, each: Visitor<'a, '_>) -> Option<()> {
         let (flags, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
-        for element in (0..count).map(|at| PAGE_HEAD + at * ELEMENT) {
+        for element in (0..count).map(|at| PAGE_HEADER + at * ELEMENT) {
             match flags {
                 BRANCH if depth < DEPTH_MAX => self.walk(self.page(u64_at(page, element + 8)?)?, depth + 1, each)?,
                 LEAF => {
@@ -121,24 +121,24 @@ impl<'a> Pages<'a> {
         Some(())
     }
 
-    /// The page on which a bucket begins. A small one stands in its element.
+    /// The page on which a bucket begins. A small bucket is stored inline.
     fn bucket(&self, value: &'a [u8]) -> Option<&'a [u8]> {
         match u64_at(value, 0)? {
-            0 => value.get(BUCKET_HEAD..),
+            0 => value.get(BUCKET_HEADER..),
             root => self.page(root),
         }
     }
 }
 
-/// The newer of the two meta pages that are whole: the size of pages, and the page of the root.
+/// The page size and the root page, from the newer of the intact meta pages.
 fn meta(bytes: &[u8]) -> Option<(usize, u64)> {
     let meta = |begin: usize| {
-        let meta = bytes.get(begin + PAGE_HEAD..)?;
+        let meta = bytes.get(begin + PAGE_HEADER..)?;
         let is_whole = u32_at(meta, 0)? == MAGIC && u64_at(meta, META_BYTES)? == fnv(meta.get(..META_BYTES)?);
         let (size, root, txn) = (u32_at(meta, 8)? as usize, u64_at(meta, 16)?, u64_at(meta, 48)?);
         (is_whole && u32_at(meta, 4)? == VERSION && size.is_power_of_two()).then_some((txn, size, root))
     };
-    // The second stands behind the first, and the size of pages is that of the machine.
+    // The second meta page follows the first, and the page size depends on the machine.
     let places = std::iter::once(0).chain((9..=16).map(|bits| 1_usize << bits));
     places.filter_map(meta).max().map(|(_, size, root)| (size, root))
 }
@@ -190,7 +190,7 @@ fn version(mut bytes: &[u8]) -> Option<Version<'_>> {
 
 /// Reads the newest value of each key.
 pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
-    let damaged = || "the etcd snapshot is corrupt or truncated".to_owned();
+    let corrupt = || "the etcd snapshot is corrupt or truncated".to_owned();
     let mut pages = &bytes[..];
     if bytes.len() % BLOCK_BYTES == HASH_BYTES {
         let (content, hash) = bytes.split_at(bytes.len() - HASH_BYTES);
@@ -199,7 +199,7 @@ pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
         }
         pages = content;
     }
-    let (size, root) = meta(pages).ok_or_else(damaged)?;
+    let (size, root) = meta(pages).ok_or_else(corrupt)?;
     let pages = Pages { bytes: pages, size, left: Cell::new(pages.len() / size) };
     let mut keys = None;
     let mut find = |flags, name: &[u8], value| {
@@ -208,24 +208,24 @@ pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
         }
         Some(())
     };
-    pages.page(root).and_then(|root| pages.walk(root, 0, &mut find)).ok_or_else(damaged)?;
+    pages.page(root).and_then(|root| pages.walk(root, 0, &mut find)).ok_or_else(corrupt)?;
     let keys = keys.ok_or("this bbolt file is not an etcd snapshot: it has no bucket 'key'")?;
     let mut newest: BTreeMap<&[u8], Option<Version<'_>>> = BTreeMap::new();
     let mut take = |_, revision: &[u8], value| {
         let version = version(value)?;
-        // Behind the revision of a delete stands a mark.
+        // The revision of a delete is followed by a tombstone marker.
         newest.insert(version.key, (revision.len() == REVISION_BYTES).then_some(version));
         Some(())
     };
-    pages.bucket(keys).and_then(|page| pages.walk(page, 0, &mut take)).ok_or_else(damaged)?;
+    pages.bucket(keys).and_then(|page| pages.walk(page, 0, &mut take)).ok_or_else(corrupt)?;
     let live = newest.into_values().flatten();
-    let (leased, lasting): (Vec<_>, Vec<_>) = live.partition(|version| version.lease != 0);
+    let (leased, permanent): (Vec<_>, Vec<_>) = live.partition(|version| version.lease != 0);
     let pair = |version: Version<'_>| Pair {
         key: bytes.slice_ref(version.key),
         value: bytes.slice_ref(version.value),
         line: 0,
     };
-    Ok(Snapshot { pairs: lasting.into_iter().map(pair).collect(), leased: leased.len() })
+    Ok(Snapshot { pairs: permanent.into_iter().map(pair).collect(), leased: leased.len() })
 }
 
 #[cfg(test)]
@@ -281,7 +281,7 @@ mod tests {
         [meta_page(0, 8, 9), meta_page(1, 9, 2), root, leaf(3, &keys)].concat()
     }
 
-    fn told(bytes: Vec<u8>) -> Result<(Vec<(String, String)>, usize), String> {
+    fn read_as_text(bytes: Vec<u8>) -> Result<(Vec<(String, String)>, usize), String> {
         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
         let read = read(&bytes.into())?;
         Ok((read.pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect(), read.leased))
@@ -292,32 +292,32 @@ mod tests {
         let file = snapshot();
         assert!(is_snapshot(&file) && !is_snapshot(b"{\"key\":1}"));
         let expected = [("a", "new"), ("c", "")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-        assert_eq!(told(file.clone()), Ok((expected.to_vec(), 1)));
+        assert_eq!(read_as_text(file.clone()), Ok((expected.to_vec(), 1)));
         let mut saved = file.clone();
         saved.extend(Sha256::digest(&file));
-        assert_eq!(told(saved.clone()), Ok((expected.to_vec(), 1)));
+        assert_eq!(read_as_text(saved.clone()), Ok((expected.to_vec(), 1)));
         saved[PAGE * 3 + 200] ^= 1;
-        assert!(told(saved).unwrap_err().contains("hash"));
+        assert!(read_as_text(saved).unwrap_err().contains("hash"));
     }
 
     #[test]
-    fn whatever_is_damaged_is_told_and_nothing_is_read_outside() {
+    fn corruption_is_reported_and_nothing_is_read_out_of_bounds() {
         let file = snapshot();
         for end in (32..file.len()).step_by(7).filter(|end| end % BLOCK_BYTES != HASH_BYTES) {
-            assert!(told(file[..end].to_vec()).is_err(), "{end}");
+            assert!(read_as_text(file[..end].to_vec()).is_err(), "{end}");
         }
         // Whatever a byte becomes: no panic, and no endless tree.
         for at in 0..file.len() {
             for flip in [1, 0x80, 0xFF] {
                 let mut other = file.clone();
                 other[at] ^= flip;
-                drop(told(other));
+                drop(read_as_text(other));
             }
         }
     }
 
     #[test]
     fn fuzzed_snapshots_are_read_or_refused() {
-        crate::test_support::fuzz::run([snapshot()], |bytes| told(bytes.to_vec()).is_ok());
+        crate::test_support::fuzz::run([snapshot()], |bytes| read_as_text(bytes.to_vec()).is_ok());
     }
 }

@@ -18,7 +18,7 @@ use crate::types::{Key, KeyRange};
 use crate::wire::{Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
 
 /// How often the lag is measured, and the pause before a write is retried.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An etcd, and its keys at one revision.
 pub(crate) struct EtcdSource {
@@ -29,31 +29,34 @@ pub(crate) struct EtcdSource {
     pub(crate) leased: usize,
 }
 
-/// How far the cluster is behind etcd.
-pub(crate) enum Lag {
-    /// `is_new` if it was not caught up at the previous measurement.
-    CaughtUp {
-        revision: u64,
-        is_new: bool,
-    },
-    Revisions(u64),
-    /// etcd does not answer.
-    Unknown(client::Error),
+/// The progress of following an etcd.
+pub(crate) enum FollowEvent {
+    /// The cluster has caught up with this revision. Repeated at every measurement.
+    CaughtUp(u64),
+    /// The cluster lags by this many revisions.
+    Lagging(u64),
+    /// etcd does not respond.
+    Unreachable(client::Error),
+    /// This key got a lease in etcd, so it is deleted here like any key that an import skips.
+    Leased(Bytes),
 }
 
 /// The result of following an etcd.
-pub(crate) struct Followed {
+pub(crate) struct FollowResult {
     /// Every change up to this revision of etcd is applied.
     pub(crate) revision: u64,
     pub(crate) changes: usize,
+    /// How many of the changes deleted a key because it got a lease.
+    pub(crate) leased: usize,
 }
 
 /// Applies the changes of an etcd to the cluster.
 struct Replication<'a> {
     client: &'a Client,
     prefix: &'a [u8],
-    /// How many changes came, and up to which revision all are here.
     changes: Cell<usize>,
+    leased: Cell<usize>,
+    /// Every change up to this revision of etcd is applied.
     applied: Cell<u64>,
 }
 
@@ -69,17 +72,17 @@ impl EtcdSource {
             }
             return Ok(Self { etcd, revision, pairs: Vec::new(), leased: 0 });
         }
-        let (mut pairs, mut leased, mut revision, mut behind) = (Vec::new(), 0, 0, None::<Bytes>);
+        let (mut pairs, mut leased, mut revision, mut last_key) = (Vec::new(), 0, 0, None::<Bytes>);
         loop {
-            let page = etcd.page(behind.as_deref(), revision).await?;
-            // The first tells it, and the others are of the same.
+            let page = etcd.page(last_key.as_deref(), revision).await?;
+            // The first page fixes the revision of all pages.
             revision = if revision == 0 { page.revision } else { revision };
-            behind = page.keys.last().map(|found| found.key.clone());
+            last_key = page.keys.last().map(|entry| entry.key.clone());
             progress(page.keys.len());
             for EtcdKey { key, value, is_leased } in page.keys {
                 if is_leased { leased += 1 } else { pairs.push(Pair { key, value, line: 0 }) }
             }
-            if !page.more || behind.is_none() {
+            if !page.more || last_key.is_none() {
                 return Ok(Self { etcd, revision, pairs, leased });
             }
         }
@@ -91,15 +94,25 @@ impl EtcdSource {
         client: &Client,
         prefix: &[u8],
         stop: impl Future<Output = ()>,
-        report: impl Fn(Lag),
-    ) -> Result<Followed, Error> {
-        let following = Replication { client, prefix, changes: Cell::new(0), applied: Cell::new(self.revision) };
+        report: impl Fn(FollowEvent),
+    ) -> Result<FollowResult, Error> {
+        let following = Replication {
+            client,
+            prefix,
+            changes: Cell::new(0),
+            leased: Cell::new(0),
+            applied: Cell::new(self.revision),
+        };
         tokio::select! {
-            ended = following.run(&self.etcd) => ended?,
-            ended = following.measure_lag(&self.etcd, report) => ended?,
+            ended = following.run(&self.etcd, &report) => ended?,
+            ended = following.measure_lag(&self.etcd, &report) => ended?,
             () = stop => {}
         }
-        Ok(Followed { revision: following.applied.get(), changes: following.changes.get() })
+        Ok(FollowResult {
+            revision: following.applied.get(),
+            changes: following.changes.get(),
+            leased: following.leased.get(),
+        })
     }
 }
 
@@ -118,48 +131,50 @@ pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) 
 }
 
 impl Replication<'_> {
-    async fn run(&self, etcd: &Etcd) -> Result<(), Error> {
+    async fn run(&self, etcd: &Etcd, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         let mut changes = etcd.changes(self.applied.get());
         loop {
-            let came = match changes.next().await {
-                // It may be started anew: others have time.
+            let batch = match changes.next().await {
+                // etcd may be restarting.
                 Err(client::Error::Unavailable { .. }) => continue,
-                came => came?,
+                batch => batch?,
             };
             let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
-            self.apply(came).await.map_err(hint)?;
+            // Reported first, so that an interruption can't leave a deletion unreported.
+            self.leased.set(self.leased.get() + changes.newly_leased.len());
+            for key in changes.newly_leased.drain(..) {
+                report(FollowEvent::Leased([self.prefix, &key].concat().into()));
+            }
+            self.apply(batch).await.map_err(hint)?;
             self.applied.set(changes.given);
         }
     }
 
-    async fn measure_lag(&self, etcd: &Etcd, report: impl Fn(Lag)) -> Result<(), Error> {
-        let mut was_in_step = false;
+    async fn measure_lag(&self, etcd: &Etcd, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
-            // Looked at first: what comes meanwhile makes it no less in step.
+            // Read before the request: the watch can pass the revision in a response that is still on its way.
+            let applied = self.applied.get();
             match etcd.revision().await {
                 Ok(newest) => {
-                    let applied = self.applied.get();
                     if newest < applied {
                         return Err(Error::invalid(format!(
                             "etcd went back from revision {applied} to {newest}, so its history was replaced; start the \
                              import again"
                         )));
                     }
-                    let is_in_step = applied == newest;
-                    report(match is_in_step {
-                        true => Lag::CaughtUp { revision: applied, is_new: !was_in_step },
-                        false => Lag::Revisions(newest - applied),
+                    report(match newest.saturating_sub(self.applied.get()) {
+                        0 => FollowEvent::CaughtUp(newest),
+                        lag => FollowEvent::Lagging(lag),
                     });
-                    was_in_step = is_in_step;
                 }
-                Err(error @ client::Error::Unavailable { .. }) => report(Lag::Unknown(error)),
+                Err(error @ client::Error::Unavailable { .. }) => report(FollowEvent::Unreachable(error)),
                 Err(error) => return Err(error.into()),
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Brings changes into the cluster, at few revisions: of several changes of a key the last counts.
+    /// Applies changes in few transactions. Only the last change of each key is written.
     async fn apply(&self, changes: Vec<EtcdChange>) -> Result<(), Error> {
         self.changes.set(self.changes.get() + changes.len());
         let mut last: BTreeMap<Key, Option<Bytes>> = BTreeMap::new();
@@ -171,7 +186,7 @@ impl Replication<'_> {
             match Key::new([self.prefix, &key].concat()) {
                 Ok(key) => drop(last.insert(key, value)),
                 Err(error) if value.is_some() => return Err(Error::invalid(error.to_string())),
-                // It never came here.
+                // An invalid key was never imported.
                 Err(_) => {}
             }
         }
@@ -195,9 +210,9 @@ impl Replication<'_> {
         let request = TxnRequest { compare: Vec::new(), success, failure: Vec::new() };
         loop {
             match self.client.txn(&request, WriteOptions::default()).await {
-                // Done twice it comes to the same, as nobody else writes these keys.
+                // A retry is idempotent, because no other client writes these keys.
                 Err(client::Error::Unavailable { .. } | client::Error::OutcomeUnknown { .. }) => {
-                    tokio::time::sleep(LOOK_INTERVAL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 done => return Ok(done.map(drop)?),
             }

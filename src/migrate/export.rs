@@ -15,11 +15,11 @@ use crate::client::{Client, ListOptions};
 use crate::types::KeyRange;
 
 /// The result of an export.
-pub(crate) struct Exported<W> {
+pub(crate) struct ExportResult<W> {
     pub(crate) out: W,
     pub(crate) written: usize,
     /// The keys that the format can't hold.
-    pub(crate) left_out: Vec<ItemError>,
+    pub(crate) skipped: Vec<ItemError>,
 }
 
 /// Writes every key that `format` can hold. The keys of a later prefix may be from a later revision.
@@ -28,10 +28,10 @@ pub(crate) async fn export<W: Write>(
     prefixes: &[Bytes],
     format: Format,
     out: W,
-) -> Result<Exported<W>, Error> {
+) -> Result<ExportResult<W>, Error> {
     let strips_prefix = matches!(format, Format::Env | Format::Properties | Format::Configmap);
     let mut writer = Writer::new(format, out)?;
-    let mut left_out = Vec::new();
+    let mut skipped = Vec::new();
     for prefix in prefixes {
         let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
         let mut records = pin!(client.list(range, ListOptions::default()));
@@ -40,11 +40,11 @@ pub(crate) async fn export<W: Write>(
             let key = if strips_prefix { record.key.slice(prefix.len()..) } else { record.key };
             match writer.put(&key, &record.value.unwrap_or_default()) {
                 Ok(()) => {}
-                Err(WriteError::LeftOut(fault)) => left_out.push(fault),
+                Err(WriteError::Unsupported(error)) => skipped.push(error),
                 Err(WriteError::Failed(error)) => return Err(error.into()),
             }
         }
     }
     let written = writer.written();
-    Ok(Exported { out: writer.finish()?, written, left_out })
+    Ok(ExportResult { out: writer.finish()?, written, skipped })
 }

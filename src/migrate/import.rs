@@ -6,19 +6,14 @@
 use std::collections::BTreeMap;
 
 use super::compare::{Comparison, compare_batch};
-use super::formats::read::{detect_format, read};
-use super::formats::{Format, ItemError, Pair, Parsed, summarize};
-use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE, etcd_snapshot};
+use super::formats::{ItemError, Pair, Parsed, excerpt, summarize};
+use super::{BYTES_AT_ONCE, Entry, Error, IMPORT_VALUE_BYTES_MAX, KEYS_AT_ONCE};
 use crate::client::{Client, WriteOptions};
-use crate::codec::text;
 use crate::types::Key;
-use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::types::limits::{JSON_INTEGER_MAX, VALUE_BYTES_MAX};
 use crate::wire::{Compare, CompareOperator, CompareTarget, TxnOp, TxnPut, TxnRequest};
 
-/// The largest value that nodes can be told to take.
-const BYTES_MAX: usize = TXN_BYTES_MAX - KEY_BYTES_MAX;
-
-/// How often keys are looked at again that somebody else changes.
+/// How often a batch is retried when another client changes its keys.
 const TRIES_MAX: usize = 20;
 
 /// What to do with keys that exist with another value.
@@ -53,44 +48,41 @@ pub(crate) struct Importer<'a> {
     pub(crate) dry_run: bool,
 }
 
-/// Parses the file `name`, detecting its format if none is given. Also returns how many keys with leases were skipped.
-pub(crate) fn parse(name: &str, bytes: Vec<u8>, format: Option<Format>) -> Result<(Parsed, usize), Error> {
-    let wrong = |why: String| Error::invalid(format!("{name}: {why}"));
-    if format.is_none() && etcd_snapshot::is_snapshot(&bytes) {
-        let etcd_snapshot::Snapshot { pairs, leased } = etcd_snapshot::read(&bytes.into()).map_err(wrong)?;
-        return Ok(((pairs, Vec::new()), leased));
-    }
-    let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
-    let format = format.or_else(|| detect_format(name, &text));
-    let format = format.ok_or_else(|| wrong("can't detect the format; give it with --format".to_owned()))?;
-    Ok((read(format, &text), 0))
-}
-
 impl Importer<'_> {
-    /// Validates what was parsed. Returns the entries in key order, and the number of duplicates; the last value of a key wins.
-    pub(crate) fn checked(&self, name: &str, (pairs, mut faults): Parsed) -> Result<(Vec<Entry>, usize), Error> {
-        let (mut all, mut again) = (BTreeMap::new(), 0);
-        for Pair { key: name, value, line } in pairs {
-            let key = Key::new([self.prefix, &name[..]].concat());
-            let fault = match &key {
-                Err(error) => Some(error.to_string()),
-                Ok(_) if value.len() > BYTES_MAX => {
-                    Some(format!("the value has {} bytes; a cluster can allow at most {BYTES_MAX}", value.len()))
+    /// Takes the pairs out of `parsed` and validates them. Returns the entries in key order, and the number of duplicates.
+    ///
+    /// The last value of a key wins. If it differs from an earlier one, a warning is added to `parsed`.
+    pub(crate) fn validate(&self, name: &str, parsed: &mut Parsed) -> Result<(Vec<Entry>, usize), Error> {
+        let (mut entries, mut duplicates, mut overriding) = (BTreeMap::new(), 0, Vec::new());
+        for pair in std::mem::take(&mut parsed.pairs) {
+            match self.key_of(&pair) {
+                Ok(key) => {
+                    let earlier = entries.insert(key, pair.value.clone());
+                    duplicates += usize::from(earlier.is_some());
+                    overriding.extend(earlier.is_some_and(|earlier| earlier != pair.value).then_some(pair.line));
                 }
-                Ok(_) => None,
-            };
-            match (key, fault) {
-                (Ok(key), None) => again += usize::from(all.insert(key, value).is_some()),
-                // What is no list of lines has keys alone.
-                (_, fault) if line == 0 => faults.push(ItemError::of_key(&name, fault.unwrap_or_default())),
-                (_, fault) => faults.push(ItemError::at_line(line, fault.unwrap_or_default())),
+                Err(reason) if pair.line == 0 => parsed.errors.push(ItemError::of_key(&pair.key, reason)),
+                Err(reason) => parsed.errors.push(ItemError::at_line(pair.line, reason)),
             }
         }
-        if !faults.is_empty() {
-            let (count, faults) = (faults.len(), summarize(&faults));
-            return Err(Error::invalid(format!("{name}: nothing was written; errors ({count}): {faults}")));
+        parsed.warn_at(&overriding, "the key already has another value in this input; the last value is used");
+        if !parsed.errors.is_empty() {
+            let (count, errors) = (parsed.errors.len(), summarize(&parsed.errors));
+            return Err(Error::invalid(format!("{name}: nothing was written; errors ({count}): {errors}")));
         }
-        Ok((all.into_iter().collect(), again))
+        Ok((entries.into_iter().collect(), duplicates))
+    }
+
+    fn key_of(&self, Pair { key, value, .. }: &Pair) -> Result<Key, String> {
+        // With a prefix, the result would be a valid key.
+        if key.is_empty() {
+            return Err("the key is missing".to_owned());
+        }
+        if value.len() > IMPORT_VALUE_BYTES_MAX {
+            let bytes = value.len();
+            return Err(format!("the value has {bytes} bytes; a cluster can allow at most {IMPORT_VALUE_BYTES_MAX}"));
+        }
+        Key::new([self.prefix, key].concat()).map_err(|error| error.to_string())
     }
 
     /// Compares the entries with the cluster, and writes them. `progress` gets the number of keys done in each phase.
@@ -103,16 +95,18 @@ impl Importer<'_> {
         probe(client, entries).await?;
         let batches = batches(entries);
         let mut conflicts = Vec::new();
-        let mut tally = ImportCounts::default();
+        let mut counts = ImportCounts::default();
         if self.existing == Existing::Fail || self.dry_run {
             let mut count = 0;
             progress(Phase::Comparing, count);
             for batch in &batches {
-                for ((key, _), found) in batch.iter().zip(compare_batch(client, batch).await?) {
-                    match found {
-                        Comparison::Other(_) => conflicts.push(ItemError::of_key(key.as_ref(), "it has another value")),
-                        Comparison::Same => tally.same += 1,
-                        Comparison::Nothing => tally.written += 1,
+                for ((key, _), comparison) in batch.iter().zip(compare_batch(client, batch).await?) {
+                    match comparison {
+                        Comparison::Different(_) => {
+                            conflicts.push(ItemError::of_key(key.as_ref(), "it has another value"))
+                        }
+                        Comparison::Same => counts.same += 1,
+                        Comparison::Absent => counts.written += 1,
                     }
                 }
                 count += batch.len();
@@ -120,64 +114,65 @@ impl Importer<'_> {
             }
         }
         if self.existing == Existing::Fail && !conflicts.is_empty() {
-            let why = "use --existing skip to keep the existing values, or --existing replace to overwrite them";
+            let hint = "use --existing skip to keep the existing values, or --existing replace to overwrite them";
             return Err(Error::conflict(format!(
-                "nothing was written; keys with other values ({}): {}; {why}",
+                "nothing was written; keys with other values ({}): {}; {hint}",
                 conflicts.len(),
                 summarize(&conflicts)
             )));
         }
         if self.dry_run {
             match self.existing {
-                Existing::Replace => tally.replaced = conflicts.len(),
-                Existing::Skip | Existing::Fail => tally.skipped = conflicts.len(),
+                Existing::Replace => counts.replaced = conflicts.len(),
+                Existing::Skip | Existing::Fail => counts.skipped = conflicts.len(),
             }
         } else {
-            tally = ImportCounts::default();
+            counts = ImportCounts::default();
             let mut count = 0;
             progress(Phase::Writing, count);
             for batch in &batches {
-                let done = self.write(client, batch, &mut tally).await;
+                let done = self.write(client, batch, &mut counts).await;
                 done.map_err(|error| {
                     error.with(&format!(
                         "{} keys were written; run the same command again to resume",
-                        tally.written + tally.replaced
+                        counts.written + counts.replaced
                     ))
                 })?;
                 count += batch.len();
                 progress(Phase::Writing, count);
             }
         }
-        Ok(tally)
+        Ok(counts)
     }
 
-    /// Writes what is to be written of a few keys, all at one revision.
-    async fn write(&self, client: &Client, batch: &[Entry], tally: &mut ImportCounts) -> Result<(), Error> {
+    /// Writes the new and changed keys of a batch in one transaction.
+    async fn write(&self, client: &Client, batch: &[Entry], counts: &mut ImportCounts) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
-            let found = compare_batch(client, batch).await?;
+            let comparison = compare_batch(client, batch).await?;
             let mut request = TxnRequest { compare: Vec::new(), success: Vec::new(), failure: Vec::new() };
-            let mut now = ImportCounts::default();
-            for ((key, value), found) in batch.iter().zip(found) {
-                let revision = match (found, self.existing) {
+            let mut batch_counts = ImportCounts::default();
+            for ((key, value), comparison) in batch.iter().zip(comparison) {
+                let revision = match (comparison, self.existing) {
                     (Comparison::Same, _) => {
-                        now.same += 1;
+                        batch_counts.same += 1;
                         continue;
                     }
-                    (Comparison::Nothing, _) => {
-                        now.written += 1;
+                    (Comparison::Absent, _) => {
+                        batch_counts.written += 1;
                         0
                     }
-                    (Comparison::Other(revision), Existing::Replace) => {
-                        now.replaced += 1;
+                    (Comparison::Different(revision), Existing::Replace) => {
+                        batch_counts.replaced += 1;
                         revision
                     }
-                    (Comparison::Other(_), Existing::Skip) => {
-                        now.skipped += 1;
+                    (Comparison::Different(_), Existing::Skip) => {
+                        batch_counts.skipped += 1;
                         continue;
                     }
-                    (Comparison::Other(_), Existing::Fail) => {
+                    (Comparison::Different(_), Existing::Fail) => {
                         return Err(Error::conflict(format!(
-                            "another client changed the key '{key}' during the import"
+                            "another client changed the key '{}' during the import",
+                            excerpt(key)
                         )));
                     }
                 };
@@ -186,10 +181,10 @@ impl Importer<'_> {
                 request.success.push(TxnOp::Put(TxnPut { key, value: value.clone(), lease: 0 }));
             }
             if request.success.is_empty() || client.txn(&request, WriteOptions::default()).await?.value.succeeded {
-                tally.written += now.written;
-                tally.replaced += now.replaced;
-                tally.same += now.same;
-                tally.skipped += now.skipped;
+                counts.written += batch_counts.written;
+                counts.replaced += batch_counts.replaced;
+                counts.same += batch_counts.same;
+                counts.skipped += batch_counts.skipped;
                 return Ok(());
             }
         }
@@ -197,7 +192,7 @@ impl Importer<'_> {
     }
 }
 
-/// Has the cluster say whether it takes the largest value, where it does not by default. Nothing is written by it.
+/// Asks the cluster whether it accepts the largest value, if that is above the default limit. Writes nothing.
 async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
     let largest = entries.iter().max_by_key(|(_, value)| value.len());
     let Some((key, value)) = largest.filter(|(_, value)| value.len() > VALUE_BYTES_MAX) else { return Ok(()) };
@@ -205,25 +200,68 @@ async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
     let put = TxnOp::Put(TxnPut { key: key.clone(), value: value.clone(), lease: 0 });
     let compare = vec![Compare { key, target: never, op: CompareOperator::Equal }];
     let request = TxnRequest { compare, success: vec![put], failure: Vec::new() };
-    let taken = client.txn(&request, WriteOptions::default()).await;
-    taken.map(drop).map_err(|error| {
+    let result = client.txn(&request, WriteOptions::default()).await;
+    result.map(drop).map_err(|error| {
         Error::from(error).with("nothing was written; to allow larger values, raise --value-bytes-max on the nodes")
     })
 }
 
-/// What is written at once.
+/// Splits the entries into transactions.
 fn batches(entries: &[Entry]) -> Vec<&[Entry]> {
-    let (mut batches, mut begin, mut bytes) = (Vec::new(), 0, 0);
+    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (at, (key, value)) in entries.iter().enumerate() {
-        let own = key.as_bytes().len() + value.len();
-        if at > begin && (at - begin >= KEYS_AT_ONCE || bytes + own > BYTES_AT_ONCE) {
-            batches.push(&entries[begin..at]);
-            (begin, bytes) = (at, 0);
+        let entry_bytes = key.as_bytes().len() + value.len();
+        if at > start && (at - start >= KEYS_AT_ONCE || bytes + entry_bytes > BYTES_AT_ONCE) {
+            batches.push(&entries[start..at]);
+            (start, bytes) = (at, 0);
         }
-        bytes += own;
+        bytes += entry_bytes;
     }
-    if begin < entries.len() {
-        batches.push(&entries[begin..]);
+    if start < entries.len() {
+        batches.push(&entries[start..]);
     }
     batches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::migrate::formats::ReadOptions;
+
+    fn validate(name: &str, text: &str) -> (Result<(Vec<Entry>, usize), String>, Vec<String>) {
+        let mut parsed = crate::migrate::input::parse(name, text.into(), ReadOptions::default()).unwrap();
+        let importer = Importer { prefix: b"p/", existing: Existing::Fail, dry_run: true };
+        (importer.validate(name, &mut parsed).map_err(|error| error.to_string()), parsed.warnings)
+    }
+
+    #[test]
+    fn a_row_without_a_key_is_an_error_even_with_a_prefix() {
+        let error = validate("a.csv", "key,value\n,orphan\n").0.unwrap_err();
+        assert!(error.ends_with("line 2: the key is missing"), "{error}");
+    }
+
+    #[test]
+    fn the_last_value_of_a_key_wins_with_a_warning() {
+        let (result, warnings) = validate(".env", "A=1\nA=1\nA=2\n");
+        assert_eq!(result, Ok((vec![(Key::new("p/A").unwrap(), "2".into())], 2)));
+        assert!(warnings.len() == 1 && warnings[0].starts_with("line 3: "), "{warnings:?}");
+    }
+
+    #[test]
+    fn messages_quote_only_the_start_of_long_input() {
+        let long = "k".repeat(100_000);
+        for (name, text) in [
+            ("consul.json", format!(r#"[{{"key":"{long}","flags":0,"value":"MQ=="}}]"#)),
+            ("consul.json", format!(r#"[{{"key":"{long}","flags":0,"value":"!"}}]"#)),
+            ("a.json", format!(r#"{{"{long}":{{"a":1}}}}"#)),
+            ("a.json", format!(r#"{{"kind":"{long}","apiVersion":"v1"}}"#)),
+            ("a.yaml", format!("a: !{long} 1")),
+            (".env", format!("a {long}=1")),
+            (".env", format!("A='1'{long}")),
+            ("a.csv", format!("key,value,encoding\na,1,{long}")),
+        ] {
+            let error = validate(name, &text).0.unwrap_err();
+            assert!(error.len() < 400, "{name}: {} bytes", error.len());
+        }
+    }
 }

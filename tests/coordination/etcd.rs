@@ -2,9 +2,12 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate::client::{Etcd, EtcdChange};
 use serde_json::{Value, json};
 
 use crate::fake::{Reaction, Request, Server};
@@ -94,4 +97,68 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
         (&json!(3), &json!(9), &json!(5))
     );
     assert!(said.contains("keys with leases were skipped (1)"), "{said}");
+    assert!(said.contains("the key 'old/z' got a lease in etcd"), "{said}");
+    assert_eq!(lines[1]["deleted_for_lease"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_terminal_each_catch_up_is_reported() {
+    let node = support::single_node().await;
+    // An empty etcd at revision 5. It gets one write when the test raises the revision.
+    let revision = Arc::new(AtomicU64::new(5));
+    let latest = Arc::clone(&revision);
+    let etcd = Server::start(move |_, request| {
+        let body: Value = serde_json::from_slice(&request.body).unwrap();
+        let latest = latest.load(Ordering::SeqCst);
+        match body["create_request"]["start_revision"].as_u64() {
+            None => answer(json!({ "header": { "revision": latest.to_string() } }).to_string(), false),
+            Some(start) => {
+                let events: Vec<_> = (start..=latest).map(|at| json!({ "kv": kv("a", "1", at, 0) })).collect();
+                answer(format!("{}\n", json!({ "result": { "events": events } })), true)
+            }
+        }
+    });
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(["import", &etcd.url, "--follow", "--endpoint", &node.url]);
+    let mut following = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(following.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let reported = tokio::task::spawn_blocking(move || {
+        let first = lines.find(|line| line.contains("caught up"));
+        revision.store(6, Ordering::SeqCst);
+        [first, lines.find(|line| line.contains("caught up"))]
+    });
+    let reported = tokio::time::timeout(PATIENCE, reported).await;
+    following.kill().unwrap();
+    following.wait().unwrap();
+    assert_eq!(
+        reported.unwrap().unwrap(),
+        [5, 6].map(|at| Some(format!("quorate: caught up with revision {at} of etcd")))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_with_an_expired_token_authenticates_again_once() {
+    for first_valid_token in [2, 3] {
+        let issued = AtomicU64::new(0);
+        let server = Server::start(move |_, request| {
+            if request.target == "/v3/auth/authenticate" {
+                return answer(
+                    json!({ "token": issued.fetch_add(1, Ordering::SeqCst).to_string() }).to_string(),
+                    false,
+                );
+            }
+            let result = if issued.load(Ordering::SeqCst) < first_valid_token {
+                json!({ "created": true, "canceled": true, "cancel_reason": "etcdserver: invalid auth token" })
+            } else {
+                json!({ "events": [{ "kv": kv("a", "1", 6, 0) }] })
+            };
+            answer(format!("{}\n", json!({ "result": result })), true)
+        });
+        let etcd = Etcd::open(&server.url, None, Some(("root".to_owned(), "password".to_owned()))).await.unwrap();
+        let changes = etcd.changes(5).next().await;
+        match first_valid_token {
+            2 => assert_eq!(changes.unwrap(), [EtcdChange::Put("a".into(), "1".into())]),
+            _ => assert!(changes.unwrap_err().to_string().contains("invalid auth token")),
+        }
+    }
 }

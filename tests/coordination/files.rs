@@ -112,3 +112,26 @@ async fn of_a_snapshot_that_etcd_has_made_the_newest_values_come_in() {
     expected.push(("long".to_owned(), "x".repeat(10_000)));
     assert_eq!(pairs(&Http::new(&node.url), "old/").await, expected);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_is_imported_and_each_export_has_the_format_of_its_name() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let folder = folder.path();
+    std::fs::create_dir(folder.join("settings")).unwrap();
+    std::fs::write(folder.join("settings/A"), "1").unwrap();
+    let (code, _, stderr) = ran(&node.url, folder, &["import", "settings"]).await;
+    assert!(code == Some(0) && stderr.contains("read as a folder"), "{stderr}");
+    for (name, start) in [
+        ("out.csv", &b"key,value,encoding\nA,1,\n"[..]),
+        ("out.env", b"A=1\n"),
+        ("out.properties", b"A=1\n"),
+        ("out.yaml", b"\"A\": \"1\"\n"),
+        ("out.json", b"{\"key\":\"A\",\"value\":\"1\"}\n"),
+        ("out.csv.gz", b"\x1f\x8b"),
+    ] {
+        let (code, _, stderr) = ran(&node.url, folder, &["export", name]).await;
+        assert!(code == Some(0) && std::fs::read(folder.join(name)).unwrap().starts_with(start), "{name}: {stderr}");
+        let (_, result, stderr) = ran(&node.url, folder, &["import", name]).await;
+        assert_eq!((&result["same"], &result["written"]), (&1.into(), &0.into()), "{name}: {stderr}");
+    }
+}

@@ -1,135 +1,378 @@
-//! Parsing for the formats that are one JSON document: Kubernetes manifests and Consul exports.
+//! Extracts keys and values from JSON, YAML and TOML trees.
 //!
-//! In valid JSON, every invalid entry is reported with its line and column, in file order.
+//! A tree has one of these layouts: key-value records, a Consul export, the output of `etcdctl get -w json`, Kubernetes
+//! manifests, or nested settings. Every invalid entry is reported with its line and column, in file order.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
-use serde_json::Value;
-use serde_json::value::RawValue;
+use bytes::Bytes;
 
-use super::{ItemError, Pair, Parsed, offset};
+use super::key_paths::KeyPaths;
+use super::tree::{LineIndex, Node, TreeError, Value};
+use super::{Format, ItemError, Parsed, excerpt};
+use crate::types::limits::KEY_BYTES_MAX;
 
-/// Values stay slices of the file, which tells where they stand.
-type Object<'a> = BTreeMap<String, &'a RawValue>;
-
-/// What was found so far. Its methods return `None` behind a fault that they have noted.
-#[derive(Default)]
-struct Document<'a> {
-    pairs: Vec<Pair>,
-    faults: Vec<(&'a RawValue, String)>,
+/// Where the keys and values are in a tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// Decided by the first document. One that has no known layout holds key paths, or else invalid records.
+    Detect {
+        fallback_to_records: bool,
+    },
+    /// Objects with `key` and `value`: on their own, in an array, or in the `items` of `quorate list`.
+    Records,
+    Consul,
+    Etcdctl,
+    Manifests,
+    KeyPaths,
 }
 
-/// A ConfigMap or a Secret, or a list of them, each then in a folder of its own, within that of its namespace if there are several.
-pub(super) fn read_manifest(text: &str) -> Parsed {
-    whole(text, Document::manifests)
+/// Decodes base64 that may be wrapped over several lines.
+pub(super) fn decode_base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
+    STANDARD.decode(text).or_else(|_| STANDARD.decode(text.split_ascii_whitespace().collect::<String>()))
 }
 
-pub(super) fn read_consul(text: &str) -> Parsed {
-    whole(text, |document, root| {
-        for entry in document.parse::<Vec<&RawValue>>(root, "expected a JSON array, as 'consul kv export' writes it")? {
-            document.consul_entry(entry);
-        }
-        Some(())
+/// Whether `bytes` are text without control characters, apart from whitespace.
+pub(super) fn is_readable(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok_and(|text| text.chars().all(|char| !char.is_control() || char.is_ascii_whitespace()))
+}
+
+fn kind<'a>(node: &'a Node<'_>) -> Option<&'a str> {
+    node.field("kind")?.text()
+}
+
+pub(super) fn is_manifest(node: &Node<'_>) -> bool {
+    match kind(node) {
+        Some("ConfigMap" | "Secret" | "List" | "ConfigMapList" | "SecretList") => true,
+        other => other.is_some() && node.field("apiVersion").is_some(),
+    }
+}
+
+fn has_any(node: &Node<'_>, names: &[&str]) -> bool {
+    names.iter().any(|name| node.field(name).is_some())
+}
+
+/// The records in the output of `quorate list --output json` or `GET /v1/kv`.
+fn listing<'a, 'b>(node: &'a Node<'b>) -> Option<&'a [Node<'b>]> {
+    node.field("items")?.items().filter(|_| node.field("revision").is_some() && node.field("count").is_some())
+}
+
+fn detect_layout(root: &Node<'_>, syntax: Format, expects_records: bool) -> Result<Layout, String> {
+    if let Some(items) = root.items() {
+        return detect_array_layout(items, syntax);
+    }
+    let is_record = has_any(root, &["key", "key_base64"]) && has_any(root, &["value", "value_base64"]);
+    // etcd omits `kvs` if there are no keys.
+    let is_alone = |header: &Node<'_>| header.field("revision").is_some() && root.entries().map(<[_]>::len) == Some(1);
+    let is_etcdctl = root.field("header").is_some_and(|header| root.field("kvs").is_some() || is_alone(header));
+    Ok(if (is_record && syntax == Format::Json) || listing(root).is_some() {
+        Layout::Records
+    } else if is_manifest(root) {
+        Layout::Manifests
+    } else if is_etcdctl {
+        Layout::Etcdctl
+    } else if expects_records {
+        Layout::Records
+    } else {
+        Layout::KeyPaths
     })
 }
 
-fn whole<'a>(text: &'a str, read: impl FnOnce(&mut Document<'a>, &'a RawValue) -> Option<()>) -> Parsed {
-    let mut document = Document::default();
-    match serde_json::from_str(text) {
-        Ok(root) => read(&mut document, root),
-        Err(error) => return (Vec::new(), vec![ItemError::of_json(1, &error)]),
+fn detect_array_layout(items: &[Node<'_>], syntax: Format) -> Result<Layout, String> {
+    let any = |names: &[&str]| items.iter().any(|item| has_any(item, names));
+    if items.iter().any(is_manifest) {
+        return Ok(Layout::Manifests);
+    }
+    if items.is_empty() || (any(&["flags"]) && any(&["key"])) {
+        return Ok(Layout::Consul);
+    }
+    if !any(&["key", "key_base64", "name"]) || !any(&["value", "value_base64"]) {
+        let format = if syntax == Format::Json { "json" } else { "yaml" };
+        return Err(format!(
+            "the items of this array have no fields 'key' and 'value'; use --format {format} to import them under the \
+             keys 0, 1 and so on"
+        ));
+    }
+    // Consul also imports entries without flags. Short words such as `true` are valid base64 by chance, but then they
+    // have no padding and do not decode to text.
+    let looks_encoded = |value: &Node<'_>| match &*value.value {
+        Value::Text(text) => {
+            let bytes = STANDARD.decode(text.as_bytes()).ok()?;
+            Some(text.ends_with('=') || (!bytes.is_empty() && is_readable(&bytes)))
+        }
+        _ => None,
     };
-    let begins: Vec<usize> = text.lines().map(|line| offset(text, line)).collect();
-    document.faults.sort_by_key(|(raw, _)| offset(text, raw.get()));
-    let faults = document.faults.into_iter().map(|(raw, why)| {
-        let at = offset(text, raw.get());
-        let line = begins.partition_point(|begin| *begin <= at);
-        ItemError::at(line, at - begins[line - 1] + 1, why)
-    });
-    (document.pairs, faults.collect())
+    let values: Option<Vec<bool>> = items.iter().filter_map(|item| item.field("value")).map(looks_encoded).collect();
+    let may_be_consul =
+        syntax == Format::Json && any(&["key"]) && !any(&["key_base64", "value_base64", "mod_revision"]);
+    if may_be_consul && values.is_some_and(|values| values.contains(&true)) {
+        return Err(
+            "can't detect whether the values are base64; use --format consul to decode them, or --format jsonl \
+                    to import them as they are"
+                .to_owned(),
+        );
+    }
+    Ok(Layout::Records)
 }
 
-/// A field that is there and not `null`.
-fn given<'a>(object: &Object<'a>, name: &str) -> Option<&'a RawValue> {
-    object.get(name).copied().filter(|raw| raw.get() != "null")
+/// Reads the documents of `text`, whose `syntax` is JSON, YAML or TOML.
+pub(super) fn read<'a>(
+    text: &str,
+    syntax: Format,
+    mut layout: Layout,
+    roots: impl Iterator<Item = Result<Node<'a>, TreeError>>,
+) -> Result<Parsed, String> {
+    let mut reader = Reader::new(text);
+    let (mut roots, mut manifests, mut paths) = (roots.peekable(), Vec::new(), KeyPaths::default());
+    while let Some(root) = roots.next() {
+        let Some(root) = root.map_err(|error| reader.errors.push(error)).ok() else { continue };
+        if let Layout::Detect { fallback_to_records } = layout {
+            let is_stream = syntax == Format::Json && roots.peek().is_some() && has_any(&root, &["key", "name"]);
+            layout = detect_layout(&root, syntax, fallback_to_records || is_stream)?;
+        }
+        let items = root.items().unwrap_or(std::slice::from_ref(&root));
+        match layout {
+            Layout::Records => listing(&root).unwrap_or(items).iter().for_each(|item| _ = reader.record(item)),
+            Layout::Consul => _ = reader.consul(&root),
+            Layout::Etcdctl => reader.etcdctl(&root),
+            Layout::Manifests => manifests.extend_from_slice(items),
+            Layout::KeyPaths | Layout::Detect { .. } => {
+                if syntax != Format::Toml && matches!(kind(&root), Some("ConfigMap" | "Secret")) {
+                    reader.warn(&root, "this is a Kubernetes manifest; --format configmap imports only its data");
+                }
+                paths.add(&root);
+            }
+        }
+    }
+    reader.manifests(&manifests);
+    reader.key_paths(paths);
+    let syntax = syntax.title();
+    Ok(reader.finish(match layout {
+        Layout::Detect { .. } => syntax.to_owned(),
+        Layout::Records => format!("key-value records in {syntax}"),
+        Layout::Consul => Format::Consul.title().to_owned(),
+        Layout::Etcdctl => "the output of 'etcdctl get -w json'".to_owned(),
+        Layout::Manifests => format!("Kubernetes manifests in {syntax}"),
+        Layout::KeyPaths => format!("{syntax} with paths as keys"),
+    }))
 }
 
-fn metadata(item: &RawValue, name: &str) -> Option<String> {
-    serde_json::from_str::<Value>(item.get()).ok()?["metadata"][name].as_str().map(str::to_owned)
+/// Collects pairs. A method that returns `None` has recorded an error.
+struct Reader {
+    lines: LineIndex,
+    parsed: Parsed,
+    errors: Vec<TreeError>,
+    /// Each warning with the line that it applies to.
+    warnings: Vec<(&'static str, usize)>,
+    consul_flags: usize,
+    etcd_leases: usize,
 }
 
-impl<'a> Document<'a> {
-    fn fault<T>(&mut self, raw: &'a RawValue, why: impl ToString) -> Option<T> {
-        self.faults.push((raw, why.to_string()));
+impl Reader {
+    fn new(text: &str) -> Self {
+        let (lines, parsed) = (LineIndex::new(text), Parsed::default());
+        Self { lines, parsed, errors: Vec::new(), warnings: Vec::new(), consul_flags: 0, etcd_leases: 0 }
+    }
+
+    fn finish(self, description: String) -> Parsed {
+        let Self { lines, mut parsed, mut errors, mut warnings, consul_flags, etcd_leases } = self;
+        errors.sort_by_key(|error| error.at);
+        for error in errors {
+            let (line, column) = lines.position(error.at);
+            parsed.errors.push(ItemError::at(line, column, error.reason));
+        }
+        warnings.sort_unstable();
+        warnings.dedup();
+        for same in warnings.chunk_by(|one, other| one.0 == other.0) {
+            parsed.warn_at(&same.iter().map(|(_, line)| *line).collect::<Vec<_>>(), same[0].0);
+        }
+        if consul_flags > 0 {
+            parsed.warnings.push(format!("keys with flags ({consul_flags}) are imported without their flags"));
+        }
+        parsed.warn_of_leases(etcd_leases);
+        Parsed { description, ..parsed }
+    }
+
+    fn error<T>(&mut self, node: &Node<'_>, reason: impl ToString) -> Option<T> {
+        self.errors.push(TreeError::new(node.at, reason));
         None
     }
 
-    fn parse<T: Deserialize<'a>>(&mut self, raw: &'a RawValue, otherwise: impl ToString) -> Option<T> {
-        serde_json::from_str(raw.get()).ok().or_else(|| self.fault(raw, otherwise))
+    fn warn(&mut self, node: &Node<'_>, warning: &'static str) {
+        self.warnings.push((warning, self.lines.position(node.at).0));
     }
 
-    fn pair(&mut self, key: String, raw: &'a RawValue, is_base64: bool) -> Option<()> {
-        let text: String = self.parse(raw, format_args!("the value of '{key}' is not a string; put it in quotes"))?;
-        let value = if is_base64 { STANDARD.decode(text) } else { Ok(text.into_bytes()) };
-        match value {
-            Ok(value) => self.pairs.push(Pair { key: key.into(), value: value.into(), line: 0 }),
-            Err(error) => return self.fault(raw, format!("the value of '{key}' is not valid base64: {error}")),
+    fn push(&mut self, node: &Node<'_>, key: impl Into<Bytes>, value: Vec<u8>) {
+        self.parsed.push(key, value, self.lines.position(node.at).0);
+    }
+
+    /// The bytes of a scalar, or the source of a JSON object or array. `subject` names the node in an error.
+    fn plain(&mut self, node: &Node<'_>, subject: &str) -> Option<Vec<u8>> {
+        let bytes = node.bytes().or(node.json.map(str::as_bytes)).map(<[u8]>::to_vec);
+        bytes.or_else(|| self.error(node, format!("{subject} is not a string; put it in quotes")))
+    }
+
+    fn base64(&mut self, node: &Node<'_>, subject: &str) -> Option<Vec<u8>> {
+        match &*node.value {
+            Value::Text(text) => decode_base64(text)
+                .map_or_else(|error| self.error(node, format!("{subject} is not valid base64: {error}")), Some),
+            Value::Binary(bytes) => Some(bytes.clone()),
+            _ => self.error(node, format!("{subject} is not a string; put it in quotes")),
         }
-        Some(())
     }
 
-    fn manifests(&mut self, root: &'a RawValue) -> Option<()> {
-        let object: Object<'a> = self.parse(root, "expected a JSON object, as 'kubectl get -o json' writes it")?;
-        let Some(items) = given(&object, "items") else { return self.manifest(root, "") };
-        let items: Vec<&RawValue> = self.parse(items, "items is not an array")?;
-        let namespaces: Vec<String> =
-            items.iter().map(|item| metadata(item, "namespace").unwrap_or_default()).collect();
-        let is_one = namespaces.windows(2).all(|pair| pair[0] == pair[1]);
-        for (item, namespace) in items.into_iter().zip(namespaces) {
-            let name = metadata(item, "name").or_else(|| self.fault(item, "an item has no metadata.name"));
-            let name = name.unwrap_or_default();
-            // The same names are in several namespaces.
-            let folder = if is_one { format!("{name}/") } else { format!("{namespace}/{name}/") };
-            self.manifest(item, &folder);
-        }
-        Some(())
-    }
-
-    fn manifest(&mut self, raw: &'a RawValue, folder: &str) -> Option<()> {
-        let object: Object<'a> = self.parse(raw, "an item is not an object")?;
-        let kind = given(&object, "kind");
-        let is_secret = match kind.map_or("missing", |kind| kind.get().trim_matches('"')) {
-            "ConfigMap" => false,
-            "Secret" => true,
-            other => {
-                let why = format!("kind is {other}; expected ConfigMap, Secret or a list of them");
-                return self.fault(kind.unwrap_or(raw), why);
+    fn record(&mut self, record: &Node<'_>) -> Option<()> {
+        let Some(entries) = record.entries() else {
+            return self.error(record, "expected an object with the fields key and value");
+        };
+        let mut field = |name: &str, encoded_name: &str, alias: Option<&Node<'_>>| {
+            if [name, encoded_name].iter().any(|name| entries.iter().filter(|(key, _)| key == name).count() > 1) {
+                return self.error(record, format!("{name} is given twice"));
+            }
+            match (record.field(name), record.field(encoded_name), alias) {
+                (Some(node), None, _) => self.plain(node, name),
+                (None, Some(node), _) => self.base64(node, encoded_name),
+                (None, None, Some(node)) => self.plain(node, name),
+                (None, None, None) => self.error(record, format!("{name} is missing")),
+                (Some(_), Some(node), _) => {
+                    self.error(node, format!("both {name} and {encoded_name} are present; give only one"))
+                }
             }
         };
+        let key = field("key", "key_base64", record.field("name"))?;
+        let value = field("value", "value_base64", None)?;
+        if is_set(record, "lease") {
+            self.warn(record, "the key had a lease, and is imported without one, so it will not expire");
+        }
+        self.push(record, key, value);
+        Some(())
+    }
+
+    fn consul(&mut self, root: &Node<'_>) -> Option<()> {
+        let entries =
+            root.items().or_else(|| self.error(root, "expected an array, as 'consul kv export' writes it"))?;
+        entries.iter().for_each(|entry| _ = self.consul_entry(entry));
+        Some(())
+    }
+
+    fn consul_entry(&mut self, entry: &Node<'_>) -> Option<()> {
+        let key = entry.field("key").and_then(Node::text).or_else(|| self.error(entry, "an entry has no key"))?;
+        if let Some(node) = entry.field("value_base64") {
+            return self.error(node, "a Consul export has no field value_base64; use --format jsonl");
+        }
+        // Consul's folders have no value.
+        let subject = format!("the value of '{}'", excerpt(key));
+        let value = entry.field("value").map_or(Some(Vec::new()), |value| self.base64(value, &subject))?;
+        self.consul_flags += usize::from(is_set(entry, "flags"));
+        self.push(entry, key.to_owned(), value);
+        Some(())
+    }
+
+    fn etcdctl(&mut self, root: &Node<'_>) {
+        let entries = root.field("kvs").and_then(Node::items).unwrap_or_default();
+        if root.field("header").is_none() {
+            self.error::<()>(root, "expected the output of 'etcdctl get -w json', like the first document");
+        }
+        if root.field("more").and_then(Node::text) == Some("true") {
+            self.warn(root, "etcd has more keys than this listing; run etcdctl without --limit to get all");
+        }
+        if !entries.is_empty() && !entries.iter().any(|entry| has_any(entry, &["value"])) {
+            self.warn(root, "all values are empty; if etcdctl ran with --keys-only, run it again without");
+        }
+        entries.iter().for_each(|entry| _ = self.etcdctl_entry(entry));
+    }
+
+    fn etcdctl_entry(&mut self, entry: &Node<'_>) -> Option<()> {
+        let key = entry.field("key").or_else(|| self.error(entry, "an entry has no key"))?;
+        let key = self.base64(key, "the key")?;
+        // etcd omits an empty value.
+        let value = entry.field("value").map_or(Some(Vec::new()), |value| self.base64(value, "the value"))?;
+        if is_set(entry, "lease") {
+            self.etcd_leases += 1;
+        } else {
+            self.push(entry, key, value);
+        }
+        Some(())
+    }
+
+    /// A single manifest gives bare keys. Several give `name/key`, or `namespace/name/key` if their namespaces differ.
+    fn manifests(&mut self, roots: &[Node<'_>]) {
+        let mut objects = Vec::new();
+        for root in roots {
+            let Some(items) = root.field("items") else {
+                objects.push((root, kind(root)));
+                continue;
+            };
+            // The API server omits the kind of the items of a typed list.
+            let implied = kind(root).and_then(|kind| kind.strip_suffix("List")).filter(|kind| !kind.is_empty());
+            let items = items.items().or_else(|| self.error(items, "items is not an array")).unwrap_or_default();
+            objects.extend(items.iter().map(|item| (item, kind(item).or(implied))));
+        }
+        let is_single = matches!(roots, [root] if root.field("items").is_none());
+        let (wanted, others): (Vec<_>, Vec<_>) =
+            objects.into_iter().partition(|(_, kind)| matches!(kind, Some("ConfigMap" | "Secret")));
+        for (object, kind) in others {
+            if wanted.is_empty() || kind.is_none() {
+                let kind = excerpt(kind.unwrap_or("missing"));
+                let hint = "--format yaml or json imports every field";
+                let reason = format!("kind is {kind}; expected ConfigMap, Secret or a list of them; {hint}");
+                self.error::<()>(object.field("kind").unwrap_or(object), reason);
+            } else {
+                self.warn(object, "skipped, because the kind is neither ConfigMap nor Secret");
+            }
+        }
+        let namespaces: BTreeSet<_> = wanted.iter().map(|(object, _)| metadata(object, "namespace")).collect();
+        for (object, kind) in wanted {
+            let name = metadata(object, "name");
+            let prefix = match name {
+                _ if is_single => String::new(),
+                Some(name) if namespaces.len() == 1 => format!("{name}/"),
+                Some(name) => format!("{}/{name}/", metadata(object, "namespace").unwrap_or("default")),
+                None => self.error(object, "an item has no metadata.name").unwrap_or_default(),
+            };
+            self.manifest(object, kind == Some("Secret"), &prefix);
+        }
+    }
+
+    fn manifest(&mut self, object: &Node<'_>, is_secret: bool, prefix: &str) -> Option<()> {
+        if prefix.len() > KEY_BYTES_MAX {
+            return self.error(object, format!("the name has more than {KEY_BYTES_MAX} bytes"));
+        }
         for (field, is_base64) in [("data", is_secret), ("stringData", false), ("binaryData", true)] {
-            let why = format!("{field} is not an object; expected {{\"name\": \"value\"}}");
-            let entries: Option<Object<'a>> = given(&object, field).and_then(|raw| self.parse(raw, why));
-            for (name, value) in entries.unwrap_or_default() {
-                self.pair(format!("{folder}{name}"), value, is_base64);
+            let Some(data) = object.field(field) else { continue };
+            let entries = data.entries().or_else(|| self.error(data, format!("{field} must map names to values")));
+            for (name, node) in entries.unwrap_or_default() {
+                let subject = format!("the value of '{}'", excerpt(name.as_bytes()));
+                let value = match &*node.value {
+                    Value::Null(_) => Some(Vec::new()),
+                    _ if is_base64 => self.base64(node, &subject),
+                    _ => self.plain(node, &subject),
+                };
+                if let Some(value) = value {
+                    self.push(node, format!("{prefix}{name}"), value);
+                }
             }
         }
         Some(())
     }
 
-    fn consul_entry(&mut self, raw: &'a RawValue) -> Option<()> {
-        let entry: Object<'a> = self.parse(raw, "an entry is not an object")?;
-        // The HTTP API begins them with capitals.
-        let field = |name: &str, of_api: &str| given(&entry, name).or_else(|| given(&entry, of_api));
-        let key = field("key", "Key").or_else(|| self.fault(raw, "an entry has no key"))?;
-        let key: String = self.parse(key, "the key is not a string; put it in quotes")?;
-        if let Some(value) = field("value", "Value") {
-            return self.pair(key, value, true);
+    fn key_paths(&mut self, KeyPaths { values, empty, errors }: KeyPaths) {
+        for (key, (value, at)) in values {
+            self.parsed.push(key, value, self.lines.position(at).0);
         }
-        // A folder is a key without a value that ends with a slash.
-        self.pairs.push(Pair { key: key.into(), value: "".into(), line: 0 });
-        Some(())
+        let warning = "an empty map or list gives no key";
+        self.warnings.extend(empty.into_iter().map(|at| (warning, self.lines.position(at).0)));
+        self.errors.extend(errors);
     }
+}
+
+fn metadata<'a>(object: &'a Node<'_>, name: &str) -> Option<&'a str> {
+    object.field("metadata")?.field(name)?.text()
+}
+
+/// Whether a numeric field is present and not zero.
+fn is_set(node: &Node<'_>, name: &str) -> bool {
+    node.field(name).and_then(Node::text).is_some_and(|number| number != "0")
 }

@@ -1,88 +1,180 @@
 //! The file formats of import and export.
 //!
-//! Whatever a format can hold is read back as the same bytes. Whatever it can't hold is reported and skipped, never altered.
+//! Data that a format can hold is read back as the same bytes. Data that it can't hold is reported and skipped, never
+//! altered. Parsing takes linear time, and continues after an error where it can, so that one run reports all errors.
 
-mod assignments;
+mod detect;
 mod documents;
+mod env;
+mod json;
+mod key_paths;
+mod properties;
 pub(super) mod read;
+mod rows;
+mod table;
+mod toml_tree;
+mod tree;
 pub(super) mod write;
+mod yaml;
 
 use bytes::Bytes;
+pub(crate) use detect::{format_of_name, is_gzip_name};
+pub(crate) use table::{Header, TableOptions};
 
 /// A file format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     Jsonl,
     Csv,
+    Tsv,
     Env,
     Properties,
     Configmap,
     Consul,
+    Json,
+    Yaml,
+    Toml,
 }
 
-/// The pairs of a file, and the errors in it.
-pub(crate) type Parsed = (Vec<Pair>, Vec<ItemError>);
+impl Format {
+    /// The name for messages.
+    pub(crate) fn title(self) -> &'static str {
+        match self {
+            Self::Jsonl => "JSON lines",
+            Self::Csv => "CSV",
+            Self::Tsv => "TSV",
+            Self::Env => "a .env file",
+            Self::Properties => "Java properties",
+            Self::Configmap => "a Kubernetes manifest",
+            Self::Consul => "a Consul export",
+            Self::Json => "JSON",
+            Self::Yaml => "YAML",
+            Self::Toml => "TOML",
+        }
+    }
+}
 
-/// A key with its value, as it stands in a file.
+/// The user's choices for reading a file. Anything left open is detected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ReadOptions {
+    pub(crate) format: Option<Format>,
+    pub(crate) table: TableOptions,
+}
+
+/// The result of reading an input.
+#[derive(Debug, Default)]
+pub(crate) struct Parsed {
+    /// The format and dialect, worded to follow "read as".
+    pub(crate) description: String,
+    pub(crate) pairs: Vec<Pair>,
+    pub(crate) errors: Vec<ItemError>,
+    /// Anything that was skipped or assumed.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Parsed {
+    pub(crate) fn new(description: impl Into<String>) -> Self {
+        Self { description: description.into(), ..Self::default() }
+    }
+
+    fn push(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, line: usize) {
+        self.pairs.push(Pair { key: key.into(), value: value.into(), line });
+    }
+
+    /// Adds one warning for all of `lines`, if there are any.
+    pub(super) fn warn_at(&mut self, lines: &[usize], warning: &str) {
+        if !lines.is_empty() {
+            let noun = if lines.len() == 1 { "line" } else { "lines" };
+            self.warnings.push(format!("{noun} {}: {warning}", first_few(lines, ", ")));
+        }
+    }
+
+    /// Adds the warning for etcd keys that have leases, if there are any.
+    pub(crate) fn warn_of_leases(&mut self, skipped: usize) {
+        if skipped > 0 {
+            self.warnings.push(format!(
+                "keys with leases were skipped ({skipped}), because their owners can't keep them alive here"
+            ));
+        }
+    }
+}
+
+/// A key and its value, before validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pair {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
-    /// Where it stands, from 1; 0 in what is no list of lines.
+    /// The line, from 1; 0 if the input has no lines.
     pub(super) line: usize,
 }
 
-/// Something that can't be read or written.
+/// An item that can't be read or written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ItemError {
-    /// Where, or which key.
+    /// The position or the key.
     place: String,
-    why: String,
+    reason: String,
 }
 
 impl std::fmt::Display for ItemError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.place, self.why)
+        write!(f, "{}: {}", self.place, self.reason)
     }
 }
 
 impl ItemError {
-    pub(super) fn at_line(line: usize, why: impl ToString) -> Self {
-        Self { place: format!("line {line}"), why: why.to_string() }
+    pub(super) fn at_line(line: usize, reason: impl ToString) -> Self {
+        Self { place: format!("line {line}"), reason: reason.to_string() }
     }
 
     /// Both count from 1. The columns of a table are its cells.
-    fn at(line: usize, column: usize, why: impl ToString) -> Self {
-        Self { place: format!("line {line}: column {column}"), why: why.to_string() }
+    fn at(line: usize, column: usize, reason: impl ToString) -> Self {
+        Self { place: format!("line {line}: column {column}"), reason: reason.to_string() }
     }
 
-    /// Of JSON that begins in this line.
-    fn of_json(line: usize, error: &serde_json::Error) -> Self {
-        let why = error.to_string();
-        let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
-        Self::at(line + error.line().saturating_sub(1), error.column().max(1), why)
-    }
-
-    pub(super) fn of_key(key: &[u8], why: impl ToString) -> Self {
-        Self { place: format!("the key '{}'", key.escape_ascii()), why: why.to_string() }
+    pub(super) fn of_key(key: &[u8], reason: impl ToString) -> Self {
+        Self { place: format!("the key '{}'", excerpt(key)), reason: reason.to_string() }
     }
 }
 
-/// At which byte of a text a slice of it begins.
+/// The byte offset in `text` of one of its slices.
 fn offset(text: &str, slice: &str) -> usize {
     slice.as_ptr().addr() - text.as_ptr().addr()
 }
 
-/// The most faults that are told one by one.
-const FAULTS_SHOWN_MAX: usize = 10;
+/// The most characters of input that a message quotes.
+const EXCERPT_CHARS_MAX: usize = 100;
 
-/// Tells faults, the first ones in full.
-pub(crate) fn summarize(faults: &[ItemError]) -> String {
-    let mut lines: Vec<String> = faults.iter().take(FAULTS_SHOWN_MAX).map(ToString::to_string).collect();
-    if faults.len() > FAULTS_SHOWN_MAX {
-        lines.push(format!("and {} more", faults.len() - FAULTS_SHOWN_MAX));
+/// Input as a message quotes it: on one line, and cut short.
+pub(crate) fn excerpt(input: impl AsRef<[u8]>) -> String {
+    let input = input.as_ref();
+    let head = &input[..input.len().min((EXCERPT_CHARS_MAX + 1) * 4)];
+    let mut pieces = head.utf8_chunks().flat_map(|chunk| {
+        let text = chunk.valid().chars().map(|character| match character {
+            '"' | '\'' => character.to_string(),
+            _ => character.escape_debug().to_string(),
+        });
+        text.chain(chunk.invalid().iter().map(|byte| byte.escape_ascii().to_string()))
+    });
+    let quoted: String = pieces.by_ref().take(EXCERPT_CHARS_MAX).collect();
+    if pieces.next().is_some() { format!("{quoted}...") } else { quoted }
+}
+
+/// The most items that a message lists.
+const ITEMS_SHOWN_MAX: usize = 10;
+
+/// Lists the first items, and counts the rest.
+pub(super) fn first_few(items: &[impl ToString], separator: &str) -> String {
+    let mut shown: Vec<String> = items.iter().take(ITEMS_SHOWN_MAX).map(ToString::to_string).collect();
+    if items.len() > ITEMS_SHOWN_MAX {
+        shown.push(format!("and {} more", items.len() - ITEMS_SHOWN_MAX));
     }
-    lines.join("; ")
+    shown.join(separator)
+}
+
+/// Lists the first errors, and counts the rest.
+pub(crate) fn summarize(errors: &[ItemError]) -> String {
+    first_few(errors, "; ")
 }
 
 #[cfg(test)]

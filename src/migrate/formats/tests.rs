@@ -4,36 +4,56 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::read::{detect_format, read};
+use super::detect::detect_format;
 use super::write::{WriteError, Writer};
 use super::*;
 
-const ALL: [Format; 6] =
-    [Format::Jsonl, Format::Csv, Format::Env, Format::Properties, Format::Configmap, Format::Consul];
+mod ordinary_files;
 
-fn pairs(form: Format, text: &str) -> Vec<(String, String)> {
-    let (pairs, faults) = read(form, text);
-    assert_eq!(faults, [], "{text}");
+const ALL: [Format; 10] = [
+    Format::Jsonl,
+    Format::Csv,
+    Format::Tsv,
+    Format::Env,
+    Format::Properties,
+    Format::Configmap,
+    Format::Consul,
+    Format::Json,
+    Format::Yaml,
+    Format::Toml,
+];
+
+/// Reads with `--format`. An error for the whole file is returned like any other.
+fn read(format: Format, text: &str) -> (Vec<Pair>, Vec<ItemError>) {
+    match read::read("", text.as_bytes(), ReadOptions { format: Some(format), ..ReadOptions::default() }) {
+        Ok(parsed) => (parsed.pairs, parsed.errors),
+        Err(reason) => (Vec::new(), vec![ItemError::at_line(0, reason)]),
+    }
+}
+
+fn pairs(format: Format, text: &str) -> Vec<(String, String)> {
+    let (pairs, errors) = read(format, text);
+    assert_eq!(errors, [], "{text}");
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect()
 }
 
-fn faults(form: Format, text: &str) -> Vec<String> {
-    read(form, text).1.iter().map(ToString::to_string).collect()
+fn errors(format: Format, text: &str) -> Vec<String> {
+    read(format, text).1.iter().map(ToString::to_string).collect()
 }
 
-/// What a form holds of these, and what it says that it can't.
-fn written(form: Format, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<ItemError>) {
-    let mut writer = Writer::new(form, Vec::new()).unwrap();
-    let mut left_out = Vec::new();
+/// The exported file, and the keys that the format can't hold.
+fn written(format: Format, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<ItemError>) {
+    let mut writer = Writer::new(format, Vec::new()).unwrap();
+    let mut skipped = Vec::new();
     for (key, value) in all {
         match writer.put(&key.clone().into(), &value.clone().into()) {
             Ok(()) => {}
-            Err(WriteError::LeftOut(fault)) => left_out.push(fault),
+            Err(WriteError::Unsupported(error)) => skipped.push(error),
             Err(WriteError::Failed(error)) => panic!("{error}"),
         }
     }
-    (String::from_utf8(writer.finish().unwrap()).unwrap(), left_out)
+    (String::from_utf8(writer.finish().unwrap()).unwrap(), skipped)
 }
 
 proptest! {
@@ -44,31 +64,45 @@ proptest! {
             prop_oneof![
                 any::<String>().prop_map(String::into_bytes),
                 "[ \\n\\r\\t\"'\\\\$`#=a]{0,12}".prop_map(String::into_bytes),
+                "[-+=@0;1.{}$a]{0,6}".prop_map(String::into_bytes),
                 prop::collection::vec(any::<u8>(), 0..9),
             ],
             0..9,
         )
     ) {
-        for form in ALL {
-            let (text, left_out) = written(form, &all);
-            let (pairs, faults) = read(form, &text);
-            prop_assert_eq!(&faults, &[][..], "{:?}: {}", form, text);
-            prop_assert_eq!(pairs.len() + left_out.len(), all.len(), "{:?}: {}", form, text);
+        for format in ALL {
+            let (text, skipped) = written(format, &all);
+            let (pairs, errors) = read(format, &text);
+            prop_assert_eq!(&errors, &[][..], "{:?}: {}", format, text);
+            prop_assert_eq!(pairs.len() + skipped.len(), all.len(), "{:?}: {}", format, text);
             for pair in pairs {
-                prop_assert_eq!(all.get(&pair.key[..]).map(|value| &value[..]), Some(&pair.value[..]), "{:?}: {}", form, text);
+                prop_assert_eq!(all.get(&pair.key[..]).map(|value| &value[..]), Some(&pair.value[..]), "{:?}: {}", format, text);
             }
-            if matches!(form, Format::Jsonl | Format::Csv) {
-                prop_assert_eq!(left_out.len(), 0);
+            if matches!(format, Format::Jsonl | Format::Csv | Format::Tsv | Format::Yaml) {
+                prop_assert_eq!(skipped.len(), 0);
             }
         }
     }
 
     #[test]
-    fn no_text_makes_a_reader_panic(text in prop_oneof![any::<String>(), "[ \\n\\r\"\\\\=,ué]{0,24}"]) {
-        for form in ALL {
-            let _ = read(form, &text);
+    fn no_text_makes_a_reader_panic(text in prop_oneof![any::<String>(), "[ \\n\\r\"\\\\=,ué]{0,24}", "[-\\n\\t \"'`:;=$&*<{}\\[\\]aé]{0,24}"]) {
+        for format in ALL {
+            let _ = read(format, &text);
         }
-        let _ = detect_format("file", &text);
+        let _ = read::read("file", text.as_bytes(), ReadOptions::default());
+    }
+
+    #[test]
+    fn valid_tables_are_split_as_the_csv_crate_wrote_them(
+        table in prop::collection::vec(prop::collection::vec("[ \\n\\r\\t\",;aé]{0,5}", 2..4), 0..5),
+        separator in prop::sample::select(&b",;\t"[..]),
+        end in prop::sample::select(vec![csv::Terminator::CRLF, csv::Terminator::Any(b'\n')]),
+    ) {
+        let mut writer = csv::WriterBuilder::new().flexible(true).delimiter(separator).terminator(end).from_writer(Vec::new());
+        table.iter().for_each(|row| writer.write_record(row).unwrap());
+        let text = String::from_utf8(writer.into_inner().unwrap()).unwrap();
+        let rows: Vec<_> = rows::Rows::new(&text, separator.into()).map(|row| row.unwrap().cells).collect();
+        prop_assert_eq!(rows, table);
     }
 }
 
@@ -88,7 +122,7 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
     ];
     assert_eq!(pairs(Format::Env, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     assert_eq!(
-        faults(Format::Env, "A=1\nnonsense\nB='x"),
+        errors(Format::Env, "A=1\nnonsense\nB='x"),
         [
             "line 2: column 9: missing '='; expected NAME=value",
             "line 3: column 3: the quoted value has no closing quote"
@@ -101,8 +135,8 @@ fn an_env_file_is_read_as_docker_compose_and_shells_do() {
             .collect::<Vec<_>>(),
         ["", "x", "1  \n2"]
     );
-    for pieces in ["A='it'\\''s'", "A='it\\'s'", "A=\"b\"c"] {
-        assert!(faults(Format::Env, pieces)[0].contains(" after the closing quote; "), "{pieces}");
+    for pieces in ["A='it'\\''s'", "A='it's'", "A=\"b\"c"] {
+        assert!(errors(Format::Env, pieces)[0].contains(" after the closing quote; "), "{pieces}");
     }
 }
 
@@ -120,7 +154,7 @@ fn properties_are_read_as_java_does() {
     assert_eq!(pairs(Format::Properties, text), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     for wrong in ["\\u12g4", "\\u+123"] {
         assert!(
-            faults(Format::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: column 3: {wrong}"))
+            errors(Format::Properties, &format!("a={wrong}"))[0].starts_with(&format!("line 1: column 3: {wrong}"))
         );
     }
 }
@@ -135,15 +169,15 @@ fn a_table_is_read_whatever_spreadsheet_has_saved_it() {
     ] {
         assert_eq!(pairs(Format::Csv, text), expected, "{text}");
     }
-    assert_eq!(pairs(Format::Csv, "a,1\nb,2\n").len(), 2, "without a heading");
+    assert_eq!(pairs(Format::Csv, "a,1\nb,2\n").len(), 2, "without a header");
     assert_eq!(
         pairs(Format::Csv, "db,postgres://h;x\n,\n\"a;b;c\",1\n"),
         [("db", "postgres://h;x"), ("a;b;c", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()))
     );
     assert!(
-        faults(Format::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: the row has 3 cells, expected 2")
+        errors(Format::Csv, "key,value\na,1,5\n")[0].starts_with("line 2: column 3: the row has 3 cells, expected 2")
     );
-    assert!(faults(Format::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: expected two columns"));
+    assert!(errors(Format::Csv, "key,value\nonly\n")[0].starts_with("line 2: column 2: expected two columns"));
 }
 
 #[test]
@@ -163,58 +197,66 @@ fn what_kubernetes_and_consul_write_is_read() {
     assert_eq!(pairs(Format::Consul, r#"[{"Key":"a","Flags":0,"Value":"MQ=="}]"#), [("a".into(), "1".into())]);
     let consul = r#"[{"key":"app/","flags":0,"value":""},{"key":"app/a","flags":0,"value":"MQ=="}]"#;
     assert_eq!(pairs(Format::Consul, consul), [("app/".into(), String::new()), ("app/a".into(), "1".into())]);
-    assert_eq!(faults(Format::Consul, "[{\"key\":\"a\",\n\"value\":}]"), ["line 2: column 9: expected value"]);
+    assert_eq!(errors(Format::Consul, "[{\"key\":\"a\",\n\"value\":}]"), ["line 2: column 9: expected value"]);
 }
 
 #[test]
-fn lines_that_are_broken_are_all_told_with_line_and_column() {
+fn every_invalid_line_is_reported_with_its_position() {
     let text = "{\"key\":\"a\",\"value\":\"1\",\"mod_revision\":7}\n{\"key\":\"b\"\n\n{\"key\":\"c\"}\n{\"key_base64\":\"YQ==\",\"value\":\"\"}";
     assert_eq!(read(Format::Jsonl, text).0.len(), 2);
     assert_eq!(
-        faults(Format::Jsonl, text),
+        errors(Format::Jsonl, text),
         ["line 2: column 10: EOF while parsing an object", "line 4: column 1: value is missing"]
     );
 }
 
 #[test]
-fn every_form_tells_all_its_faults_where_they_stand() {
-    for (form, text, places) in [
+fn every_format_reports_all_errors_with_their_positions() {
+    for (format, text, places) in [
         (Format::Env, "export a b=1\nA=\"1\né\" x \n", [(1, 8), (3, 4)]),
         (Format::Properties, " =1\na=b\\\n  é\\ud83d!", [(1, 2), (3, 4)]),
         (Format::Csv, "key,value,encoding\r\nYQ==,!,base64\r\n\r\na,1,hex\r\n", [(2, 2), (4, 3)]),
-        (Format::Jsonl, "{\"key\":\"a\",\"value_base64\":\"!\"}\n{}", [(1, 12), (2, 1)]),
+        (Format::Jsonl, "{\"key\":\"a\",\"value_base64\":\"!\"}\n{}", [(1, 27), (2, 1)]),
         (Format::Configmap, "{\"kind\":\"Secret\",\"data\":{\n\"z\": 1,\n\"a\": \"!\"}}", [(2, 6), (3, 6)]),
         (Format::Configmap, "{\"items\":[\n{\"kind\":\"ConfigMap\",\n\"data\":[]}]}", [(2, 1), (3, 8)]),
         (Format::Consul, "[{},\r\n{\"key\":\"a\",\"value\":5},{\"key\":\"b/\",\"value\":null}]", [(1, 2), (2, 20)]),
     ] {
-        let found: Vec<String> = read(form, text).1.into_iter().map(|fault| fault.place).collect();
+        let found: Vec<String> = read(format, text).1.into_iter().map(|error| error.place).collect();
         assert_eq!(found, places.map(|(line, column)| format!("line {line}: column {column}")), "{text}");
     }
 }
 
 #[test]
-fn a_form_is_known_by_name_or_by_how_a_file_begins() {
-    for (name, text, form) in [
+fn the_format_is_detected_from_name_and_content() {
+    for (name, text, format) in [
         ("a.jsonl", "", Some(Format::Jsonl)),
         ("conf/.env.local", "", Some(Format::Env)),
         ("prod.env", "", Some(Format::Env)),
-        ("-", " [{", Some(Format::Consul)),
-        ("x.json", "{\"kind\":\"Secret\"}", Some(Format::Configmap)),
-        ("x", "{\"key\":\"a\"}\n{", Some(Format::Jsonl)),
+        ("app.CSV.gz", "", Some(Format::Csv)),
+        (".env.yml", "", Some(Format::Yaml)),
+        ("-", " [{", Some(Format::Json)),
+        ("x.json", "{\"kind\":\"Secret\"}", Some(Format::Json)),
+        ("x", "{\"key\":\"a\"}\n{", Some(Format::Json)),
+        ("-", "export A=1", Some(Format::Env)),
+        ("-", "[db]\nhost = 'h'", Some(Format::Toml)),
+        ("-", "db:\n  host: h", Some(Format::Yaml)),
         ("x", "A=1", None),
+        ("x", "a: 1", None),
         ("x", "", None),
     ] {
-        assert_eq!(detect_format(name, text), form, "{name}");
+        assert_eq!(detect_format(name, text, TableOptions::default()).ok(), format, "{name}");
     }
 }
 
 #[test]
-fn fuzzed_files_of_every_form_are_read_or_refused() {
+fn fuzzed_files_of_every_format_are_read_or_refused() {
     let all =
         BTreeMap::from([("a".into(), "one \"é\"\ntwo".into()), ("B_2".into(), "7".into()), ("c".into(), vec![0xff])]);
-    crate::test_support::fuzz::run(ALL.map(|form| written(form, &all).0), |bytes| {
+    crate::test_support::fuzz::run(ALL.map(|format| written(format, &all).0), |bytes| {
         let text = String::from_utf8_lossy(bytes);
-        let sound: Vec<_> = ALL.into_iter().filter(|form| faults(*form, &text).is_empty()).collect();
-        detect_format("", &text).is_some_and(|form| sound.contains(&form))
+        for format in ALL {
+            read(format, &text);
+        }
+        read::read("", bytes, ReadOptions::default()).is_ok_and(|parsed| parsed.errors.is_empty())
     });
 }

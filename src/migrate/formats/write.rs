@@ -9,23 +9,26 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use super::assignments::{escaped_for_properties, is_variable, quoted_for_env};
-use super::{Format, ItemError};
+use super::table::EXPORT_HEADER;
+use super::{Format, ItemError, env, properties};
 
-/// A file in the making.
+/// YAML needs `?` before a longer key.
+const YAML_KEY_BYTES_MAX: usize = 1000;
+
+/// Writes one file.
 pub(crate) struct Writer<W: Write> {
-    form: Format,
+    format: Format,
     out: W,
     written: usize,
-    /// Of a form that is one document.
+    /// The fields of a ConfigMap, which is written at the end.
     data: Map<String, Value>,
     binary: Map<String, Value>,
 }
 
 /// Why a pair was not written.
 pub(crate) enum WriteError {
-    /// It can't stand in this form.
-    LeftOut(ItemError),
+    /// The format can't hold it.
+    Unsupported(ItemError),
     Failed(io::Error),
 }
 
@@ -35,19 +38,21 @@ impl From<io::Error> for WriteError {
     }
 }
 
-fn text<'a>(key: &[u8], what: &str, bytes: &'a [u8]) -> Result<&'a str, WriteError> {
-    let why = || format!("its {what} is not valid UTF-8; --format jsonl holds any bytes");
-    std::str::from_utf8(bytes).map_err(|_| WriteError::LeftOut(ItemError::of_key(key, why())))
+fn text<'a>(key: &[u8], part: &str, bytes: &'a [u8]) -> Result<&'a str, WriteError> {
+    let reason = || format!("its {part} is not valid UTF-8; --format jsonl holds any bytes");
+    std::str::from_utf8(bytes).map_err(|_| WriteError::Unsupported(ItemError::of_key(key, reason())))
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(form: Format, mut out: W) -> io::Result<Self> {
-        match form {
-            Format::Csv => writeln!(out, "key,value,encoding")?,
+    pub(crate) fn new(format: Format, mut out: W) -> io::Result<Self> {
+        match format {
+            Format::Csv => writeln!(out, "{EXPORT_HEADER}")?,
+            Format::Tsv => writeln!(out, "{}", EXPORT_HEADER.replace(',', "\t"))?,
+            Format::Json => write!(out, "{{")?,
             Format::Consul => write!(out, "[")?,
-            Format::Jsonl | Format::Env | Format::Properties | Format::Configmap => {}
+            Format::Jsonl | Format::Env | Format::Properties | Format::Configmap | Format::Yaml | Format::Toml => {}
         }
-        Ok(Self { form, out, written: 0, data: Map::new(), binary: Map::new() })
+        Ok(Self { format, out, written: 0, data: Map::new(), binary: Map::new() })
     }
 
     pub(crate) fn written(&self) -> usize {
@@ -55,8 +60,8 @@ impl<W: Write> Writer<W> {
     }
 
     pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), WriteError> {
-        let left_out = |why: &str| Err(WriteError::LeftOut(ItemError::of_key(key, why)));
-        match self.form {
+        let unsupported = |reason: &str| Err(WriteError::Unsupported(ItemError::of_key(key, reason)));
+        match self.format {
             Format::Jsonl => {
                 let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
                     Ok(text) => (name.to_owned(), json!(text)),
@@ -66,35 +71,29 @@ impl<W: Write> Writer<W> {
                 serde_json::to_writer(&mut self.out, &line).map_err(io::Error::from)?;
                 writeln!(self.out)?;
             }
-            Format::Csv => {
-                let mut row = csv::WriterBuilder::new().from_writer(Vec::new());
-                let written = match (std::str::from_utf8(key), std::str::from_utf8(value)) {
-                    (Ok(key), Ok(value)) => row.write_record([key, value, ""]),
-                    _ => row.write_record([&STANDARD.encode(key), &STANDARD.encode(value), "base64"]),
-                };
-                written.map_err(io::Error::other)?;
-                self.out.write_all(&row.into_inner().map_err(|error| io::Error::other(error.to_string()))?)?;
-            }
+            Format::Csv => self.put_row(key, value, b',')?,
+            Format::Tsv => self.put_row(key, value, b'\t')?,
+            Format::Json | Format::Yaml | Format::Toml => self.put_entry(key, value)?,
             Format::Env => {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
-                if !is_variable(name) {
-                    return left_out(
+                if !env::is_variable(name) {
+                    return unsupported(
                         "a variable name can have only letters, digits and '_'; use --prefix to remove the key's prefix",
                     );
                 }
-                writeln!(self.out, "{name}={}", quoted_for_env(value))?;
+                writeln!(self.out, "{name}={}", env::quote(value))?;
             }
             Format::Properties => {
                 let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
                 if name.is_empty() {
-                    return left_out("the name is empty after --prefix is removed");
+                    return unsupported("the name is empty after --prefix is removed");
                 }
-                writeln!(self.out, "{}={}", escaped_for_properties(name, true), escaped_for_properties(value, false))?;
+                writeln!(self.out, "{}={}", properties::escape(name, true), properties::escape(value, false))?;
             }
             Format::Configmap => {
                 let name = text(key, "name", key)?.to_owned();
                 if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) || name.is_empty() {
-                    return left_out(
+                    return unsupported(
                         "a ConfigMap key can have only letters, digits, '-', '_' and '.'; use --prefix to remove the key's \
                          prefix",
                     );
@@ -114,8 +113,34 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
+    /// The encoding applies to both cells, which is how every version reads it.
+    fn put_row(&mut self, key: &[u8], value: &[u8], separator: u8) -> io::Result<()> {
+        let mut row = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
+        match [key, value].map(|cell| str::from_utf8(cell).ok().filter(|cell| is_safe_in_spreadsheet(cell))) {
+            [Some(key), Some(value)] => row.write_record([key, value, ""])?,
+            _ => row.write_record([&STANDARD.encode(key), &STANDARD.encode(value), "base64"])?,
+        }
+        self.out.write_all(&row.into_inner().map_err(|error| error.into_error())?)
+    }
+
+    /// Writes one entry of a flat map. Nesting could not hold both `a` and `a/b`.
+    fn put_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
+        let name = quote(text(key, "name", key)?);
+        let value = match text(key, "value", value) {
+            Err(_) if self.format == Format::Yaml => format!("!!binary {}", STANDARD.encode(value)),
+            text => quote(text?),
+        };
+        match self.format {
+            Format::Toml => writeln!(self.out, "{name} = {value}")?,
+            Format::Yaml if name.len() > YAML_KEY_BYTES_MAX => writeln!(self.out, "? {name}\n: {value}")?,
+            Format::Yaml => writeln!(self.out, "{name}: {value}")?,
+            _ => write!(self.out, "{}\n  {name}: {value}", if self.written == 0 { "" } else { "," })?,
+        }
+        Ok(())
+    }
+
     pub(crate) fn finish(mut self) -> io::Result<W> {
-        match self.form {
+        match self.format {
             Format::Consul => writeln!(self.out, "\n]")?,
             Format::Configmap => {
                 let mut map = json!({
@@ -127,9 +152,48 @@ impl<W: Write> Writer<W> {
                 serde_json::to_writer_pretty(&mut self.out, &map)?;
                 writeln!(self.out)?;
             }
-            Format::Jsonl | Format::Csv | Format::Env | Format::Properties => {}
+            Format::Json => writeln!(self.out, "\n}}")?,
+            Format::Jsonl
+            | Format::Csv
+            | Format::Tsv
+            | Format::Env
+            | Format::Properties
+            | Format::Yaml
+            | Format::Toml => {}
         }
         self.out.flush()?;
         Ok(self.out)
     }
+}
+
+/// A string literal that is valid in JSON, YAML and TOML.
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => quoted.extend(['\\', character]),
+            '\n' => quoted.push_str("\\n"),
+            '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}' => {
+                quoted.push_str(&format!("\\u{:04x}", u32::from(character)));
+            }
+            other => quoted.push(other),
+        }
+    }
+    quoted + "\""
+}
+
+/// Whether a spreadsheet neither runs the cell as a formula nor drops its leading zeros.
+fn is_safe_in_spreadsheet(cell: &str) -> bool {
+    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let unsigned = cell.strip_prefix('-').unwrap_or(cell);
+    if is_digits(unsigned) {
+        return unsigned.len() == 1 || !unsigned.starts_with('0');
+    }
+    let is_number = unsigned.starts_with(|first: char| first.is_ascii_digit()) && unsigned.parse::<f64>().is_ok();
+    // Depending on its locale, a spreadsheet also starts a new cell at a semicolon or a tab.
+    let is_formula = |piece: &str| {
+        let piece = piece.trim_start_matches(|character: char| character.is_whitespace() || "\"\0".contains(character));
+        piece.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+    };
+    is_number || !cell.split([';', '\t']).any(is_formula)
 }

@@ -1,0 +1,241 @@
+//! Parsing and quoting for `.env` files.
+//!
+//! There is no specification. This follows shells, docker compose and the dotenv libraries where they agree. `${NAME}`
+//! refers to an earlier line of the file; the environment of the process is never read.
+
+use std::collections::BTreeMap;
+
+use super::{Format, ItemError, Parsed, excerpt, offset};
+
+/// The most that references may add to a file. Each line can double a value.
+const EXPANSION_BYTES_MAX: usize = 64 << 20;
+
+/// The longest reference that is recognized, default included. It bounds the search for the closing brace.
+const REFERENCE_BYTES_MAX: usize = 1024;
+
+fn is_name_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
+}
+
+/// Whether a shell accepts `name` for a variable.
+pub(super) fn is_variable(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with(|first: char| first.is_ascii_digit()) && name.chars().all(is_name_character)
+}
+
+/// Reads text whose lines end with LF.
+pub(super) fn read(text: &str) -> Parsed {
+    let mut reader = Reader::new(text);
+    while let Some(line) = reader.next_line() {
+        if let Err(error) = reader.assignment(line) {
+            reader.parsed.errors.push(error);
+        }
+    }
+    let Reader { mut parsed, warnings, .. } = reader;
+    warnings.into_iter().for_each(|(warning, lines)| parsed.warn_at(&lines, warning));
+    parsed
+}
+
+struct Reader<'a> {
+    lines: std::str::Lines<'a>,
+    /// The current line and its number.
+    line: &'a str,
+    number: usize,
+    parsed: Parsed,
+    /// The index in `parsed.pairs` of each name's latest value.
+    variables: BTreeMap<&'a str, usize>,
+    expanded_bytes: usize,
+    warnings: BTreeMap<&'static str, Vec<usize>>,
+}
+
+/// Whether only whitespace or a comment is left of a line.
+fn is_end(rest: &str) -> bool {
+    rest.trim_start().chars().next().is_none_or(|first| first == '#')
+}
+
+impl<'a> Reader<'a> {
+    fn new(text: &'a str) -> Self {
+        Self {
+            lines: text.lines(),
+            line: "",
+            number: 0,
+            parsed: Parsed::new(Format::Env.title()),
+            variables: BTreeMap::new(),
+            expanded_bytes: 0,
+            warnings: BTreeMap::new(),
+        }
+    }
+
+    fn next_line(&mut self) -> Option<&'a str> {
+        (self.line, self.number) = (self.lines.next()?, self.number + 1);
+        Some(self.line)
+    }
+
+    /// An error at a slice of the current line.
+    fn error(&self, slice: &str, reason: impl ToString) -> ItemError {
+        ItemError::at(self.number, self.line[..offset(self.line, slice)].chars().count() + 1, reason)
+    }
+
+    fn warn(&mut self, warning: &'static str) {
+        let lines = self.warnings.entry(warning).or_default();
+        if lines.last() != Some(&self.number) {
+            lines.push(self.number);
+        }
+    }
+
+    fn assignment(&mut self, line: &'a str) -> Result<(), ItemError> {
+        // Concatenated files have a byte order mark in the middle.
+        let line = line.trim_start_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
+        let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).map(str::trim_start);
+        let line = exported.filter(|rest| !rest.starts_with('=')).unwrap_or(line);
+        if is_end(line) {
+            return Ok(());
+        }
+        let Some((name, value)) = line.split_once('=') else {
+            let after_name = line.trim_start_matches(|character: char| !character.is_whitespace());
+            return Err(self.error(after_name, "missing '='; expected NAME=value"));
+        };
+        let name = name.trim_end();
+        let unquoted = |quote: char| name.strip_prefix(quote)?.strip_suffix(quote);
+        let name = unquoted('\'').or_else(|| unquoted('"')).unwrap_or(name);
+        if name.is_empty() || name.contains(char::is_whitespace) {
+            return Err(self.error(line, format!("'{}' is not a valid name", excerpt(name))));
+        }
+        let number = self.number;
+        let value = match value.trim_start().chars().next() {
+            Some(quote @ ('"' | '\'' | '`')) => self.quoted(value.trim_start(), quote)?,
+            _ => self.unquoted(value)?,
+        };
+        self.variables.insert(name, self.parsed.pairs.len());
+        self.parsed.push(name.to_owned(), value, number);
+        Ok(())
+    }
+
+    fn unquoted(&mut self, text: &'a str) -> Result<String, ItemError> {
+        // A comment begins after whitespace.
+        let end = [" #", "\t#"].iter().filter_map(|start| text.find(start)).min().unwrap_or(text.len());
+        let (mut rest, mut value) = (text[..end].trim(), String::new());
+        if rest.starts_with(['“', '„', '‘']) {
+            self.warn("typographic quotes are kept as part of the value");
+        }
+        while let Some(at) = rest.find('$') {
+            value.push_str(&rest[..at]);
+            if value.ends_with('\\') {
+                value.push('$');
+                rest = &rest[at + 1..];
+            } else {
+                rest = self.reference(&rest[at + 1..], &mut value)?;
+            }
+        }
+        Ok(value + rest)
+    }
+
+    /// Reads a value that begins with `quote`, and may go on for several lines.
+    fn quoted(&mut self, text: &'a str, quote: char) -> Result<String, ItemError> {
+        let (first_line, unclosed) = (self.number, self.error(text, "the quoted value has no closing quote"));
+        if quote == '`' {
+            self.warn("backticks are read as quotes; no command is run");
+        }
+        let (mut rest, mut value) = (&text[1..], String::new());
+        loop {
+            let Some(at) = rest.find([quote, '\\', '$']) else {
+                value.extend([rest, "\n"]);
+                let Some(line) = self.next_line() else { return Err(unclosed) };
+                rest = line;
+                continue;
+            };
+            value.push_str(&rest[..at]);
+            let (special, after) = (char::from(rest.as_bytes()[at]), &rest[at + 1..]);
+            rest = match (special, quote) {
+                _ if special == quote && is_end(after) => return Ok(value),
+                _ if special == quote => {
+                    let reason = format!(
+                        "unexpected {} after the closing quote; put the whole value of line {first_line} in one pair \
+                         of quotes, and write \\\" for a quote inside it",
+                        excerpt(after.trim())
+                    );
+                    return Err(self.error(after.trim_start(), reason));
+                }
+                ('$', '"') => self.reference(after, &mut value)?,
+                _ => {
+                    let escaped = if special == '\\' { unescape(after, quote) } else { None };
+                    value.push(escaped.unwrap_or(special));
+                    &after[usize::from(escaped.is_some())..]
+                }
+            };
+        }
+    }
+
+    /// Appends the value of the reference after a `$`, or the `$` itself if there is none. Returns the rest of `text`.
+    fn reference(&mut self, text: &'a str, value: &mut String) -> Result<&'a str, ItemError> {
+        let Some(inner) = text.strip_prefix('{') else {
+            // Passwords often contain a `$`, and the dotenv libraries leave it alone.
+            let name = text.split(|character| !is_name_character(character)).next().unwrap_or_default();
+            if self.variables.contains_key(name) {
+                self.warn("$NAME is kept as it is; write ${NAME} to insert the variable");
+            }
+            value.push('$');
+            return Ok(text);
+        };
+        let end = inner.bytes().take(REFERENCE_BYTES_MAX).position(|byte| b"}{\"".contains(&byte));
+        let body = end.filter(|end| inner.as_bytes()[*end] == b'}').map_or("", |end| &inner[..end]);
+        let (name, operator) =
+            body.split_at(body.find(|character| !is_name_character(character)).unwrap_or(body.len()));
+        let known = self.variables.get(name).map(|index| self.parsed.pairs[*index].value.clone());
+        let default = operator.strip_prefix(":-").or_else(|| operator.strip_prefix('-')).filter(|_| is_variable(name));
+        match (known, default) {
+            (Some(known), Some(default)) if known.is_empty() && operator.starts_with(':') => value.push_str(default),
+            (Some(known), _) if operator.is_empty() || default.is_some() => {
+                self.expanded_bytes += known.len();
+                if self.expanded_bytes > EXPANSION_BYTES_MAX {
+                    let limit = EXPANSION_BYTES_MAX >> 20;
+                    return Err(self.error(text, format!("the references expand to more than {limit} MiB")));
+                }
+                value.push_str(&String::from_utf8_lossy(&known));
+                self.warn("${NAME} was replaced by its value; single quotes prevent that");
+            }
+            (None, Some(default)) => {
+                value.push_str(default);
+                self.warn("${NAME:-default} was replaced by the default, because no earlier line sets the variable");
+            }
+            _ => {
+                self.warn("${...} is kept as it is, because it is not just a variable that an earlier line sets");
+                value.push('$');
+                return Ok(text);
+            }
+        }
+        Ok(&inner[body.len() + 1..])
+    }
+}
+
+/// The character that a backslash and the start of `text` stand for, if they are an escape.
+fn unescape(text: &str, quote: char) -> Option<char> {
+    match (quote, text.chars().next()?) {
+        ('"', 'n') => Some('\n'),
+        ('"', 'r') => Some('\r'),
+        ('"', 't') => Some('\t'),
+        ('"', other @ ('"' | '\\' | '$' | '`')) => Some(other),
+        // As in Python, unless the quote can end the value: a shell reads 'C:\' with its backslash.
+        ('\'', '\'') if !is_end(&text[1..]) => Some('\''),
+        _ => None,
+    }
+}
+
+/// Quotes a value. Single quotes are preferred, because shells and the dotenv libraries read them alike.
+pub(super) fn quote(value: &str) -> String {
+    if value.chars().all(|character| character.is_ascii_alphanumeric() || "_-./:@%+,".contains(character)) {
+        return value.to_owned();
+    }
+    // Python reads `\\` and `\'` as escapes even in single quotes.
+    if !value.contains(['\'', '\r']) && !value.contains("\\\\") && !value.ends_with('\\') {
+        return format!("'{value}'");
+    }
+    let mut quoted = String::from('"');
+    for character in value.chars() {
+        match character {
+            '\r' => quoted.push_str("\\r"),
+            '"' | '\\' | '$' | '`' => quoted.extend(['\\', character]),
+            other => quoted.push(other),
+        }
+    }
+    quoted + "\""
+}

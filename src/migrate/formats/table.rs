@@ -1,0 +1,283 @@
+//! Reads CSV and TSV: detects the separator and the header, and turns rows into pairs.
+//!
+//! A table with two plausible readings is rejected with the option that decides. Skipped rows are reported, unless they
+//! are empty.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::documents::is_readable;
+use super::rows::{Row, Rows};
+use super::{Format, ItemError, Parsed, excerpt, first_few};
+
+/// The first line of an exported CSV file.
+pub(super) const EXPORT_HEADER: &str = "key,value,encoding";
+
+const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
+
+/// The names of the key column, the best first.
+const KEY_NAMES: [&str; 7] = ["key", "keys", "name", "variable", "setting", "parameter", "property"];
+
+/// How many rows are searched for the header, and how many decide the separator if there is none.
+const HEADER_ROWS_MAX: usize = 30;
+const SAMPLE_ROWS_MAX: usize = 1000;
+
+/// The user's choices for reading a table. Anything left open is detected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TableOptions {
+    pub(crate) separator: Option<char>,
+    pub(crate) header: Option<Header>,
+}
+
+/// Where a table's header is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Header {
+    Absent,
+    /// In this line, from 1. The lines above it are skipped.
+    Line(usize),
+}
+
+/// The meaning of the cells in a row.
+#[derive(Debug, Clone)]
+struct Columns {
+    key: usize,
+    value: usize,
+    encoding: Option<usize>,
+    /// The header's cells in lower case; empty if there is no header.
+    names: Vec<String>,
+}
+
+fn column_name(cell: &str) -> &str {
+    cell.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+}
+
+fn column_names(row: &Row<'_>) -> Vec<String> {
+    row.cells.iter().map(|cell| column_name(cell).to_ascii_lowercase()).collect()
+}
+
+impl Columns {
+    fn first_two(names: Vec<String>) -> Self {
+        Self { key: 0, value: 1, encoding: None, names }
+    }
+
+    /// `None` unless the row names a key column and a value column.
+    fn of_header(row: &Row<'_>) -> Option<Self> {
+        let names = column_names(row);
+        let position = |name: &str| names.iter().position(|cell| cell.trim_start_matches(['#', ' ']) == name);
+        let (key, value) = (KEY_NAMES.into_iter().find_map(position)?, position("value").or(position("values"))?);
+        Some(Self { key, value, encoding: position("encoding"), names })
+    }
+
+    fn width(&self) -> usize {
+        self.names.len().max(2)
+    }
+
+    /// Whether the row is this header again, with its columns in any order.
+    fn is_repeated_by(&self, row: &Row<'_>) -> bool {
+        let is_key_name = |cell: &str| column_name(cell).eq_ignore_ascii_case(&self.names[self.key]);
+        if row.cells.len() != self.names.len() || !row.cells.iter().any(|cell| is_key_name(cell)) {
+            return false;
+        }
+        let mut both = [self.names.clone(), column_names(row)];
+        both.iter_mut().for_each(|names| names.sort_unstable());
+        both[0] == both[1]
+    }
+}
+
+fn filled_cells(row: &Row<'_>) -> usize {
+    row.cells.iter().filter(|cell| !column_name(cell).is_empty()).count()
+}
+
+fn is_comment(row: &Row<'_>) -> bool {
+    row.source.starts_with("# ") || (row.source.starts_with('#') && row.cells.len() == 1)
+}
+
+/// The separator that Excel's first line `sep=;` declares.
+fn declared_separator(text: &str) -> Option<char> {
+    let line = text.split(['\n', '\r']).next()?.trim_matches('"');
+    let mut rest = line.get(..4).filter(|start| start.eq_ignore_ascii_case("sep=")).map(|_| line[4..].chars())?;
+    rest.next().filter(|separator| *separator != '"' && rest.all(|other| other == *separator || other == ' '))
+}
+
+fn find_header(text: &str, separator: char, line: Option<usize>) -> Option<Row<'_>> {
+    let rows = Rows::new(text, separator);
+    match line {
+        Some(line) => rows.flatten().find(|row| row.line >= line).filter(|row| row.line == line && row.cells.len() > 1),
+        None => rows.take(HEADER_ROWS_MAX).flatten().find(|row| Columns::of_header(row).is_some()),
+    }
+}
+
+/// Whether one of the first rows is a header.
+pub(super) fn has_header(text: &str) -> bool {
+    SEPARATORS.into_iter().any(|separator| find_header(text, separator, None).is_some())
+}
+
+/// The separator with which most rows have two cells.
+fn detect_separator(text: &str, format: Format, first_line: usize) -> Result<char, String> {
+    if format == Format::Tsv && text.contains('\t') {
+        return Ok('\t');
+    }
+    let sample = |separator| {
+        let rows = Rows::new(text, separator).take(SAMPLE_ROWS_MAX).flatten();
+        let is_pair = |row: &Row<'_>| row.cells.len() > 1 && row.cells[2..].iter().all(|cell| cell.is_empty());
+        rows.filter(|row| row.line >= first_line && !is_comment(row) && is_pair(row)).collect::<Vec<_>>()
+    };
+    let samples = SEPARATORS.map(|separator| (separator, sample(separator)));
+    let most = samples.iter().map(|(_, rows)| rows.len()).max().unwrap_or(0);
+    let best: Vec<_> = samples.iter().filter(|(_, rows)| rows.len() == most).collect();
+    let first = text.chars().find(|character| SEPARATORS.contains(character)).unwrap_or(',');
+    // Of several that fit, the first in the row is the separator if the others are likely in a value.
+    let is_likely = |(separator, rows): &(char, Vec<Row<'_>>)| {
+        rows.iter().all(|row| {
+            let is_number =
+                row.cells[1].chars().all(|character| character.is_ascii_digit() || "-+., %".contains(character));
+            !best.iter().any(|(other, _)| row.cells[0].contains(*other))
+                && (matches!(separator, ',' | '\t') || is_number)
+        })
+    };
+    match best[..] {
+        _ if most == 0 => Ok(first),
+        [(separator, _)] => Ok(*separator),
+        _ => best.iter().find(|sample| is_likely(sample)).map(|(separator, _)| *separator).ok_or_else(|| {
+            let fitting: Vec<_> = best.iter().map(|(separator, _)| separator_name(*separator)).collect();
+            format!("can't detect the separator, because {} both fit; use --separator", fitting.join(" and "))
+        }),
+    }
+}
+
+fn separator_name(separator: char) -> String {
+    if separator == '\t' { "tab".to_owned() } else { format!("'{separator}'") }
+}
+
+/// The separator and the header.
+fn detect_dialect(text: &str, format: Format, options: TableOptions) -> Result<(char, Option<Row<'_>>), String> {
+    let given = options.separator.or_else(|| declared_separator(text));
+    let line = match options.header {
+        Some(Header::Absent) => return Ok((given.map_or_else(|| detect_separator(text, format, 1), Ok)?, None)),
+        Some(Header::Line(line)) => Some(line),
+        None => None,
+    };
+    let candidates = given.as_ref().map_or(&SEPARATORS[..], std::slice::from_ref);
+    let headers = candidates.iter().filter_map(|separator| Some((*separator, find_header(text, *separator, line)?)));
+    let named = headers.filter(|(_, row)| Columns::of_header(row).is_some()).min_by_key(|(_, row)| row.line);
+    if let Some((separator, header)) = named {
+        return Ok((separator, Some(header)));
+    }
+    let separator = given.map_or_else(|| detect_separator(text, format, line.unwrap_or(1)), Ok)?;
+    let header = line.map(|line| {
+        find_header(text, separator, Some(line))
+            .ok_or(format!("--header is {line}, but no row with two cells begins there"))
+    });
+    Ok((separator, header.transpose()?))
+}
+
+/// Reads a table. `Err` means that its dialect is ambiguous.
+pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<Parsed, String> {
+    let (separator, header) = detect_dialect(text, format, options)?;
+    let header_line = header.as_ref().map_or(0, |header| header.line);
+    let place = if header.is_some() { format!("a header in line {header_line}") } else { "no header".to_owned() };
+    let mut parsed = Parsed::new(format!("CSV with the separator {} and {place}", separator_name(separator)));
+    let mut rows = Rows::new(text, separator);
+    let mut columns = Columns::first_two(Vec::new());
+    if let Some(header) = &header {
+        columns = Columns::of_header(header).unwrap_or_else(|| Columns::first_two(column_names(header)));
+        rows.is_padded = header.cells.iter().any(|cell| cell.trim_matches(' ') != cell);
+        check_header(header, &columns, &mut parsed);
+    } else {
+        let mut sample = rows.clone().take(SAMPLE_ROWS_MAX).flatten().filter(|row| filled_cells(row) > 1).peekable();
+        rows.is_padded =
+            sample.peek().is_some() && sample.all(|row| !row.source.contains('"') && row.cells[1].starts_with(' '));
+    }
+    if rows.is_padded {
+        parsed.description.push_str(", without the spaces around cells");
+    }
+    let (mut skipped, mut repeated, mut binary_keys) = (Vec::new(), Vec::new(), Vec::new());
+    for row in rows.skip(usize::from(declared_separator(text).is_some())) {
+        let Some(row) = row.map_err(|error| parsed.errors.push(error)).ok() else { continue };
+        // An export can have any key, even one of spaces or one that looks like a comment.
+        let is_exported = columns.encoding.is_some() && row.cells.len() == columns.width() && row.line > header_line;
+        let is_rule = separator == '|' && row.source.chars().all(|character| "|-+: ".contains(character));
+        let is_blank = if is_exported { row.cells.iter().all(|cell| cell.is_empty()) } else { filled_cells(&row) == 0 };
+        if row.line == header_line || is_blank || is_rule {
+            continue;
+        }
+        if !is_exported && is_comment(&row) {
+            skipped.push(row.line);
+        } else if row.line < header_line {
+            if options.header.is_none() && filled_cells(&row) > 1 {
+                return Err(format!(
+                    "line {header_line} looks like a header, but line {} above it looks like data; use --header \
+                     {header_line} to skip the lines above it, or --header none to import every line",
+                    row.line
+                ));
+            }
+            skipped.push(row.line);
+        } else if columns.is_repeated_by(&row) {
+            columns = Columns::of_header(&row).unwrap_or(columns);
+            repeated.push(row.line);
+        } else {
+            match pair(&row, &columns) {
+                Ok((key, value)) => {
+                    binary_keys
+                        .extend((key != row.cells[columns.key].as_bytes() && !is_readable(&key)).then_some(row.line));
+                    parsed.push(key, value, row.line);
+                }
+                Err(error) => parsed.errors.push(error),
+            }
+        }
+    }
+    parsed.warn_at(&skipped, "skipped as a title or a comment");
+    parsed.warn_at(&repeated, "skipped as a repeated header");
+    parsed
+        .warn_at(&binary_keys, "the key decodes to binary data; with the encoding base64, the key must be base64 too");
+    if let Some(first) = parsed.pairs.first().filter(|_| header.is_none() && options.header.is_none()) {
+        let (line, key) = (first.line, excerpt(&first.key));
+        parsed.warn_at(&[line], &format!("read as data with the key '{key}'; if it is a header, use --header {line}"));
+    }
+    Ok(parsed)
+}
+
+fn check_header(header: &Row<'_>, columns: &Columns, parsed: &mut Parsed) {
+    let used = [Some(columns.key), Some(columns.value), columns.encoding];
+    let mut ignored = Vec::new();
+    for (index, name) in columns.names.iter().enumerate() {
+        if name.is_empty() || used.contains(&Some(index)) {
+            continue;
+        }
+        if used.iter().flatten().any(|used| columns.names[*used] == *name) {
+            let reason = format!("there are two columns '{}'; rename or remove one", excerpt(name));
+            parsed.errors.push(ItemError::at(header.line, index + 1, reason));
+        }
+        ignored.push(format!("'{}'", excerpt(name)));
+    }
+    if !ignored.is_empty() {
+        parsed.warnings.push(format!("columns that are not imported: {}", first_few(&ignored, ", ")));
+    }
+}
+
+fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemError> {
+    let error = |column: usize, reason: String| ItemError::at(row.line, column + 1, reason);
+    let (count, width) = (row.cells.len(), columns.width());
+    // A cell under no name is as suspect as one beyond the header.
+    let is_stray = |index: usize| index >= width || (index > 1 && columns.names[index].is_empty());
+    if let Some(stray) = (0..count).find(|index| is_stray(*index) && !row.cells[*index].trim().is_empty()) {
+        let hint = "put a value that contains the separator in quotes, or name the columns in a header";
+        return Err(error(stray, format!("the row has {count} cells, expected {}; {hint}", width.min(stray))));
+    }
+    let (Some(key), Some(value)) = (row.cells.get(columns.key), row.cells.get(columns.value)) else {
+        return Err(error(count, "expected two columns: the key, then the value".to_owned()));
+    };
+    let encoding = columns.encoding.and_then(|column| row.cells.get(column)).map_or("", |cell| cell.trim());
+    if encoding.is_empty() {
+        return Ok((key.as_bytes().to_vec(), value.as_bytes().to_vec()));
+    }
+    if !encoding.eq_ignore_ascii_case("base64") {
+        let reason = format!("unknown encoding '{}'; it must be base64 or empty", excerpt(encoding));
+        return Err(error(columns.encoding.unwrap_or(0), reason));
+    }
+    let decode = |column: usize, hint: &str| {
+        STANDARD.decode(row.cells[column].as_bytes()).map_err(|cause| error(column, format!("{hint}: {cause}")))
+    };
+    let key = decode(columns.key, "with the encoding base64, the key must be base64 too")?;
+    Ok((key, decode(columns.value, "invalid base64")?))
+}

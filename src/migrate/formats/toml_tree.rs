@@ -1,4 +1,4 @@
-//! Parses TOML into a tree.
+//! Parses TOML into a tree. Numbers, booleans and dates are taken from the source text, so they keep their spelling.
 
 use toml::de::{DeTable, DeValue};
 

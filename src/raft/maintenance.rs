@@ -124,7 +124,7 @@ impl LogKeeper {
             }
             let mut due = written().saturating_sub(covered) >= due_bytes;
             if clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
-                self.state.reader().look_for_purged_chunks();
+                self.state.reader().check_for_purged_chunks();
                 due = due || newest.is_some_and(|newest| self.is_outgrown(&newest));
                 looked_at = clock::now();
             }

@@ -1,22 +1,22 @@
 //! Authorization of a whole command: its credential, its operation, and what its rejection may disclose.
 //!
 //! From [`Level::CHECKED_APPLY`] on, `apply` runs these checks on the state at the command's log position. Below that level
-//! a node runs the same checks before it proposes ([`StateView::authorize`]). Permissions on keys are in `users` and `rights`.
+//! a node runs the same checks before it proposes ([`StateView::authorize`]). Permissions on keys are in `users` and `permissions`.
 
 use bytes::Bytes;
 
 use super::caller::Credential;
 use super::command::{Command, CompareOperator, CompareTarget, Operation, Principal, Txn, TxnOp};
-use super::leases::{Held, KEYS_AT_ONCE};
+use super::leases::{KEYS_AT_ONCE, LeaseState};
 use super::level::Level;
-use super::mirrors::{MirrorChange, MirrorRefusal};
+use super::mirrors::{MirrorChange, MirrorRejection};
+use super::permissions::{KeySpan, Permission, claim_lease};
 use super::quotas::QuotaChange;
 use super::rejection::Rejection;
-use super::rights::{Keys, Right, claimed};
 use super::schema::Applied;
 use super::store::Store;
-use super::txn::Stop;
-use super::users::{Denial, Holdings, UserChange, Users};
+use super::txn::TxnAbort;
+use super::users::{Denial, LeaseLookup, UserChange, Users};
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
@@ -28,7 +28,7 @@ pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// How many keys of a lease are examined to decide who may use it. Bounds the cost of a put and of a keep-alive.
 const LEASE_SAMPLE_KEYS: usize = 16;
 
-impl From<Denial> for Stop {
+impl From<Denial> for TxnAbort {
     fn from(denial: Denial) -> Self {
         Self::Rejected(denial.into())
     }
@@ -57,7 +57,7 @@ impl Users {
         if !self.is_authentic(principal, now) {
             return Err(Denial::NotSignedIn);
         }
-        self.check_roles(principal, &[Right::Admin], Keys::ALL)
+        self.check_roles(principal, &[Permission::Admin], KeySpan::ALL)
     }
 
     /// Whether admin requests of this caller depend on its permissions.
@@ -77,7 +77,7 @@ impl Users {
         };
         match principal.credential() {
             Some(Credential::Token { id }) => {
-                self.token(id).is_some_and(|token| token.user == name && token.is_good(now))
+                self.token(id).is_some_and(|token| token.user == name && token.is_valid_at(now))
             }
             Some(shown @ Credential::Password { .. }) => {
                 let hash = self.user(name).and_then(|user| user.password.as_deref());
@@ -120,7 +120,7 @@ impl Users {
         }
     }
 
-    fn check_command(&self, command: &Command, now: WallTime, state: &Held<'_>) -> Result<(), Stop> {
+    fn check_command(&self, command: &Command, now: WallTime, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
         let principal = &command.principal;
         match &command.operation {
             Operation::Txn(_) if !self.auth_enabled() || *principal == Principal::System => Ok(()),
@@ -161,10 +161,12 @@ impl Users {
         let mut has_claim = false;
         for (branch, may_claim) in [(&txn.success, true), (&txn.failure, false)] {
             each_put(branch, &mut |key, value| {
-                if claimed(key.as_ref()).is_none() {
+                if claim_lease(key.as_ref()).is_none() {
                     return Ok(());
                 }
-                let Err(denial) = self.check(principal, Right::Write, Keys::one(key.as_ref())) else { return Ok(()) };
+                let Err(denial) = self.check(principal, Permission::Write, KeySpan::one(key.as_ref())) else {
+                    return Ok(());
+                };
                 let is_first = !std::mem::replace(&mut has_claim, true);
                 let is_claim = may_claim && is_first && value.len() <= CLAIM_VALUE_BYTES_MAX && is_guarded(key);
                 if is_claim { Ok(()) } else { Err(denial) }
@@ -174,11 +176,11 @@ impl Users {
     }
 
     /// A lease gives no power over keys that the caller is not authorized to write.
-    fn check_lease_keys(&self, principal: &Principal, txn: &Txn, state: &Held<'_>) -> Result<(), Stop> {
+    fn check_lease_keys(&self, principal: &Principal, txn: &Txn, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
         let mut leases = Vec::new();
         txn.leases_used(&mut leases);
         leases.retain(|(lease, _)| *lease != LeaseId::ZERO);
-        if leases.is_empty() || self.check(principal, Right::Write, Keys::ALL).is_ok() {
+        if leases.is_empty() || self.check(principal, Permission::Write, KeySpan::ALL).is_ok() {
             return Ok(());
         }
         leases.sort_unstable();
@@ -203,7 +205,12 @@ impl Users {
     }
 
     /// The caller must be authorized to write one of the keys of the lease, if it has any.
-    fn check_shares_lease(&self, principal: &Principal, lease: LeaseId, state: &Held<'_>) -> Result<(), Stop> {
+    fn check_shares_lease(
+        &self,
+        principal: &Principal,
+        lease: LeaseId,
+        state: &LeaseState<'_>,
+    ) -> Result<(), TxnAbort> {
         let keys = state.first_keys(lease, LEASE_SAMPLE_KEYS)?;
         if keys.is_empty() || keys.iter().any(|key| self.may_write_leased(principal, lease, key)) {
             return Ok(());
@@ -212,17 +219,17 @@ impl Users {
     }
 
     fn may_write_leased(&self, principal: &Principal, lease: LeaseId, key: &[u8]) -> bool {
-        let right = if claimed(key) == Some(lease) { Right::Lock } else { Right::Write };
-        self.check(principal, right, Keys::one(key)).is_ok()
+        let right = if claim_lease(key) == Some(lease) { Permission::Lock } else { Permission::Write };
+        self.check(principal, right, KeySpan::one(key)).is_ok()
     }
 
     /// Removes from the rejection of a transaction what the caller is not authorized to read. Its error code stays the same.
     pub(crate) fn redact(&self, principal: &Principal, rejection: Rejection) -> Rejection {
-        let may_read = |keys: Keys<'_>| self.check(principal, Right::Read, keys).is_ok();
+        let may_read = |keys: KeySpan<'_>| self.check(principal, Permission::Read, keys).is_ok();
         let may_read_prefix =
             |prefix: &Bytes| KeyRange::prefix(prefix.clone()).is_ok_and(|range| may_read((&range).into()));
         match rejection {
-            Rejection::LeaseOfKey { lease, key } if !may_read(Keys::one(key.as_ref())) => Denial::Conflict(format!(
+            Rejection::LeaseOfKey { lease, key } if !may_read(KeySpan::one(key.as_ref())) => Denial::Conflict(format!(
                 "the lease {lease} was made for one other key alone; grant one to attach several keys to it"
             ))
             .into(),
@@ -230,8 +237,8 @@ impl Users {
             Rejection::QuotaExceeded { prefix, limit_bytes, .. } if !may_read_prefix(&prefix) => {
                 Rejection::QuotaExceeded { prefix, limit_bytes, used_bytes: 0, wanted_bytes: 0 }
             }
-            Rejection::Mirror(MirrorRefusal::ReadOnly { prefix, .. }) if !may_read_prefix(&prefix) => {
-                MirrorRefusal::ReadOnly { name: String::new(), prefix: Bytes::new() }.into()
+            Rejection::Mirror(MirrorRejection::ReadOnly { prefix, .. }) if !may_read_prefix(&prefix) => {
+                MirrorRejection::ReadOnly { name: String::new(), prefix: Bytes::new() }.into()
             }
             other => other,
         }
@@ -241,7 +248,7 @@ impl Users {
 /// Names the lease and not its keys, which the caller may not be authorized to read.
 fn foreign_keys(principal: &Principal, lease: LeaseId) -> Denial {
     let user = principal.user().unwrap_or_default().to_owned();
-    Denial::NotAllowed { user, right: Right::Write, what: format!("the keys attached to the lease {lease}") }
+    Denial::NotAllowed { user, right: Permission::Write, what: format!("the keys attached to the lease {lease}") }
 }
 
 /// Visits the puts of a branch, including those of nested transactions, until one is refused.
@@ -267,8 +274,8 @@ fn each_put(branch: &[TxnOp], visit: &mut dyn FnMut(&Key, &Bytes) -> Result<(), 
 }
 
 /// Authorizes a command that is about to be applied, by the rules of the cluster's format level.
-pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> Result<(), Stop> {
-    let state = Held { store, revision: applied.revision, turn: applied.internal.turn };
+pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> Result<(), TxnAbort> {
+    let state = LeaseState { store, revision: applied.revision, internal_revision: applied.internal.turn };
     let (level, needed) = (applied.level, Level::CHECKED_APPLY);
     if level >= needed {
         if matches!(command.principal, Principal::User(_)) && applied.users.auth_enabled() {
@@ -285,8 +292,8 @@ pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> R
 }
 
 impl StateView {
-    fn held(&self) -> Held<'_> {
-        Held { store: &self.store, revision: self.revision(), turn: self.turn }
+    fn lease_state(&self) -> LeaseState<'_> {
+        LeaseState { store: &self.store, revision: self.revision(), internal_revision: self.internal_revision }
     }
 
     /// Runs the checks of [`Level::CHECKED_APPLY`] on a command before it is proposed.
@@ -296,7 +303,7 @@ impl StateView {
         command: &Command,
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
-        Stop::settle(users.check_command(command, now, &self.held()))
+        TxnAbort::split(users.check_command(command, now, &self.lease_state()))
     }
 
     /// Checks that the caller may keep a lease alive, which extends the life of its keys.
@@ -306,10 +313,10 @@ impl StateView {
         principal: &Principal,
         lease: LeaseId,
     ) -> Result<Result<(), Rejection>, Error> {
-        let state = self.held();
+        let state = self.lease_state();
         if let Err(denial) = users.check_lease(principal, lease, state.owner(lease)?.as_deref()) {
             return Ok(Err(denial.into()));
         }
-        Stop::settle(users.check_shares_lease(principal, lease, &state))
+        TxnAbort::split(users.check_shares_lease(principal, lease, &state))
     }
 }

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Command, Operation, Principal};
 use super::level::Level;
-use super::origins::ValueOrigins;
+use super::value_origins::ValueOrigins;
 use crate::codec::shared;
-use crate::storage::{LINKED_BYTES_MIN, Origin};
+use crate::storage::{LINKED_BYTES_MIN, LogOrigin};
 use crate::types::WallTime;
 
 impl Command {
@@ -29,10 +29,10 @@ impl Operation {
     /// The oldest format of a batch that has it.
     fn oldest_format(&self) -> u8 {
         match self {
-            Self::Txn(txn) if txn.is_wide() => BATCH_OF_KINDS,
+            Self::Txn(txn) if txn.is_extended() => BATCH_OF_KINDS,
             Self::Txn(_) => BATCH_OF_TXNS,
             Self::Target(_) => BATCH_WITH_TARGETS,
-            Self::Raise(_) | Self::Compact(_) => BATCH_WITH_UPKEEP,
+            Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
             Self::Quota(_) => BATCH_WITH_QUOTAS,
             Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) => BATCH_OF_KINDS,
         }
@@ -41,7 +41,7 @@ impl Operation {
     /// What a program must know to read it, in batches from format 5 on. Whatever is added anywhere in a command takes the next.
     fn kind(&self) -> u32 {
         match self {
-            Self::Txn(txn) if txn.is_wide() => 5,
+            Self::Txn(txn) if txn.is_extended() => 5,
             Self::Txn(_) => 0,
             Self::Target(_) => 1,
             Self::Raise(_) => 2,
@@ -59,7 +59,7 @@ impl Operation {
 /// it, so that older programs read whatever they can apply. The first four are postcard of `Vec<Command>`.
 const BATCH_OF_TXNS: u8 = 1;
 const BATCH_WITH_TARGETS: u8 = 2;
-const BATCH_WITH_UPKEEP: u8 = 3;
+const BATCH_WITH_COMPACTION: u8 = 3;
 const BATCH_WITH_QUOTAS: u8 = 4;
 /// The number of commands, and before each its kind and its length: what is unknown is told from what is damaged.
 const BATCH_OF_KINDS: u8 = 5;
@@ -131,7 +131,7 @@ impl Batch {
     }
 
     /// As [`Self::decode`], and tells where their long values stand, if it is known where the batch does.
-    pub(crate) fn decode_logged(&self, origin: Option<Origin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
+    pub(crate) fn decode_logged(&self, origin: Option<LogOrigin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
         let Some(origin) = origin else { return Ok((self.decode()?, ValueOrigins::default())) };
         let (commands, found) = shared::finding(&self.0, LINKED_BYTES_MIN, || self.commands());
         Ok((commands?, ValueOrigins::new(&origin, found)))

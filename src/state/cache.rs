@@ -47,9 +47,9 @@ pub(super) struct CachedRecord {
 }
 
 #[derive(Debug, Clone)]
-struct ByBytes;
+struct ByteWeighter;
 
-impl Weighter<Bytes, CachedRecord> for ByBytes {
+impl Weighter<Bytes, CachedRecord> for ByteWeighter {
     fn weight(&self, key: &Bytes, record: &CachedRecord) -> u64 {
         (key.len() + record.value.len()) as u64 + ENTRY_OVERHEAD_BYTES
     }
@@ -57,9 +57,9 @@ impl Weighter<Bytes, CachedRecord> for ByBytes {
 
 /// Where entries go that are evicted.
 #[derive(Debug, Clone)]
-struct Evicted(Option<Arc<Spill>>);
+struct SpillOnEviction(Option<Arc<Spill>>);
 
-impl Lifecycle<Bytes, CachedRecord> for Evicted {
+impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
     /// What is freed behind the lock.
     type RequestState = Option<(Bytes, CachedRecord)>;
 
@@ -86,7 +86,7 @@ impl Lifecycle<Bytes, CachedRecord> for Evicted {
 #[derive(Debug)]
 pub(super) struct LatestCache {
     // The table's hashing is random; nothing ever iterates over it, so no order can leak.
-    cache: Cache<Bytes, CachedRecord, ByBytes, DefaultHashBuilder, Evicted>,
+    cache: Cache<Bytes, CachedRecord, ByteWeighter, DefaultHashBuilder, SpillOnEviction>,
     spill: Option<Arc<Spill>>,
 }
 
@@ -95,7 +95,13 @@ impl LatestCache {
     pub(super) fn new(bytes: usize, spill: impl FnOnce(u64) -> Option<Spill>) -> Self {
         let items = (bytes / ENTRY_EXPECTED_BYTES).max(1);
         let spill = spill(SPILL_FACTOR.saturating_mul(bytes as u64)).map(Arc::new);
-        let cache = Cache::with(items, bytes as u64, ByBytes, DefaultHashBuilder::default(), Evicted(spill.clone()));
+        let cache = Cache::with(
+            items,
+            bytes as u64,
+            ByteWeighter,
+            DefaultHashBuilder::default(),
+            SpillOnEviction(spill.clone()),
+        );
         Self { cache, spill }
     }
 
@@ -126,9 +132,9 @@ impl LatestCache {
         self.with_spill(Spill::write);
     }
 
-    /// See [`Spill::tend`].
-    pub(super) fn tend(&self) {
-        self.with_spill(Spill::tend);
+    /// See [`Spill::maintain`].
+    pub(super) fn maintain(&self) {
+        self.with_spill(Spill::maintain);
     }
 
     fn with_spill(&self, work: impl FnOnce(&Spill)) {

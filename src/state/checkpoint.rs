@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chain::{Chain, Links, Place};
 use super::history;
 use super::level::Level;
-use super::long_values::{Changes, Filing};
+use super::long_values::{UsageDeltas, ValueWriter};
 use super::overlay::{Layer, Version};
-use super::rows::{Filed, encode_filed, encode_pointer, encode_record, parts};
+use super::rows::{FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
 use super::schema::{Applied, StorageKey};
-use super::store::{Frozen, Signal, Store};
+use super::store::{CheckpointSignal, FrozenLayer, Store};
+use super::version_chain::{RecordId, VersionChain, VersionLinks};
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Write};
 use crate::types::Revision;
 
@@ -39,7 +39,7 @@ pub struct Checkpointer {
 
 /// What there is to do for a [`Checkpointer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum CheckpointWork {
     /// [`Checkpointer::run`].
     Checkpoint,
     /// [`Checkpointer::compact`].
@@ -77,23 +77,23 @@ impl Checkpointer {
 
     /// Blocks until there is something to do, a checkpoint first unless compaction is late; `None` once closed.
     #[must_use]
-    pub fn next_work(&self) -> Option<Work> {
+    pub fn next_work(&self) -> Option<CheckpointWork> {
         self.wait_until(|signal| self.work(signal))
     }
 
     /// As [`Self::next_work`], but returns `Some(None)` if there is nothing to do but [`Self::sweep`].
-    pub(crate) fn wait_for_work_or_sweep(&self) -> Option<Option<Work>> {
+    pub(crate) fn wait_for_work_or_sweep(&self) -> Option<Option<CheckpointWork>> {
         self.wait_until(|signal| self.work(signal).map(Some).or_else(|| self.store.is_sweep_due().then_some(None)))
     }
 
     /// What there is to do now, as for [`Self::next_work`], but without waiting; `None` once closed.
     #[must_use]
-    pub fn work_now(&self) -> Option<Option<Work>> {
+    pub fn poll_work(&self) -> Option<Option<CheckpointWork>> {
         let signal = self.store.signal.lock();
         (!signal.closed).then(|| self.work(&signal))
     }
 
-    fn wait_until<T>(&self, found: impl Fn(&Signal) -> Option<T>) -> Option<T> {
+    fn wait_until<T>(&self, found: impl Fn(&CheckpointSignal) -> Option<T>) -> Option<T> {
         let mut signal = self.store.signal.lock();
         while !signal.closed {
             if let Some(found) = found(&signal) {
@@ -104,22 +104,22 @@ impl Checkpointer {
         None
     }
 
-    fn is_wanted(&self, signal: &Signal) -> bool {
+    fn is_wanted(&self, signal: &CheckpointSignal) -> bool {
         signal.requested || self.store.active_bytes() >= self.store.config.overlay_bytes_soft
     }
 
-    fn work(&self, signal: &Signal) -> Option<Work> {
-        if self.is_wanted(signal) && self.lateness() < 100 {
-            return Some(Work::Checkpoint);
+    fn work(&self, signal: &CheckpointSignal) -> Option<CheckpointWork> {
+        if self.is_wanted(signal) && self.compaction_lag_percent() < 100 {
+            return Some(CheckpointWork::Checkpoint);
         }
-        (signal.is_look_due || self.store.compaction.lock().has_work()).then_some(Work::Compaction)
+        (signal.is_link_check_due || self.store.compaction.lock().has_work()).then_some(CheckpointWork::Compaction)
     }
 
     /// How far compaction is behind what is written, in percent: at 0 it has time, from 100 on it must neither rest nor wait for the
     /// next checkpoint.
     #[must_use]
-    pub fn lateness(&self) -> u32 {
-        self.store.compaction.lock().lateness()
+    pub fn compaction_lag_percent(&self) -> u32 {
+        self.store.compaction.lock().compaction_lag_percent()
     }
 
     /// Asks for a checkpoint of what is applied by now. From any thread.
@@ -166,7 +166,7 @@ impl Checkpointer {
             self.store.compaction.lock().files.note(uses);
             self.store.flush()?;
             *durable = Arc::clone(applied);
-            self.store.reach_disk(&durable);
+            self.store.mark_durable(&durable);
             self.store.compaction.lock().note_written(records);
         }
         for (space, frozen) in self.store.spaces().into_iter().zip(&frozen) {
@@ -180,15 +180,16 @@ impl Checkpointer {
 }
 
 /// Writes a layer to an engine whose marker is at the revision `newest`; returns the bytes, and what went into files.
-fn write_layer(engine: &dyn Engine, frozen: &Frozen, newest: Revision) -> Result<(usize, Changes), Error> {
+fn write_layer(engine: &dyn Engine, frozen: &FrozenLayer, newest: Revision) -> Result<(usize, UsageDeltas), Error> {
     let level = frozen.applied.level;
-    let (mut writer, mut filing) = (BatchWriter::new(|batch| engine.commit(batch)), Filing::new(engine, level));
+    let (mut writer, mut value_writer) =
+        (BatchWriter::new(|batch| engine.commit(batch)), ValueWriter::new(engine, level));
     // What it has from above its marker was left behind by an interrupted checkpoint.
     let chain = |key: &Bytes| history::chain_at(engine, key, newest);
-    let filed = filing.file(frozen.layer.long_values())?;
+    let filed = value_writer.file(frozen.layer.long_values())?;
     let pointers = write_records(&mut writer, &frozen.layer, level, chain, &filed)?;
     write_pointers(&mut writer, pointers)?;
-    Ok((writer.bytes + filing.changes.added() as usize, filing.changes))
+    Ok((writer.bytes + value_writer.changes.added() as usize, value_writer.changes))
 }
 
 /// Why a layer was not written whole.
@@ -218,38 +219,38 @@ pub(super) fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,
     level: Level,
-    mut chain: impl FnMut(&Bytes) -> Result<Chain, Error>,
-    filed: &BTreeMap<Place, Filed>,
+    mut chain: impl FnMut(&Bytes) -> Result<VersionChain, Error>,
+    filed: &BTreeMap<RecordId, FileRef>,
 ) -> Result<Vec<(&'a Bytes, Vec<u8>)>, LayerError> {
-    let mut rows: Vec<(Place, &Bytes, &Version, Links)> = Vec::with_capacity(layer.len());
+    let mut rows: Vec<(RecordId, &Bytes, &Version, VersionLinks)> = Vec::with_capacity(layer.len());
     let mut pointers = Vec::new();
     for (key, versions) in layer.iter() {
         let mut chain = chain(key)?;
         for version in versions.as_slice() {
-            let place = version.place();
-            if chain.newest().is_some_and(|newest| newest.revision >= place.revision) {
-                return Err(LayerError::NotNewer { key: key.clone(), revision: place.revision });
+            let record_id = version.record_id();
+            if chain.newest().is_some_and(|newest| newest.revision >= record_id.revision) {
+                return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
             }
-            rows.push((place, key, version, chain.append(place)));
+            rows.push((record_id, key, version, chain.append(record_id)));
         }
         pointers.push((key, encode_pointer(&versions.newest().change, chain, level)));
     }
     rows.sort_unstable_by_key(|row| row.0);
     if let Some(twice) = rows.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        let (place, key, ..) = twice[1];
-        return Err(LayerError::NotNewer { key: key.clone(), revision: place.revision });
+        let (record_id, key, ..) = twice[1];
+        return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
     }
-    for (place, key, version, _) in rows.iter().filter(|row| !filed.contains_key(&row.0)) {
+    for (record_id, key, version, _) in rows.iter().filter(|row| !filed.contains_key(&row.0)) {
         for (part, bytes) in (0..).zip(parts(key, &version.change)) {
-            writer.put(StorageKey::Part { place: *place, part }, bytes)?;
+            writer.put(StorageKey::Part { record_id: *record_id, part }, bytes)?;
         }
     }
-    for (place, key, version, links) in rows {
-        let record = match filed.get(&place) {
-            Some(filed) => encode_filed(key, &version.change, links, *filed),
+    for (record_id, key, version, links) in rows {
+        let record = match filed.get(&record_id) {
+            Some(filed) => encode_with_file_ref(key, &version.change, links, *filed),
             None => encode_record(key, &version.change, links),
         };
-        writer.put(StorageKey::Record(place), Bytes::from(record))?;
+        writer.put(StorageKey::Record(record_id), Bytes::from(record))?;
     }
     writer.commit()?;
     Ok(pointers)

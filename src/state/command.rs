@@ -3,18 +3,18 @@
 //! All types are plain data, encoded with postcard inside a versioned batch (`batch`). The same commands have the same
 //! outcomes on every replica. Postcard is not self-describing, so variants and fields may only be appended, together
 //! with a new command kind (`Operation::kind`). `machine` applies commands, `rejection` lists the rejections, and
-//! `form` limits the shape of a transaction.
+//! `txn_limits` limits the shape of a transaction.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::backup_targets::TargetChange;
 use super::caller::Identity;
-use super::form;
 use super::level::Level;
 use super::mirrors::MirrorChange;
 use super::quotas::QuotaChange;
 use super::rejection::Rejection;
-use super::targets::TargetChange;
+use super::txn_limits;
 use super::users::UserChange;
 use crate::codec::shared;
 use crate::types::{Key, LeaseId, Revision, Selector, Term, Turn, WallTime};
@@ -121,12 +121,12 @@ pub enum CompareTarget {
     /// The lease the key is attached to.
     Lease(LeaseId),
     /// Any of these, of every key from that of the comparison on: all must meet it. Where there are no keys it is compared as
-    /// of an absent one. From [`Level::WIDE_TXNS`] on.
+    /// of an absent one. From [`Level::EXTENDED_TXNS`] on.
     Every {
         /// The first key that it is not about any more; `None` if it is about all that follow.
         end: Option<Bytes>,
         /// Which property, with the operand; none of a range again.
-        #[serde(deserialize_with = "form::inner")]
+        #[serde(deserialize_with = "txn_limits::nested")]
         target: Box<CompareTarget>,
     },
 }
@@ -175,7 +175,7 @@ pub enum TxnOp {
         /// One key or a range.
         selector: Selector,
     },
-    /// Set a value, or a part of what the key has. From [`Level::WIDE_TXNS`] on, as all that follow.
+    /// Set a value, or a part of what the key has. From [`Level::EXTENDED_TXNS`] on, as all that follow.
     Update {
         /// The key. It must be there if something is kept.
         key: Key,
@@ -195,7 +195,7 @@ pub enum TxnOp {
         selector: Selector,
     },
     /// A transaction inside. Its comparisons, too, see the state before all of them; its operations what was done before.
-    Txn(#[serde(deserialize_with = "form::inner")] Box<Txn>),
+    Txn(#[serde(deserialize_with = "txn_limits::nested")] Box<Txn>),
     /// Make a lease. From [`Level::LEASES`] on, as all that follow.
     Grant {
         /// Its id, which nobody has yet.
@@ -377,7 +377,7 @@ pub enum OpReply {
         /// Whether all of its comparisons held.
         succeeded: bool,
         /// One answer per operation of the branch that was taken.
-        #[serde(deserialize_with = "form::inner")]
+        #[serde(deserialize_with = "txn_limits::nested")]
         responses: Vec<OpReply>,
     },
     /// Answer to [`TxnOp::Grant`].

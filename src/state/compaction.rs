@@ -4,7 +4,7 @@
 //! removes data at its own pace. It walks the records in revision order, from where it last stopped up to the
 //! compaction revision. Each record makes the previous version of its key obsolete, and a delete is itself obsolete if
 //! it is its key's newest version. Older jump links may then dangle, but no search follows a jump to or below the
-//! revision that it looks for (`chain`).
+//! revision that it looks for (`version_chain`).
 //!
 //! Only the newest version of an internal record can be read, so internal records are compacted up to the last
 //! checkpoint.
@@ -22,13 +22,13 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::chain::Place;
 use super::checkpoint::Checkpointer;
-use super::history::{self, Going};
-use super::long_values::{Changes, Files};
-use super::rows::{Filed, Pointer, decode_links, decode_meta, parts};
+use super::history::{self, VersionToRemove};
+use super::long_values::{FileTable, UsageDeltas};
+use super::rows::{FileRef, Pointer, decode_links, decode_meta, parts};
 use super::schema::{Applied, StorageKey, decode_record_key};
-use super::store::{Space, Store};
+use super::store::{RecordSpace, Store};
+use super::version_chain::RecordId;
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 use crate::types::Revision;
 
@@ -54,14 +54,14 @@ const PAGE_REVISIONS: u64 = 64;
 
 /// And so often behind the last removal: an engine first learns what is free, then moves what lies behind it, and then makes its files
 /// shorter. sled does each only in a flush that has something to write.
-const FLUSHES_BEHIND: usize = 6;
+const FLUSHES_AFTER_REMOVAL: usize = 6;
 
 /// So often where much was removed, and behind each flush that gave much room back: what sled has moved leaves its old place free only
 /// once two of its epochs have ended, of 16 flushes each.
 const FLUSHES_TO_SHRINK: usize = 34;
 
 /// Much is this part of the store, as a divisor.
-const MUCH_PART: u64 = 16;
+const LARGE_REMOVAL_DIVISOR: u64 = 16;
 
 /// For each record that a checkpoint writes while there is something to remove, so many are owed a look: a store that is written as
 /// fast as it can be must not grow for that.
@@ -72,14 +72,14 @@ const RECORDS_LATE: usize = if cfg!(test) { 8 } else { 250_000 };
 
 /// What one copy of a state lacks, because it can't be read any more.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removed {
+pub struct RemovedRecords {
     /// The first record that was not looked at yet.
-    pub(super) next: Place,
+    pub(super) next: RecordId,
     /// The wrapping sum of the hashes of what was removed.
     pub(super) hash: u128,
 }
 
-impl Removed {
+impl RemovedRecords {
     /// Whether nothing was.
     pub(super) fn is_nothing(&self) -> bool {
         *self == Self::default()
@@ -87,19 +87,19 @@ impl Removed {
 
     /// The row that an engine has which is filled with such a copy.
     pub(super) fn row(self) -> Bytes {
-        Progress { removed: self, rest: None }.encode()
+        RemovalProgress { removed: self, rest: None }.encode()
     }
 }
 
 /// How far compaction has come, as it stands in the engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Progress {
-    removed: Removed,
+struct RemovalProgress {
+    removed: RemovedRecords,
     /// A version that was removed, but for parts of its value.
-    rest: Option<Place>,
+    rest: Option<RecordId>,
 }
 
-impl Progress {
+impl RemovalProgress {
     fn encode(self) -> Bytes {
         let row = postcard::to_io(&self, vec![PROGRESS_FORMAT]);
         row.expect("plain data is always serialized").into()
@@ -117,9 +117,9 @@ impl Progress {
 
 /// Whoever reads holds the era in which it began; the next one begins with each compaction. So once an era has ended and all have
 /// let go of it, nobody reads what was given up at its end.
-pub(super) struct Era(pub(super) Weak<Store>);
+pub(super) struct ReadEpoch(pub(super) Weak<Store>);
 
-impl Drop for Era {
+impl Drop for ReadEpoch {
     fn drop(&mut self) {
         if let Some(store) = self.0.upgrade() {
             store.wake();
@@ -128,37 +128,37 @@ impl Drop for Era {
 }
 
 /// The removal from one space.
-struct Removal {
-    progress: Progress,
+struct SpaceCompaction {
+    progress: RemovalProgress,
     /// Where history begins by what readers see, and by the engine's marker: a replay begins there.
     published: Revision,
     durable: Revision,
 }
 
-impl Removal {
-    fn open(space: &Space, begins: Revision) -> Result<Self, Error> {
+impl SpaceCompaction {
+    fn open(space: &RecordSpace, begins: Revision) -> Result<Self, Error> {
         let row = space.engine.get(&StorageKey::Removed.encode())?;
-        let progress = row.as_deref().map(Progress::decode).transpose()?.unwrap_or_default();
+        let progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
         Ok(Self { progress, published: begins, durable: begins })
     }
 
     /// Up to which revision there is something to remove, while everything from `held` on must stay.
     fn due(&self, held: Revision) -> Option<Revision> {
         let to = self.published.min(self.durable).min(Revision::new(held.get().checked_sub(1)?));
-        let Progress { removed, rest } = self.progress;
+        let RemovalProgress { removed, rest } = self.progress;
         let is_due = removed.next.revision <= to || rest.is_some() && removed.next.revision <= held;
         (to > Revision::ZERO && is_due).then_some(to)
     }
 }
 
 /// What is known of the removal, shared by writer, readers and checkpointer.
-pub(super) struct Compaction {
+pub(super) struct CompactionState {
     /// In the order of [`Store::spaces`].
-    removals: [Removal; 2],
+    removals: [SpaceCompaction; 2],
     /// Copies of the state that are being made.
-    copies: Vec<Arc<Copied>>,
+    copies: Vec<Arc<CopyProgress>>,
     /// Eras that have ended, as long as somebody may hold them.
-    ended: Vec<Weak<Era>>,
+    ended: Vec<Weak<ReadEpoch>>,
     /// The pages on which something was removed since the last flush.
     unflushed: BTreeSet<u64>,
     unflushed_bytes: usize,
@@ -170,15 +170,15 @@ pub(super) struct Compaction {
     /// Records that are to be looked at for those that checkpoints wrote since.
     owed: usize,
     /// Where long values stand.
-    pub(super) files: Files,
+    pub(super) files: FileTable,
 }
 
-impl Compaction {
-    pub(super) fn open([users, internal]: &[Space; 2], applied: &Applied) -> Result<Self, Error> {
+impl CompactionState {
+    pub(super) fn open([users, internal]: &[RecordSpace; 2], applied: &Applied) -> Result<Self, Error> {
         Ok(Self {
             removals: [
-                Removal::open(users, applied.given_up())?,
-                Removal::open(internal, applied.internal.revision())?,
+                SpaceCompaction::open(users, applied.removable_revision())?,
+                SpaceCompaction::open(internal, applied.internal.revision())?,
             ],
             copies: Vec::new(),
             ended: Vec::new(),
@@ -188,13 +188,13 @@ impl Compaction {
             removed_bytes: 0,
             disk_bytes: 0,
             owed: 0,
-            files: Files::open(&*users.engine)?,
+            files: FileTable::open(&*users.engine)?,
         })
     }
 
     /// Readers see from now on that history begins there.
-    pub(super) fn publish(&mut self, given_up: Revision, ended: &Arc<Era>) {
-        self.removals[0].published = given_up;
+    pub(super) fn publish(&mut self, removable_revision: Revision, ended: &Arc<ReadEpoch>) {
+        self.removals[0].published = removable_revision;
         self.ended.push(Arc::downgrade(ended));
     }
 
@@ -210,7 +210,7 @@ impl Compaction {
     }
 
     /// How far removal is behind, in percent of what it may be; from 100 on it must not wait any longer.
-    pub(super) fn lateness(&mut self) -> u32 {
+    pub(super) fn compaction_lag_percent(&mut self) -> u32 {
         let percent = if self.due().is_some() { self.owed.saturating_mul(100) / RECORDS_LATE } else { 0 };
         u32::try_from(percent).unwrap_or(u32::MAX)
     }
@@ -227,16 +227,16 @@ impl Compaction {
 
     /// From which space something can be removed now, and up to which revision.
     fn due(&mut self) -> Option<(usize, Revision)> {
-        self.ended.retain(|era| era.strong_count() > 0);
+        self.ended.retain(|read_epoch| read_epoch.strong_count() > 0);
         if !self.ended.is_empty() {
             return None;
         }
         let removals = self.removals.iter().enumerate();
-        removals.filter_map(|(space, removal)| Some((space, removal.due(self.held(space))?))).next()
+        removals.filter_map(|(space, removal)| Some((space, removal.due(self.lease_state(space))?))).next()
     }
 
     /// From which revision on a copy may still want everything of a space.
-    fn held(&self, space: usize) -> Revision {
+    fn lease_state(&self, space: usize) -> Revision {
         let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
         Revision::new(copied.min().unwrap_or(u64::MAX))
     }
@@ -244,9 +244,9 @@ impl Compaction {
 
 impl Store {
     /// The engine's marker is at this state from now on. Only the checkpointer calls it.
-    pub(super) fn reach_disk(self: &Arc<Self>, durable: &Applied) {
+    pub(super) fn mark_durable(self: &Arc<Self>, durable: &Applied) {
         let mut compaction = self.compaction.lock();
-        compaction.removals[0].durable = durable.given_up();
+        compaction.removals[0].durable = durable.removable_revision();
         compaction.removals[1].durable = durable.internal.revision();
         drop(compaction);
         self.release_internal_history();
@@ -262,7 +262,7 @@ impl Store {
             return;
         }
         drop(compaction);
-        let ended = self.next_era();
+        let ended = self.next_read_epoch();
         let mut compaction = self.compaction.lock();
         compaction.removals[1].published = turn.max(compaction.removals[1].published);
         compaction.ended.push(Arc::downgrade(&ended));
@@ -271,18 +271,18 @@ impl Store {
 
 /// The revision from which on a copy may still want everything, of each space.
 #[derive(Debug, Default)]
-struct Copied([AtomicU64; 2]);
+struct CopyProgress([AtomicU64; 2]);
 
 /// Keeps everything in the engine that is there, for a copy of it, until that has it.
-pub(super) struct Hold {
+pub(super) struct CompactionHold {
     store: Arc<Store>,
-    copied: Arc<Copied>,
+    copied: Arc<CopyProgress>,
 }
 
-impl Hold {
+impl CompactionHold {
     /// Also gives what the copy lacks of each space.
-    pub(super) fn begin(store: &Arc<Store>) -> (Self, [Removed; 2]) {
-        let (store, copied) = (Arc::clone(store), Arc::<Copied>::default());
+    pub(super) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
+        let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
         let mut compaction = store.compaction.lock();
         compaction.copies.push(Arc::clone(&copied));
         let removed = compaction.removals.each_ref().map(|removal| removal.progress.removed);
@@ -297,7 +297,7 @@ impl Hold {
     }
 }
 
-impl Drop for Hold {
+impl Drop for CompactionHold {
     fn drop(&mut self) {
         self.store.compaction.lock().copies.retain(|copy| !Arc::ptr_eq(copy, &self.copied));
         self.store.wake();
@@ -340,7 +340,7 @@ impl Checkpointer {
                     let after = self.store.engine.size_on_disk()?;
                     let mut compaction = self.store.compaction.lock();
                     compaction.disk_bytes = after;
-                    if after < before - before / MUCH_PART {
+                    if after < before - before / LARGE_REMOVAL_DIVISOR {
                         compaction.flushes = FLUSHES_TO_SHRINK;
                     } else if compaction.flushes == 0 {
                         compaction.removed_bytes = 0;
@@ -349,7 +349,7 @@ impl Checkpointer {
                 }
                 None => {
                     drop(compaction);
-                    self.store.clear_out(durable.revision)?;
+                    self.store.collect_file_garbage(durable.revision)?;
                     return Ok(CompactionReport::default());
                 }
             }
@@ -357,15 +357,15 @@ impl Checkpointer {
         let engine = &*self.store.spaces()[space].engine;
         // Without the lock: the writer takes it too, and this reads a lot.
         let (batch, report) = (Batch::new(), CompactionReport::default());
-        let (pages, files) = (Vec::new(), Changes::default());
-        let mut step = Step { engine, progress, batch, report, records: 0, pages, files };
+        let (pages, files) = (Vec::new(), UsageDeltas::default());
+        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files };
         step.take(to)?;
-        let Step { progress, mut batch, report, records, pages, files, .. } = step;
+        let CompactionStep { progress, mut batch, report, records, pages, files, .. } = step;
         let uses = self.store.compaction.lock().files.with(&files)?;
         batch.extend(uses.rows());
         batch.push(progress.row());
         let mut compaction = self.store.compaction.lock();
-        if compaction.held(space) < progress.removed.next.revision {
+        if compaction.lease_state(space) < progress.removed.next.revision {
             // A copy has begun meanwhile, and is to find all of it.
             return Ok(CompactionReport::default());
         }
@@ -376,8 +376,8 @@ impl Checkpointer {
         compaction.owed = if compaction.is_behind() { compaction.owed.saturating_sub(records) } else { 0 };
         if report.versions > 0 {
             compaction.removed_bytes += report.bytes as u64;
-            let is_much = compaction.removed_bytes >= compaction.disk_bytes / MUCH_PART;
-            compaction.flushes = if is_much { FLUSHES_TO_SHRINK } else { FLUSHES_BEHIND };
+            let is_much = compaction.removed_bytes >= compaction.disk_bytes / LARGE_REMOVAL_DIVISOR;
+            compaction.flushes = if is_much { FLUSHES_TO_SHRINK } else { FLUSHES_AFTER_REMOVAL };
         }
         compaction.unflushed.extend(pages);
         compaction.unflushed_bytes += report.bytes;
@@ -392,9 +392,9 @@ impl Checkpointer {
 }
 
 /// One batch in the making.
-struct Step<'a> {
+struct CompactionStep<'a> {
     engine: &'a dyn Engine,
-    progress: Progress,
+    progress: RemovalProgress,
     batch: Batch,
     report: CompactionReport,
     /// How many were looked at.
@@ -402,16 +402,16 @@ struct Step<'a> {
     /// Where the removed versions stood.
     pages: Vec<u64>,
     /// The files from which long values go with them.
-    files: Changes,
+    files: UsageDeltas,
 }
 
-impl Step<'_> {
+impl CompactionStep<'_> {
     /// Goes on from where the last step ended, to the end of a revision at most.
     fn take(&mut self, to: Revision) -> Result<(), Error> {
-        if let Some(place) = self.progress.rest {
-            return self.remove_rest(place);
+        if let Some(record_id) = self.progress.rest {
+            return self.remove_rest(record_id);
         }
-        let behind = Place::first_of(to.next());
+        let behind = RecordId::first_of(to.next());
         let records = self.scan(
             StorageKey::Record(self.progress.removed.next),
             StorageKey::Record(behind),
@@ -430,25 +430,25 @@ impl Step<'_> {
     }
 
     /// Takes out what a record makes superfluous; whether there is room for more in this batch.
-    fn pass(&mut self, place: Place, body: &[u8]) -> Result<bool, Error> {
+    fn pass(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
         let (key, links) = decode_links(body)?;
-        let is_delete = decode_meta(place, body)?.1.is_none();
-        let itself = (is_delete && self.is_newest(key, place)?).then_some(place);
-        let (mut rows, mut apart, mut hash, mut bytes) = (Vec::new(), Vec::new(), 0_u128, 0);
+        let is_delete = decode_meta(record_id, body)?.1.is_none();
+        let itself = (is_delete && self.is_newest(key, record_id)?).then_some(record_id);
+        let (mut rows, mut external, mut hash, mut bytes) = (Vec::new(), Vec::new(), 0_u128, 0);
         let mut freed = None;
         for gone in links.previous.into_iter().chain(itself) {
             rows.push(StorageKey::Record(gone).encode());
-            match history::going(self.engine, key, gone)? {
-                Going::Filed(Filed { location, hash: own }) => {
+            match history::version_to_remove(self.engine, key, gone)? {
+                VersionToRemove::FileRef(FileRef { location, hash: own }) => {
                     hash = hash.wrapping_add(own);
                     bytes += key.len() + location.len as usize;
                     freed = Some(location);
                 }
-                Going::Record(record) => {
+                VersionToRemove::Record(record) => {
                     hash = hash.wrapping_add(record.hash());
                     bytes += record.payload_len();
                     let parts = (0..).zip(parts(key, &record.change));
-                    apart.extend(parts.map(|(part, _)| StorageKey::Part { place: gone, part }.encode()));
+                    external.extend(parts.map(|(part, _)| StorageKey::Part { record_id: gone, part }.encode()));
                 }
             }
         }
@@ -459,8 +459,8 @@ impl Step<'_> {
         }
         // One write is for the progress, and one for each file from which a value goes.
         let others = self.files.len() + usize::from(freed.is_some());
-        if self.batch.len() + rows.len() + apart.len() + others < BATCH_WRITES_MAX {
-            rows.append(&mut apart);
+        if self.batch.len() + rows.len() + external.len() + others < BATCH_WRITES_MAX {
+            rows.append(&mut external);
         } else if self.batch.is_empty() {
             // A delete has no value, so that it is that of the version before.
             self.progress.rest = links.previous;
@@ -469,7 +469,7 @@ impl Step<'_> {
         }
         self.batch.extend(rows.into_iter().map(|row| Write::Delete(row.into())));
         self.records += 1;
-        self.progress.removed.next = place.next();
+        self.progress.removed.next = record_id.next();
         self.progress.removed.hash = self.progress.removed.hash.wrapping_add(hash);
         self.pages.extend(pages);
         freed.iter().for_each(|location| self.files.free(location));
@@ -479,10 +479,10 @@ impl Step<'_> {
     }
 
     /// Removes parts of a value whose version is gone.
-    fn remove_rest(&mut self, place: Place) -> Result<(), Error> {
+    fn remove_rest(&mut self, record_id: RecordId) -> Result<(), Error> {
         let room = BATCH_WRITES_MAX - 1;
-        let behind = StorageKey::Part { place: place.next(), part: 0 };
-        let parts = self.scan(StorageKey::Part { place, part: 0 }, behind, room, usize::MAX)?;
+        let behind = StorageKey::Part { record_id: record_id.next(), part: 0 };
+        let parts = self.scan(StorageKey::Part { record_id, part: 0 }, behind, room, usize::MAX)?;
         if parts.len() < room {
             self.progress.rest = None;
         }
@@ -490,10 +490,10 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn is_newest(&self, key: &[u8], place: Place) -> Result<bool, Error> {
+    fn is_newest(&self, key: &[u8], record_id: RecordId) -> Result<bool, Error> {
         let pointer = self.engine.get(&StorageKey::Latest { key }.encode())?;
         let missing = || Error::Damaged(format!("the pointer of {} is missing", key.escape_ascii()));
-        Ok(Pointer::decode(&pointer.ok_or_else(missing)?)?.chain.newest() == Some(place))
+        Ok(Pointer::decode(&pointer.ok_or_else(missing)?)?.chain.newest() == Some(record_id))
     }
 
     fn scan(

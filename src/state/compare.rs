@@ -8,13 +8,13 @@ use std::cmp::Ordering;
 use super::command::{Compare, CompareOperator, CompareTarget, RecordMeta};
 use super::rejection::Rejection;
 use super::scan::LiveScan;
-use super::txn::{Scratch, Stop};
+use super::txn::{TxnAbort, TxnContext};
 use crate::storage::Order;
 use crate::types::KeyRange;
 
-impl Scratch<'_> {
+impl TxnContext<'_> {
     /// Whether a comparison holds.
-    pub(super) fn holds(&mut self, compare: &Compare) -> Result<bool, Stop> {
+    pub(super) fn holds(&mut self, compare: &Compare) -> Result<bool, TxnAbort> {
         let Compare { key, target, operator } = compare;
         let key = key.as_bytes();
         let CompareTarget::Every { end, target } = target else {
@@ -33,7 +33,7 @@ impl Scratch<'_> {
         let mut is_empty = true;
         while let Some((key, live)) = scan.next()? {
             is_empty = false;
-            self.pass()?;
+            self.count_key()?;
             let holds = match &**target {
                 CompareTarget::Value(operand) => operator.allows(self.read(&key, live)?.cmp(operand)),
                 target => meets(Some(live.meta), target, *operator),

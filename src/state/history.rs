@@ -1,78 +1,89 @@
 //! Finds older versions of a key in the engine, starting at the key's pointer.
 //!
-//! A search reads a number of records that is logarithmic in the length of the history (`chain`). A missing record, a
+//! A search reads a number of records that is logarithmic in the length of the history (`version_chain`). A missing record, a
 //! record of another key, or a cycle of links is [`Error::Damaged`].
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::chain::{Chain, Place};
 use super::command::RecordMeta;
 use super::record::VersionedRecord;
 use super::rows::{
-    Apart, Filed, Pointer, StoredRecord, decode_filed, decode_links, decode_meta, decode_record, decode_value_len,
+    ExternalValue, FileRef, Pointer, StoredRecord, decode_file_ref, decode_links, decode_meta, decode_record,
+    decode_value_len,
 };
 use super::schema::{StorageKey, owner};
+use super::version_chain::{RecordId, VersionChain};
 use crate::storage::{Engine, Error, Location, Order, Scan};
 use crate::types::Revision;
 
 /// A record that the engine must have.
-pub(super) fn record(engine: &dyn Engine, key: &[u8], place: Place) -> Result<VersionedRecord, Error> {
-    record_of(engine, key, place, &body(engine, key, place)?)
+pub(super) fn record(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<VersionedRecord, Error> {
+    record_of(engine, key, record_id, &body(engine, key, record_id)?)
 }
 
-fn record_of(engine: &dyn Engine, key: &[u8], place: Place, body: &Bytes) -> Result<VersionedRecord, Error> {
-    let StoredRecord { record, .. } = decode_record(place, body, |apart| value_apart(engine, place, apart))?;
-    check_key(key, record.key.as_bytes(), place)?;
+fn record_of(engine: &dyn Engine, key: &[u8], record_id: RecordId, body: &Bytes) -> Result<VersionedRecord, Error> {
+    let StoredRecord { record, .. } =
+        decode_record(record_id, body, |external| external_value(engine, record_id, external))?;
+    check_key(key, record.key.as_bytes(), record_id)?;
     Ok(record)
 }
 
 /// A version that is to go: where its value stands in a file, or all of it.
-pub(super) enum Going {
-    Filed(Filed),
+pub(super) enum VersionToRemove {
+    FileRef(FileRef),
     Record(VersionedRecord),
 }
 
 /// What must be known of a version before it is removed. A value in a file is not read.
-pub(super) fn going(engine: &dyn Engine, key: &[u8], place: Place) -> Result<Going, Error> {
-    let body = body(engine, key, place)?;
-    let Some(filed) = decode_filed(&body)? else {
-        return record_of(engine, key, place, &body).map(Going::Record);
+pub(super) fn version_to_remove(
+    engine: &dyn Engine,
+    key: &[u8],
+    record_id: RecordId,
+) -> Result<VersionToRemove, Error> {
+    let body = body(engine, key, record_id)?;
+    let Some(filed) = decode_file_ref(&body)? else {
+        return record_of(engine, key, record_id, &body).map(VersionToRemove::Record);
     };
-    check_key(key, decode_links(&body)?.0, place)?;
-    Ok(Going::Filed(filed))
+    check_key(key, decode_links(&body)?.0, record_id)?;
+    Ok(VersionToRemove::FileRef(filed))
 }
 
 /// Where the value of a version that the engine must have comes from; `None` for a delete. The value is not read.
-pub(super) fn meta(engine: &dyn Engine, key: &[u8], place: Place) -> Result<Option<RecordMeta>, Error> {
-    let body = body(engine, key, place)?;
-    let (found, meta) = decode_meta(place, &body)?;
-    check_key(key, found, place)?;
+pub(super) fn meta(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<Option<RecordMeta>, Error> {
+    let body = body(engine, key, record_id)?;
+    let (found, meta) = decode_meta(record_id, &body)?;
+    check_key(key, found, record_id)?;
     Ok(meta)
 }
 
 /// How long the value of a version is that the engine must have. The value is not read.
-pub(super) fn value_len(engine: &dyn Engine, key: &[u8], place: Place) -> Result<u64, Error> {
-    let body = body(engine, key, place)?;
+pub(super) fn value_len(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<u64, Error> {
+    let body = body(engine, key, record_id)?;
     let (found, len) = decode_value_len(&body, engine.values().map_or(0, |values| values.overhead_bytes()))?;
-    check_key(key, found, place)?;
+    check_key(key, found, record_id)?;
     Ok(len)
 }
 
 /// The newest version of a key at or below a revision; `None` if there is none.
-pub(super) fn search(engine: &dyn Engine, key: &[u8], chain: &Chain, at: Revision) -> Result<Option<Place>, Error> {
+pub(super) fn search(
+    engine: &dyn Engine,
+    key: &[u8],
+    chain: &VersionChain,
+    at: Revision,
+) -> Result<Option<RecordId>, Error> {
     let mut next = chain.towards(at);
-    while let Some(place) = next {
-        if place.revision <= at {
-            return Ok(Some(place));
+    while let Some(record_id) = next {
+        if record_id.revision <= at {
+            return Ok(Some(record_id));
         }
-        let body = body(engine, key, place)?;
+        let body = body(engine, key, record_id)?;
         let (found, links) = decode_links(&body)?;
-        check_key(key, found, place)?;
+        check_key(key, found, record_id)?;
         next = links.towards(at);
-        if next.is_some_and(|next| next >= place) {
-            let (revision, key) = (place.revision, key.escape_ascii());
+        if next.is_some_and(|next| next >= record_id) {
+            let (revision, key) = (record_id.revision, key.escape_ascii());
             return Err(Error::Damaged(format!("revision {revision} of {key} links to a later one")));
         }
     }
@@ -80,30 +91,34 @@ pub(super) fn search(engine: &dyn Engine, key: &[u8], chain: &Chain, at: Revisio
 }
 
 /// The value of a version whose record says that it stands apart.
-pub(super) fn value_apart(engine: &dyn Engine, place: Place, apart: Apart) -> Result<Bytes, Error> {
-    match apart {
-        Apart::Parts(len) => value_in_parts(engine, place, len),
-        Apart::File(location) => value_in_file(engine, place, location),
+pub(super) fn external_value(
+    engine: &dyn Engine,
+    record_id: RecordId,
+    external: ExternalValue,
+) -> Result<Bytes, Error> {
+    match external {
+        ExternalValue::Parts(len) => value_in_parts(engine, record_id, len),
+        ExternalValue::File(location) => value_in_file(engine, record_id, location),
     }
 }
 
-fn value_in_file(engine: &dyn Engine, place: Place, mut location: Location) -> Result<Bytes, Error> {
-    let gone = || Error::Damaged(format!("the long value of revision {} is missing", place.revision));
+fn value_in_file(engine: &dyn Engine, record_id: RecordId, mut location: Location) -> Result<Bytes, Error> {
+    let gone = || Error::Damaged(format!("the long value of revision {} is missing", record_id.revision));
     let values = engine.values().ok_or_else(gone)?;
     loop {
-        if let Some(value) = values.read(&owner(place), location)? {
+        if let Some(value) = values.read(&owner(record_id), location)? {
             return Ok(value);
         }
         // It was moved since its record was read, and the file removed.
-        let body = engine.get(&StorageKey::Record(place).encode())?.ok_or_else(gone)?;
-        let now = decode_filed(&body)?.map(|filed| filed.location).filter(|now| *now != location);
+        let body = engine.get(&StorageKey::Record(record_id).encode())?.ok_or_else(gone)?;
+        let now = decode_file_ref(&body)?.map(|filed| filed.location).filter(|now| *now != location);
         location = now.ok_or_else(gone)?;
     }
 }
 
-fn value_in_parts(engine: &dyn Engine, place: Place, len: u64) -> Result<Bytes, Error> {
+fn value_in_parts(engine: &dyn Engine, record_id: RecordId, len: u64) -> Result<Bytes, Error> {
     let (start, end) =
-        (StorageKey::Part { place, part: 0 }.encode(), StorageKey::Part { place, part: u32::MAX }.encode());
+        (StorageKey::Part { record_id, part: 0 }.encode(), StorageKey::Part { record_id, part: u32::MAX }.encode());
     let pairs = engine.scan(Scan {
         start: Bound::Included(&start),
         end: Bound::Included(&end),
@@ -113,7 +128,7 @@ fn value_in_parts(engine: &dyn Engine, place: Place, len: u64) -> Result<Bytes, 
     })?;
     let found: usize = pairs.iter().map(|(_, part)| part.len()).sum();
     if found as u64 != len {
-        let revision = place.revision;
+        let revision = record_id.revision;
         return Err(Error::Damaged(format!("a value of revision {revision} has {len} bytes, but {found} were found")));
     }
     let mut value = Vec::with_capacity(found);
@@ -123,28 +138,28 @@ fn value_in_parts(engine: &dyn Engine, place: Place, len: u64) -> Result<Bytes, 
     Ok(value.into())
 }
 
-fn body(engine: &dyn Engine, key: &[u8], place: Place) -> Result<Bytes, Error> {
-    let missing = || Error::Damaged(format!("revision {} of {} is missing", place.revision, key.escape_ascii()));
-    engine.get(&StorageKey::Record(place).encode())?.ok_or_else(missing)
+fn body(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<Bytes, Error> {
+    let missing = || Error::Damaged(format!("revision {} of {} is missing", record_id.revision, key.escape_ascii()));
+    engine.get(&StorageKey::Record(record_id).encode())?.ok_or_else(missing)
 }
 
-fn check_key(key: &[u8], found: &[u8], place: Place) -> Result<(), Error> {
+fn check_key(key: &[u8], found: &[u8], record_id: RecordId) -> Result<(), Error> {
     if key == found {
         return Ok(());
     }
-    let (revision, key, found) = (place.revision, key.escape_ascii(), found.escape_ascii());
+    let (revision, key, found) = (record_id.revision, key.escape_ascii(), found.escape_ascii());
     Err(Error::Damaged(format!("revision {revision} should be of {key}, but is of {found}")))
 }
 
 /// The chain of a key's versions up to a revision, for the next one to be appended.
-pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<Chain, Error> {
-    let Some(pointer) = engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(Chain::default()) };
+pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<VersionChain, Error> {
+    let Some(pointer) = engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(VersionChain::default()) };
     let Pointer { chain, .. } = Pointer::decode(&pointer)?;
     if chain.newest().is_none_or(|newest| newest.revision <= at) {
         return Ok(chain);
     }
     // An interrupted checkpoint was here. How the older versions hang together, their own links tell.
-    Ok(search(engine, key, &chain, at)?.map_or_else(Chain::default, Chain::begun_at))
+    Ok(search(engine, key, &chain, at)?.map_or_else(VersionChain::default, VersionChain::starting_at))
 }
 
 #[cfg(test)]
@@ -156,8 +171,8 @@ mod tests {
     use crate::storage::{Batch, MemoryEngine, Write};
     use crate::types::LeaseId;
 
-    fn place(revision: u64) -> Place {
-        Place::first_of(Revision::new(revision))
+    fn record_id(revision: u64) -> RecordId {
+        RecordId::first_of(Revision::new(revision))
     }
 
     fn put(bytes: usize) -> Change {
@@ -170,14 +185,14 @@ mod tests {
     }
 
     /// Versions of `k` at the revisions from 1 on; the last one has its value in three parts.
-    fn history(versions: u64) -> (MemoryEngine, Chain) {
-        let (engine, mut chain, mut batch) = (MemoryEngine::new(), Chain::default(), Batch::new());
+    fn history(versions: u64) -> (MemoryEngine, VersionChain) {
+        let (engine, mut chain, mut batch) = (MemoryEngine::new(), VersionChain::default(), Batch::new());
         for revision in 1..=versions {
             let change = put(if revision == versions { 2 * PART_BYTES + 1 } else { 1 });
-            let links = chain.append(place(revision));
-            batch.push(row(StorageKey::Record(place(revision)), encode_record(b"k", &change, links)));
+            let links = chain.append(record_id(revision));
+            batch.push(row(StorageKey::Record(record_id(revision)), encode_record(b"k", &change, links)));
             for (part, bytes) in (0..).zip(parts(b"k", &change)) {
-                batch.push(row(StorageKey::Part { place: place(revision), part }, bytes));
+                batch.push(row(StorageKey::Part { record_id: record_id(revision), part }, bytes));
             }
         }
         batch.push(row(StorageKey::Latest { key: b"k" }, encode_pointer(&put(1), chain.clone(), Level::FIRST)));
@@ -199,7 +214,7 @@ mod tests {
         let (engine, chain) = history(40);
         for at in 1..=45 {
             let found = search(&engine, b"k", &chain, Revision::new(at)).unwrap().unwrap();
-            assert_eq!(found, place(at.min(40)));
+            assert_eq!(found, record_id(at.min(40)));
             let expected = put(if at >= 40 { 2 * PART_BYTES + 1 } else { 1 });
             assert_eq!(record(&engine, b"k", found).unwrap().change, expected);
             let len = if at >= 40 { 2 * PART_BYTES + 1 } else { 1 };
@@ -212,10 +227,10 @@ mod tests {
     #[test]
     fn a_missing_record_and_one_of_another_key_are_damage() {
         let (engine, chain) = history(5);
-        assert_eq!(damage(record(&engine, b"l", place(2))), "revision 2 should be of l, but is of k");
-        assert_eq!(damage(meta(&engine, b"l", place(2))), "revision 2 should be of l, but is of k");
-        engine.commit(vec![Write::Delete(StorageKey::Record(place(4)).encode().into())]).unwrap();
-        assert_eq!(damage(record(&engine, b"k", place(4))), "revision 4 of k is missing");
+        assert_eq!(damage(record(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
+        assert_eq!(damage(meta(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
+        engine.commit(vec![Write::Delete(StorageKey::Record(record_id(4)).encode().into())]).unwrap();
+        assert_eq!(damage(record(&engine, b"k", record_id(4))), "revision 4 of k is missing");
         let lost = (1..5).any(|at| search(&engine, b"k", &chain, Revision::new(at)).is_err());
         assert!(lost, "no search passes the missing version");
     }
@@ -223,16 +238,18 @@ mod tests {
     #[test]
     fn a_link_to_a_later_version_is_damage_and_no_circle() {
         let (engine, chain) = history(3);
-        let links = super::super::chain::Links { previous: Some(place(3)), jump: None };
-        engine.commit(vec![row(StorageKey::Record(place(3)), encode_record(b"k", &put(1), links))]).unwrap();
+        let links = super::super::version_chain::VersionLinks { previous: Some(record_id(3)), jump: None };
+        engine.commit(vec![row(StorageKey::Record(record_id(3)), encode_record(b"k", &put(1), links))]).unwrap();
         assert_eq!(damage(search(&engine, b"k", &chain, Revision::ZERO)), "revision 3 of k links to a later one");
     }
 
     #[test]
     fn parts_that_do_not_make_up_the_value_are_damage() {
         let (engine, _) = history(3);
-        engine.commit(vec![Write::Delete(StorageKey::Part { place: place(3), part: 1 }.encode().into())]).unwrap();
-        let text = damage(record(&engine, b"k", place(3)));
+        engine
+            .commit(vec![Write::Delete(StorageKey::Part { record_id: record_id(3), part: 1 }.encode().into())])
+            .unwrap();
+        let text = damage(record(&engine, b"k", record_id(3)));
         let (len, left) = (2 * PART_BYTES + 1, PART_BYTES + 1);
         assert_eq!(text, format!("a value of revision 3 has {len} bytes, but {left} were found"));
     }
@@ -241,8 +258,8 @@ mod tests {
     fn a_chain_is_begun_anew_at_the_newest_sound_version() {
         let (engine, chain) = history(9);
         assert_eq!(chain_at(&engine, b"k", Revision::new(9)).unwrap(), chain);
-        assert_eq!(chain_at(&engine, b"k", Revision::new(6)).unwrap(), Chain::begun_at(place(6)));
-        assert_eq!(chain_at(&engine, b"k", Revision::ZERO).unwrap(), Chain::default());
-        assert_eq!(chain_at(&engine, b"absent", Revision::new(9)).unwrap(), Chain::default());
+        assert_eq!(chain_at(&engine, b"k", Revision::new(6)).unwrap(), VersionChain::starting_at(record_id(6)));
+        assert_eq!(chain_at(&engine, b"k", Revision::ZERO).unwrap(), VersionChain::default());
+        assert_eq!(chain_at(&engine, b"absent", Revision::new(9)).unwrap(), VersionChain::default());
     }
 }

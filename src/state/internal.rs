@@ -1,6 +1,6 @@
 //! Internal records: replicated data that is not a client's key.
 //!
-//! They are versioned like clients' keys, in a separate [`Space`] with its own overlay and cache. Its section of the
+//! They are versioned like clients' keys, in a separate [`RecordSpace`] with its own overlay and cache. Its section of the
 //! engine precedes the clients' records. They have their own revision counter (*turns*), because clients expect
 //! revisions to advance only when data changes. Only a record's value matters, so a write does not read the previous
 //! version.
@@ -14,12 +14,12 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::compaction::Removed;
+use super::backup_targets::Targets;
+use super::compaction::RemovedRecords;
 use super::record::{Change, VersionedRecord};
 use super::scan::{ChangeScan, LiveScan};
 use super::schema::{Applied, stored_key};
-use super::store::Space;
-use super::targets::Targets;
+use super::store::RecordSpace;
 use crate::storage::{Error, Order};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{InvalidRange, KeyRange, LeaseId, Revision, Turn};
@@ -29,21 +29,21 @@ pub(super) const SECTION: &[u8] = &[0, 0];
 
 /// Turns are counted on from the last revision that there can be: so a record tells, and its hash, of which kind it is, and internal
 /// ones sort behind the users'.
-const TURN_ZERO: u64 = JSON_INTEGER_MAX;
+const REVISION_OFFSET: u64 = JSON_INTEGER_MAX;
 
 /// The kinds of internal records: the first byte of their keys. It stands on disk.
 const TARGET: u8 = 1;
 pub(super) const LEASE: u8 = 2;
 const ATTACHED: u8 = 3;
-const ANSWER: u8 = 4;
-pub(super) const ANSWER_NUMBER: u8 = 5;
-const ANSWERS: u8 = 6;
-const USERS_ASKED: u8 = 7;
+const RESPONSE: u8 = 4;
+pub(super) const RESPONSE_NUMBER: u8 = 5;
+const RESPONSE_INDEX: u8 = 6;
+const AUTH_ENABLED: u8 = 7;
 pub(super) const ROLE: u8 = 8;
 pub(super) const USER: u8 = 9;
 pub(super) const TOKEN: u8 = 10;
 pub(super) const MIRROR: u8 = 11;
-const ANSWER_SHARE: u8 = 12;
+const RESPONSE_SHARE: u8 = 12;
 
 /// What an internal record is of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,10 +80,10 @@ impl InternalKey<'_> {
             Self::Attached(lease, digest) => {
                 [&[ATTACHED], &lease.get().to_be_bytes()[..], &digest.to_be_bytes()].concat()
             }
-            Self::Answer(name) => [&[ANSWER], name.as_bytes()].concat(),
-            Self::AnswerNumber(number) => [&[ANSWER_NUMBER], &number.to_be_bytes()[..]].concat(),
-            Self::Answers => vec![ANSWERS],
-            Self::UsersAsked => vec![USERS_ASKED],
+            Self::Answer(name) => [&[RESPONSE], name.as_bytes()].concat(),
+            Self::AnswerNumber(number) => [&[RESPONSE_NUMBER], &number.to_be_bytes()[..]].concat(),
+            Self::Answers => vec![RESPONSE_INDEX],
+            Self::UsersAsked => vec![AUTH_ENABLED],
             Self::Role(name) => [&[ROLE], name.as_bytes()].concat(),
             Self::User(name) => [&[USER], name.as_bytes()].concat(),
             Self::Token(id) => [&[TOKEN], id.as_bytes()].concat(),
@@ -105,11 +105,11 @@ impl RecordKey for InternalKey<'_> {
 }
 
 /// The number and size of one user's stored responses. From level 9 on.
-pub(super) struct AnswerShareKey<'a>(pub(super) &'a str);
+pub(super) struct ResponseShareKey<'a>(pub(super) &'a str);
 
-impl RecordKey for AnswerShareKey<'_> {
+impl RecordKey for ResponseShareKey<'_> {
     fn into_bytes(self) -> Bytes {
-        [&[ANSWER_SHARE], self.0.as_bytes()].concat().into()
+        [&[RESPONSE_SHARE], self.0.as_bytes()].concat().into()
     }
 }
 
@@ -135,30 +135,30 @@ pub struct InternalMark {
     /// The turn of the last change.
     pub turn: Turn,
     /// As that of the users' records.
-    pub(super) removed: Removed,
+    pub(super) removed: RemovedRecords,
 }
 
 impl InternalMark {
-    /// The turn as the revision that a [`Space`] knows it by.
+    /// The turn as the revision that a [`RecordSpace`] knows it by.
     pub(super) fn revision(&self) -> Revision {
         revision_of(self.turn)
     }
 }
 
 fn revision_of(turn: Turn) -> Revision {
-    if turn == Turn::ZERO { Revision::ZERO } else { Revision::new(TURN_ZERO.saturating_add(turn.get())) }
+    if turn == Turn::ZERO { Revision::ZERO } else { Revision::new(REVISION_OFFSET.saturating_add(turn.get())) }
 }
 
 impl VersionedRecord {
     /// Whether it is no user's: its revision tells a turn then, and its key is one that no client can name.
     #[must_use]
     pub fn is_internal(&self) -> bool {
-        self.revision.get() > TURN_ZERO
+        self.revision.get() > REVISION_OFFSET
     }
 }
 
 /// Changes internal records, all in one turn.
-pub(super) fn change(space: &Space, applied: &mut Applied, changes: InternalChanges) -> Result<(), Error> {
+pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: InternalChanges) -> Result<(), Error> {
     let turn = applied.internal.turn.next();
     let revision = revision_of(turn);
     let mut records = Vec::with_capacity(changes.0.len());
@@ -175,20 +175,24 @@ pub(super) fn change(space: &Space, applied: &mut Applied, changes: InternalChan
 }
 
 /// The value of a record at a turn.
-pub(super) fn get(space: &Space, key: impl RecordKey, at: Turn) -> Result<Option<Bytes>, Error> {
+pub(super) fn get(space: &RecordSpace, key: impl RecordKey, at: Turn) -> Result<Option<Bytes>, Error> {
     let key = key.into_bytes();
     let live = space.find(&key, revision_of(at))?;
     live.map(|live| space.value(&key, live)).transpose()
 }
 
 /// Whether a record was written anew behind a turn, up to another.
-pub(super) fn changed_behind(space: &Space, key: InternalKey<'_>, behind: Turn, to: Turn) -> Result<bool, Error> {
+pub(super) fn changed_after(space: &RecordSpace, key: InternalKey<'_>, after: Turn, to: Turn) -> Result<bool, Error> {
     let live = space.find(&key.encode(), revision_of(to))?;
-    Ok(live.is_some_and(|live| live.meta.mod_revision > revision_of(behind)))
+    Ok(live.is_some_and(|live| live.meta.mod_revision > revision_of(after)))
 }
 
 /// As [`get`], of a record that is postcard of a value.
-pub(super) fn get_as<T: DeserializeOwned>(space: &Space, key: impl RecordKey, at: Turn) -> Result<Option<T>, Error> {
+pub(super) fn get_as<T: DeserializeOwned>(
+    space: &RecordSpace,
+    key: impl RecordKey,
+    at: Turn,
+) -> Result<Option<T>, Error> {
     get(space, key, at)?.map(|value| decode(&value)).transpose()
 }
 
@@ -198,7 +202,7 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Error> {
 }
 
 /// All places for backups that are declared at a turn.
-pub(super) fn targets(space: &Space, at: Turn) -> Result<Targets, Error> {
+pub(super) fn targets(space: &RecordSpace, at: Turn) -> Result<Targets, Error> {
     let mut declared = Vec::new();
     for (key, declaration) in page(space, &[TARGET], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());
@@ -209,16 +213,16 @@ pub(super) fn targets(space: &Space, at: Turn) -> Result<Targets, Error> {
 
 /// The records at a turn whose keys begin so, in order, behind one of them: as many as asked for.
 pub(super) fn page(
-    space: &Space,
+    space: &RecordSpace,
     prefix: &[u8],
-    behind: Option<InternalKey<'_>>,
+    after: Option<InternalKey<'_>>,
     at: Turn,
     limit: usize,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
     let damaged = |error: InvalidRange| Error::Damaged(error.to_string());
     let mut range = KeyRange::prefix(prefix.to_vec()).map_err(damaged)?;
-    if let Some(behind) = behind {
-        let start = [&behind.encode()[..], &[0]].concat();
+    if let Some(after) = after {
+        let start = [&after.encode()[..], &[0]].concat();
         range = KeyRange::new(start, range.end().cloned()).map_err(damaged)?;
     }
     let mut scan = LiveScan::new(space, &range, revision_of(at), Order::Ascending, limit);
@@ -233,6 +237,6 @@ pub(super) fn page(
 }
 
 /// The changes of one kind behind a turn, up to another: the newest of each record at least.
-pub(super) fn changes(space: &Space, kind: u8, behind: Turn, to: Turn) -> Result<Vec<VersionedRecord>, Error> {
-    ChangeScan::new(space, revision_of(behind.next()), revision_of(to)).only(kind).collect()
+pub(super) fn changes(space: &RecordSpace, kind: u8, after: Turn, to: Turn) -> Result<Vec<VersionedRecord>, Error> {
+    ChangeScan::new(space, revision_of(after.next()), revision_of(to)).only(kind).collect()
 }

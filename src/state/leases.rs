@@ -16,9 +16,9 @@ use super::level::Level;
 use super::record::Change;
 use super::rejection::Rejection;
 use super::schema::{Applied, stored_key};
-use super::store::{Space, Store};
-use super::txn::{Executed, Scratch, Stop};
-use super::users::Holdings;
+use super::store::{RecordSpace, Store};
+use super::txn::{TxnAbort, TxnContext, TxnEffects};
+use super::users::LeaseLookup;
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision, Turn};
@@ -66,28 +66,28 @@ impl Lease {
 }
 
 /// A lease at a turn.
-fn stored(internal: &Space, lease: LeaseId, at: Turn) -> Result<Option<Lease>, Error> {
+fn stored(internal: &RecordSpace, lease: LeaseId, at: Turn) -> Result<Option<Lease>, Error> {
     internal::get(internal, InternalKey::Lease(lease), at)?.map(|value| Lease::decode(&value)).transpose()
 }
 
 /// The state as of what is applied, for those who judge a transaction.
-pub(super) struct Held<'a> {
+pub(super) struct LeaseState<'a> {
     pub(super) store: &'a Store,
     pub(super) revision: Revision,
-    pub(super) turn: Turn,
+    pub(super) internal_revision: Turn,
 }
 
-impl Held<'_> {
+impl LeaseState<'_> {
     /// Up to `limit` keys of a lease, in the order in which a revocation deletes them.
     pub(super) fn first_keys(&self, id: LeaseId, limit: usize) -> Result<Vec<Bytes>, Error> {
-        let Some(lease) = stored(&self.store.internal, id, self.turn)? else { return Ok(Vec::new()) };
-        keys_of(&self.store.internal, id, &lease, self.turn, limit)
+        let Some(lease) = stored(&self.store.internal, id, self.internal_revision)? else { return Ok(Vec::new()) };
+        keys_of(&self.store.internal, id, &lease, self.internal_revision, limit)
     }
 }
 
-impl Holdings for Held<'_> {
+impl LeaseLookup for LeaseState<'_> {
     fn owner(&self, lease: LeaseId) -> Result<Option<String>, Error> {
-        Ok(stored(&self.store.internal, lease, self.turn)?.and_then(|lease| lease.owner))
+        Ok(stored(&self.store.internal, lease, self.internal_revision)?.and_then(|lease| lease.owner))
     }
 
     fn keys(&self, id: LeaseId) -> Result<Option<Vec<Bytes>>, Error> {
@@ -101,11 +101,11 @@ impl Holdings for Held<'_> {
 }
 
 /// What a transaction does to leases, while it is worked out.
-pub(super) struct LeaseBook<'a> {
-    internal: &'a Space,
-    turn: Turn,
+pub(super) struct LeaseChanges<'a> {
+    internal: &'a RecordSpace,
+    internal_revision: Turn,
     /// Below it, a lease is a number like any other.
-    are_kept: bool,
+    has_leases: bool,
     /// Whose those are that it grants.
     owner: Option<String>,
     /// Whether a put with a TTL renews the key's lease even if another user owns it, as below [`Level::CHECKED_APPLY`].
@@ -116,12 +116,12 @@ pub(super) struct LeaseBook<'a> {
     before: BTreeMap<Bytes, LeaseId>,
 }
 
-impl<'a> LeaseBook<'a> {
+impl<'a> LeaseChanges<'a> {
     pub(super) fn new(store: &'a Store, applied: &Applied) -> Self {
         Self {
             internal: &store.internal,
-            turn: applied.internal.turn,
-            are_kept: applied.level >= Level::LEASES,
+            internal_revision: applied.internal.turn,
+            has_leases: applied.level >= Level::LEASES,
             owner: None,
             renews_any_owner: applied.level < Level::CHECKED_APPLY,
             changed: BTreeMap::new(),
@@ -130,7 +130,7 @@ impl<'a> LeaseBook<'a> {
     }
 
     /// From now on what is granted is theirs, if users are asked for.
-    pub(super) fn belong_to(&mut self, principal: &Principal, applied: &Applied) {
+    pub(super) fn set_owner(&mut self, principal: &Principal, applied: &Applied) {
         if let Some(name) = principal.user()
             && applied.users.are_asked()
         {
@@ -146,8 +146,8 @@ impl<'a> LeaseBook<'a> {
     }
 
     /// Refuses to attach a key to what is no lease for it.
-    pub(super) fn check(&self, key: &Key, lease: LeaseId) -> Result<(), Stop> {
-        if !self.are_kept || lease == LeaseId::ZERO {
+    pub(super) fn check(&self, key: &Key, lease: LeaseId) -> Result<(), TxnAbort> {
+        if !self.has_leases || lease == LeaseId::ZERO {
             return Ok(());
         }
         let found = self.find(lease)?.filter(|found| !found.is_ending());
@@ -157,7 +157,7 @@ impl<'a> LeaseBook<'a> {
         }
     }
 
-    pub(super) fn grant(&mut self, lease: LeaseId, ttl_ms: u64, key: Option<Key>) -> Result<(), Stop> {
+    pub(super) fn grant(&mut self, lease: LeaseId, ttl_ms: u64, key: Option<Key>) -> Result<(), TxnAbort> {
         if lease == LeaseId::ZERO || ttl_ms == 0 {
             return Err(Rejection::Malformed("a lease needs an id and some time".to_owned()).into());
         }
@@ -170,7 +170,7 @@ impl<'a> LeaseBook<'a> {
     }
 
     /// The lease of a key that is to go by itself: its own, if it `has` one, renewed; or a new one of this id.
-    pub(super) fn renew(&mut self, key: &Key, has: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, Stop> {
+    pub(super) fn renew(&mut self, key: &Key, has: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, TxnAbort> {
         let own = if has == LeaseId::ZERO { None } else { self.find(has)? };
         let own = own.filter(|own| self.renews_any_owner || own.owner == self.owner);
         if let Some(own) = own.filter(|own| own.key.as_ref() == Some(key) && ttl_ms > 0) {
@@ -194,13 +194,13 @@ impl<'a> LeaseBook<'a> {
     }
 
     fn stored(&self, lease: LeaseId) -> Result<Option<Lease>, Error> {
-        stored(self.internal, lease, self.turn)
+        stored(self.internal, lease, self.internal_revision)
     }
 
     /// What internal records have to say behind the transaction, which makes these changes.
-    pub(super) fn settle(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<InternalChanges, Error> {
+    pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<InternalChanges, Error> {
         let mut internal = InternalChanges::default();
-        if !self.are_kept {
+        if !self.has_leases {
             return Ok(internal);
         }
         for (key, change) in changes {
@@ -239,7 +239,7 @@ fn attached(lease: LeaseId, key: &[u8]) -> InternalKey<'static> {
 }
 
 /// The keys that are attached to a lease at a turn: as many as asked for.
-fn keys_of(space: &Space, id: LeaseId, lease: &Lease, at: Turn, limit: usize) -> Result<Vec<Bytes>, Error> {
+fn keys_of(space: &RecordSpace, id: LeaseId, lease: &Lease, at: Turn, limit: usize) -> Result<Vec<Bytes>, Error> {
     if let Some(key) = &lease.key {
         return Ok(vec![key.as_bytes().clone()]);
     }
@@ -248,20 +248,20 @@ fn keys_of(space: &Space, id: LeaseId, lease: &Lease, at: Turn, limit: usize) ->
     Ok(internal::page(space, prefix, None, at, limit)?.into_iter().map(|(_, key)| key).collect())
 }
 
-impl Scratch<'_> {
-    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<OpReply, Stop> {
+impl TxnContext<'_> {
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<OpReply, TxnAbort> {
         if self.leases.find(lease)?.is_none() {
             return Err(Rejection::NoSuchLease { lease }.into());
         }
-        self.account(0)?;
+        self.count_reply_bytes(0)?;
         let (deleted, more) = self.end(lease)?;
         Ok(OpReply::Revoked { deleted, more })
     }
 
     /// Deletes the keys of a lease, and with the last of them the lease; tells how many, and whether there are more.
-    fn end(&mut self, id: LeaseId) -> Result<(u64, bool), Stop> {
+    fn end(&mut self, id: LeaseId) -> Result<(u64, bool), TxnAbort> {
         let Some(lease) = self.leases.find(id)? else { return Ok((0, false)) };
-        let stored = keys_of(self.leases.internal, id, &lease, self.leases.turn, KEYS_AT_ONCE + 1)?;
+        let stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, KEYS_AT_ONCE + 1)?;
         let more = stored.len() > KEYS_AT_ONCE;
         let own = self.changes.iter().filter(|(_, change)| matches!(change, Change::Put { lease, .. } if *lease == id));
         let keys: BTreeSet<Bytes> =
@@ -279,13 +279,17 @@ impl Scratch<'_> {
         Ok((deleted, more))
     }
 
-    fn expire(mut self, leases: &[LeaseId], found_at: Turn) -> Result<Executed, Stop> {
+    fn expire(mut self, leases: &[LeaseId], found_at: Turn) -> Result<TxnEffects, TxnAbort> {
         for lease in leases {
             if self.changes.len() >= EXPIRED_KEYS {
                 break;
             }
-            if !internal::changed_behind(self.leases.internal, InternalKey::Lease(*lease), found_at, self.leases.turn)?
-            {
+            if !internal::changed_after(
+                self.leases.internal,
+                InternalKey::Lease(*lease),
+                found_at,
+                self.leases.internal_revision,
+            )? {
                 self.end(*lease)?;
             }
         }
@@ -300,14 +304,14 @@ pub(super) fn expire(
     applied: &Applied,
     leases: &[LeaseId],
     found_at: Turn,
-) -> Result<Result<Executed, Rejection>, Error> {
-    Stop::settle(Scratch::new(store, applied).expire(leases, found_at))
+) -> Result<Result<TxnEffects, Rejection>, Error> {
+    TxnAbort::split(TxnContext::new(store, applied).expire(leases, found_at))
 }
 
 impl Txn {
     /// Whether a key is attached to a lease by it.
     #[must_use]
-    pub fn names_lease(&self) -> bool {
+    pub fn uses_lease(&self) -> bool {
         self.has(&|op| {
             matches!(op, TxnOp::Put { lease, .. } | TxnOp::Update { lease: Some(lease), .. } if *lease != LeaseId::ZERO)
         })
@@ -320,7 +324,7 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, Error> {
-        stored(&self.store.internal, id, self.turn)
+        stored(&self.store.internal, id, self.internal_revision)
     }
 
     /// The keys of a lease, in order: as many as asked for, whichever they are if there are more. Blocks on the disk.
@@ -328,7 +332,7 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn lease_keys(&self, id: LeaseId, lease: &Lease, limit: usize) -> Result<Vec<Key>, Error> {
-        let mut keys = keys_of(&self.store.internal, id, lease, self.turn, limit)?;
+        let mut keys = keys_of(&self.store.internal, id, lease, self.internal_revision, limit)?;
         keys.sort_unstable();
         keys.into_iter().map(stored_key).collect()
     }
@@ -337,16 +341,16 @@ impl StateView {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn leases(&self, behind: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease)>, Error> {
-        let behind = Some(InternalKey::Lease(behind));
-        let found = internal::page(&self.store.internal, &[internal::LEASE], behind, self.turn, limit)?;
+    pub fn leases(&self, after: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease)>, Error> {
+        let after = Some(InternalKey::Lease(after));
+        let found = internal::page(&self.store.internal, &[internal::LEASE], after, self.internal_revision, limit)?;
         found.into_iter().map(|(key, lease)| Ok((lease_id(&key)?, Lease::decode(&lease)?))).collect()
     }
 }
 
 /// The leases that were granted, renewed or ended behind a turn, up to another: the newest state of each at least.
-pub(super) fn changes(store: &Store, behind: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
-    let changed = internal::changes(&store.internal, internal::LEASE, behind, to)?;
+pub(super) fn changes(store: &Store, after: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
+    let changed = internal::changes(&store.internal, internal::LEASE, after, to)?;
     let lease = |change| match change {
         Change::Put { value, .. } => Lease::decode(&value).map(Some),
         Change::Delete => Ok(None),

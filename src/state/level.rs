@@ -36,11 +36,11 @@ impl Level {
     /// The first with internal records.
     pub const INTERNAL_RECORDS: Self = Self(3);
     /// The first with all that etcd's transactions can do.
-    pub const WIDE_TXNS: Self = Self(4);
+    pub const EXTENDED_TXNS: Self = Self(4);
     /// The first with leases.
     pub const LEASES: Self = Self(4);
     /// The first that keeps the answers to requests which have a name.
-    pub const OUTCOMES: Self = Self(4);
+    pub const STORED_RESPONSES: Self = Self(4);
     /// The first with users.
     pub const USERS: Self = Self(5);
     /// The first with mirrors.

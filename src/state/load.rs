@@ -12,16 +12,16 @@ use std::thread;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::chain::{Chain, Place};
 use super::checkpoint::{BatchWriter, LayerError, write_pointers, write_records};
 use super::history;
 use super::internal;
 use super::level::Level;
-use super::long_values::{Changes, Files, Filing};
+use super::long_values::{FileTable, UsageDeltas, ValueWriter};
 use super::overlay::Layer;
 use super::record::VersionedRecord;
-use super::rows::{Filed, Pointer};
+use super::rows::{FileRef, Pointer};
 use super::schema::{Applied, StorageKey};
+use super::version_chain::{RecordId, VersionChain};
 use crate::storage::{Batch, Engine, Error, Order, Scan, Section, Write};
 use crate::types::Revision;
 
@@ -43,7 +43,7 @@ const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 64 * 1024 * 1024 };
 const POINTER_EXTRA_BYTES: usize = 112;
 
 /// Words of the filter that tells new keys from those that may have come before: 4 MiB, which err for one in ten of five million keys.
-const SEEN_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
+const FILTER_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
 
 /// The engine keeps what was not flushed in memory, so it is flushed behind so many chunks, the fewest and the most: often while
 /// there is little, so that the other threads need not wait for long; and less often the more there is, since each flush looks
@@ -51,7 +51,7 @@ const SEEN_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
 const CHUNKS_PER_FLUSH: (usize, usize) = if cfg!(test) { (2, 16) } else { (32, 256) };
 
 /// Such a part of the chunks so far is flushed at a time, within these bounds.
-const FLUSHED_PART: usize = 8;
+const FLUSH_DIVISOR: usize = 8;
 
 /// Why an engine was not filled. It has no marker then: throw it away.
 #[derive(Debug, thiserror::Error)]
@@ -133,7 +133,7 @@ pub fn fill<E>(
             let rest = std::iter::from_fn(|| next(true));
             fill_space(&section, applied.level, std::iter::once(first).chain(rest))?.0
         }
-        None => Sum::default(),
+        None => SpaceTotals::default(),
     };
     if let Some(record) = records.next() {
         let key = record.map_err(LoadError::Records)?.key;
@@ -157,7 +157,7 @@ pub fn fill<E>(
         }
     }
     let mut writer = BatchWriter::new(|batch| engine.commit(batch));
-    for row in Files::default().with(&added)?.rows() {
+    for row in FileTable::default().with(&added)?.rows() {
         writer.write(row)?;
     }
     writer.put_marker(applied, std::iter::empty())?;
@@ -166,7 +166,7 @@ pub fn fill<E>(
 
 /// What the records of a space amount to.
 #[derive(Default)]
-struct Sum {
+struct SpaceTotals {
     hash: u128,
     newest: Revision,
 }
@@ -176,20 +176,20 @@ fn fill_space<E>(
     engine: &dyn Engine,
     level: Level,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
-) -> Result<(Sum, Changes), LoadError<E>> {
+) -> Result<(SpaceTotals, UsageDeltas), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
         let (filed, chunks) = mpsc::sync_channel(CHUNKS_WAITING);
         let (full, rows) = mpsc::sync_channel(BATCHES_WAITING);
         let writing = scope.spawn(move || write(engine, &rows));
         let making = scope.spawn(move || make_rows(engine, level, &chunks, &full));
-        let filing = scope.spawn(move || file(Filing::new(engine, level), &waiting, &filed));
+        let value_writer = scope.spawn(move || file(ValueWriter::new(engine, level), &waiting, &filed));
         let read = read(records, &ready);
         drop(ready);
         // Each explains why those before it ended early.
         joined(writing)?;
         joined(making)?;
-        let added = joined(filing)?;
+        let added = joined(value_writer)?;
         read.map(|sum| (sum, added))
     })
 }
@@ -202,8 +202,8 @@ fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
 fn read<E>(
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
     ready: &SyncSender<Layer>,
-) -> Result<Sum, LoadError<E>> {
-    let (mut layer, mut sum) = (Layer::default(), Sum::default());
+) -> Result<SpaceTotals, LoadError<E>> {
+    let (mut layer, mut sum) = (Layer::default(), SpaceTotals::default());
     for record in records {
         let record = record.map_err(LoadError::Records)?;
         let hash = record.hash();
@@ -220,51 +220,56 @@ fn read<E>(
 }
 
 /// A chunk, and where its long values stand.
-type FiledChunk = (Layer, BTreeMap<Place, Filed>);
+type ChunkWithRefs = (Layer, BTreeMap<RecordId, FileRef>);
 
 /// Puts the long values of chunks into files, which is mostly waiting for the disk, until nobody takes them any more. Tells what it
 /// has put there.
-fn file(mut filing: Filing<'_>, chunks: &Receiver<Layer>, ready: &SyncSender<FiledChunk>) -> Result<Changes, Error> {
+fn file(
+    mut value_writer: ValueWriter<'_>,
+    chunks: &Receiver<Layer>,
+    ready: &SyncSender<ChunkWithRefs>,
+) -> Result<UsageDeltas, Error> {
     for chunk in chunks {
-        let filed = filing.file(chunk.long_values())?;
+        let filed = value_writer.file(chunk.long_values())?;
         if ready.send((chunk, filed)).is_err() {
             break;
         }
     }
-    Ok(filing.changes)
+    Ok(value_writer.changes)
 }
 
 /// What is to be written.
-enum Rows {
+enum WriterMessage {
     Batch(Batch),
     /// All records of a chunk have come.
     Chunk,
     /// Somebody waits until all that came is written.
-    Tell(SyncSender<()>),
+    Drain(SyncSender<()>),
 }
 
 /// Makes rows of chunks as they come, and hands them on in batches, until nobody takes them any more.
 fn make_rows(
     engine: &dyn Engine,
     level: Level,
-    chunks: &Receiver<FiledChunk>,
-    full: &SyncSender<Rows>,
+    chunks: &Receiver<ChunkWithRefs>,
+    full: &SyncSender<WriterMessage>,
 ) -> Result<(), LayerError> {
     // Why it has stopped, the writing thread tells.
     let stopped = || Error::Damaged("the row writer has stopped".into());
     let hand_on = |rows| full.send(rows).map_err(|_| stopped());
-    let mut writer = BatchWriter::new(|batch| hand_on(Rows::Batch(batch)));
-    let (mut pointers, mut seen) = (Pointers::default(), Seen::default());
+    let mut writer = BatchWriter::new(|batch| hand_on(WriterMessage::Batch(batch)));
+    let (mut pointers, mut seen) = (PendingPointers::default(), KeyFilter::default());
     for (chunk, filed) in chunks {
-        let chain = |key: &Bytes| if seen.insert(xxh3_64(key)) { Ok(Chain::default()) } else { pointers.chain(key) };
+        let chain =
+            |key: &Bytes| if seen.insert(xxh3_64(key)) { Ok(VersionChain::default()) } else { pointers.chain(key) };
         for (key, row) in write_records(&mut writer, &chunk, level, chain, &filed)? {
             pointers.hold(key, row);
         }
-        hand_on(Rows::Chunk)?;
+        hand_on(WriterMessage::Chunk)?;
         if pointers.bytes >= POINTERS_BYTES {
             write_pointers(&mut writer, pointers.take())?;
             let (tell, told) = mpsc::sync_channel(1);
-            hand_on(Rows::Tell(tell))?;
+            hand_on(WriterMessage::Drain(tell))?;
             told.recv().map_err(|_| stopped())?;
             pointers.others = Some(engine);
         }
@@ -274,7 +279,7 @@ fn make_rows(
 
 /// The pointers that are not written yet.
 #[derive(Default)]
-struct Pointers<'a> {
+struct PendingPointers<'a> {
     /// Has those of other keys, if there are any; whatever is in there came from these records.
     others: Option<&'a dyn Engine>,
     /// Copies: a key of a record keeps all in memory that it was read with.
@@ -283,31 +288,32 @@ struct Pointers<'a> {
 }
 
 /// A Bloom filter of the keys so far: most keys come once, and to look for one in vain may cost a page of the engine.
-struct Seen(Vec<u64>);
+struct KeyFilter(Vec<u64>);
 
-impl Default for Seen {
+impl Default for KeyFilter {
     fn default() -> Self {
-        Self(vec![0; SEEN_WORDS])
+        Self(vec![0; FILTER_WORDS])
     }
 }
 
-impl Seen {
+impl KeyFilter {
     /// Notes a key by its hash; `true` if it surely is new.
     fn insert(&mut self, hash: u64) -> bool {
-        let (word, bits) = (&mut self.0[(hash >> 12) as usize % SEEN_WORDS], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
+        let (word, bits) =
+            (&mut self.0[(hash >> 12) as usize % FILTER_WORDS], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
         let is_new = *word & bits != bits;
         *word |= bits;
         is_new
     }
 }
 
-impl Pointers<'_> {
+impl PendingPointers<'_> {
     /// How the versions of a key hang together so far.
-    fn chain(&self, key: &Bytes) -> Result<Chain, Error> {
+    fn chain(&self, key: &Bytes) -> Result<VersionChain, Error> {
         match (self.held.get(&key[..]), self.others) {
             (Some(row), _) => Ok(Pointer::decode(row)?.chain),
             (None, Some(engine)) => history::chain_at(engine, key, Revision::new(u64::MAX)),
-            (None, None) => Ok(Chain::default()),
+            (None, None) => Ok(VersionChain::default()),
         }
     }
 
@@ -326,21 +332,21 @@ impl Pointers<'_> {
 }
 
 /// Writes rows as they come.
-fn write(engine: &dyn Engine, rows: &Receiver<Rows>) -> Result<(), Error> {
+fn write(engine: &dyn Engine, rows: &Receiver<WriterMessage>) -> Result<(), Error> {
     let (mut chunks, mut unflushed) = (0, 0);
     for rows in rows {
         match rows {
-            Rows::Batch(batch) => engine.commit(batch)?,
-            Rows::Chunk => {
+            WriterMessage::Batch(batch) => engine.commit(batch)?,
+            WriterMessage::Chunk => {
                 chunks += 1;
                 unflushed += 1;
-                if unflushed >= (chunks / FLUSHED_PART).clamp(CHUNKS_PER_FLUSH.0, CHUNKS_PER_FLUSH.1) {
+                if unflushed >= (chunks / FLUSH_DIVISOR).clamp(CHUNKS_PER_FLUSH.0, CHUNKS_PER_FLUSH.1) {
                     engine.flush()?;
                     unflushed = 0;
                 }
             }
             // Whoever waited may have ended.
-            Rows::Tell(tell) => tell.send(()).unwrap_or(()),
+            WriterMessage::Drain(tell) => tell.send(()).unwrap_or(()),
         }
     }
     Ok(())

@@ -19,14 +19,14 @@ use std::ops::Bound;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::chain::Place;
 use super::level::Level;
 use super::overlay::LongValue;
-use super::rows::{Filed, decode_filed, refile};
+use super::rows::{FileRef, decode_file_ref, relocate};
 use super::schema::{StorageKey, decode_file_key, decode_owner, owner};
 use super::store::Store;
+use super::version_chain::RecordId;
 use crate::storage::{
-    BATCH_OPERATIONS_MAX, Engine, Error, Linked, Location, Logged, Order, Owner, Scan, Values, Write,
+    BATCH_OPERATIONS_MAX, Engine, Error, LinkedFile, Location, LoggedValue, Order, Scan, ValueOwner, Values, Write,
 };
 use crate::types::Revision;
 
@@ -46,14 +46,14 @@ const STEP_BYTES: u64 = 8 * 1024 * 1024;
 
 /// What is known of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Use {
+struct FileUsage {
     /// The bytes of values whose records are there.
     live: u64,
     /// The length of the file, at least.
     bytes: u64,
 }
 
-impl Use {
+impl FileUsage {
     fn row(self, file: u64) -> Write {
         let key = Bytes::from(StorageKey::ValueFile(file).encode());
         if self.live == 0 {
@@ -71,7 +71,7 @@ impl Use {
 
 /// What becomes of one file.
 #[derive(Debug, Clone, Copy, Default)]
-struct Change {
+struct FileDelta {
     added: u64,
     freed: u64,
     /// Where the last value ends that was added.
@@ -80,9 +80,9 @@ struct Change {
 
 /// What becomes of the files, by number.
 #[derive(Debug, Default)]
-pub(super) struct Changes(BTreeMap<u64, Change>);
+pub(super) struct UsageDeltas(BTreeMap<u64, FileDelta>);
 
-impl Changes {
+impl UsageDeltas {
     /// A record leads there from now on.
     pub(super) fn add(&mut self, at: &Location) {
         let change = self.0.entry(at.file).or_default();
@@ -108,9 +108,9 @@ impl Changes {
 
 /// The use of files behind a change.
 #[derive(Debug, Default)]
-pub(super) struct Uses(BTreeMap<u64, Use>);
+pub(super) struct UpdatedUsage(BTreeMap<u64, FileUsage>);
 
-impl Uses {
+impl UpdatedUsage {
     /// The rows that say so.
     pub(super) fn rows(&self) -> impl Iterator<Item = Write> + use<'_> {
         self.0.iter().map(|(file, used)| used.row(*file))
@@ -119,21 +119,22 @@ impl Uses {
 
 /// The files, as the engine's rows have them. Counts are changed only by who holds the store's durable marker.
 #[derive(Debug, Default)]
-pub(super) struct Files {
-    files: BTreeMap<u64, Use>,
+pub(super) struct FileTable {
+    files: BTreeMap<u64, FileUsage>,
     /// The file that is being cleared out, and how far.
     walk: Option<(u64, u64)>,
     /// Those that the log has written, as they were last seen: it makes them grow, and lets go of them, without a word.
-    linked: BTreeMap<u64, Linked>,
+    linked: BTreeMap<u64, LinkedFile>,
 }
 
-impl Files {
+impl FileTable {
     /// Those of an engine. One that is shorter than what was counted in it is damage.
     pub(super) fn open(engine: &dyn Engine) -> Result<Self, Error> {
         let Some(values) = engine.values() else { return Ok(Self::default()) };
         // What has no row holds what an interrupted checkpoint left.
         let lengths = values.files()?.into_iter();
-        let mut files: BTreeMap<u64, Use> = lengths.map(|(file, bytes)| (file, Use { live: 0, bytes })).collect();
+        let mut files: BTreeMap<u64, FileUsage> =
+            lengths.map(|(file, bytes)| (file, FileUsage { live: 0, bytes })).collect();
         let (start, end) = (StorageKey::ValueFile(0).encode(), StorageKey::ValueFile(u64::MAX).encode());
         let rows = engine.scan(Scan {
             start: Bound::Included(&start),
@@ -144,37 +145,37 @@ impl Files {
         })?;
         let linked = values.linked()?;
         for (key, row) in rows {
-            let (file, Use { live, bytes }) = (decode_file_key(&key)?, Use::decode(&row)?);
+            let (file, FileUsage { live, bytes }) = (decode_file_key(&key)?, FileUsage::decode(&row)?);
             let Some(found) = files.get_mut(&file).filter(|found| found.bytes >= bytes) else {
                 return Err(Error::Damaged(format!("value file {file} is missing, or shorter than {bytes} bytes")));
             };
             // The log vouches for the rest of a chunk.
-            *found = Use { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
+            *found = FileUsage { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
         }
         Ok(Self { files, walk: None, linked })
     }
 
     /// What the files have once these changes are made.
-    pub(super) fn with(&self, Changes(changes): &Changes) -> Result<Uses, Error> {
+    pub(super) fn with(&self, UsageDeltas(changes): &UsageDeltas) -> Result<UpdatedUsage, Error> {
         let changed = changes.iter().map(|(file, change)| {
             let used = self.files.get(file).copied().unwrap_or_default();
             let live = (used.live + change.added).checked_sub(change.freed);
             let live = live.ok_or_else(|| {
                 Error::Damaged(format!("value file {file} has fewer live bytes than are being freed"))
             })?;
-            Ok::<_, Error>((*file, Use { live, bytes: used.bytes.max(change.end) }))
+            Ok::<_, Error>((*file, FileUsage { live, bytes: used.bytes.max(change.end) }))
         });
-        changed.collect::<Result<_, _>>().map(Uses)
+        changed.collect::<Result<_, _>>().map(UpdatedUsage)
     }
 
     /// The engine has these rows now.
-    pub(super) fn note(&mut self, Uses(uses): Uses) {
+    pub(super) fn note(&mut self, UpdatedUsage(uses): UpdatedUsage) {
         self.files.extend(uses);
     }
 
     /// Whether there is a file to remove, or to clear out.
     pub(super) fn has_work(&self) -> bool {
-        self.has_empty() || self.wasteful().is_some()
+        self.has_empty() || self.mostly_garbage().is_some()
     }
 
     /// Whether there is a file to remove behind a flush.
@@ -189,8 +190,8 @@ impl Files {
     }
 
     /// A file of which less than half counts. Not while the log has it: to move the rest would take room, and give none back.
-    fn wasteful(&self) -> Option<u64> {
-        let is_mostly = |file, used: &Use| {
+    fn mostly_garbage(&self) -> Option<u64> {
+        let is_mostly = |file, used: &FileUsage| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
@@ -200,7 +201,7 @@ impl Files {
     }
 
     /// The bytes in these files that are there for the log alone; `None` if it has none of them.
-    pub(super) fn bytes_of_the_log(&self) -> Option<u64> {
+    pub(super) fn log_only_bytes(&self) -> Option<u64> {
         let shared = self.linked.iter().filter(|(_, linked)| linked.is_shared);
         let live = |file| self.files.get(file).map_or(0, |used| used.live);
         shared.map(|(file, linked)| linked.bytes.saturating_sub(live(file))).reduce(|sum, bytes| sum + bytes)
@@ -208,57 +209,57 @@ impl Files {
 }
 
 /// Puts the long values of records into files, on their way to an engine.
-pub(super) struct Filing<'a> {
+pub(super) struct ValueWriter<'a> {
     values: Option<&'a dyn Values>,
     /// What was written.
-    pub(super) changes: Changes,
+    pub(super) changes: UsageDeltas,
 }
 
-impl<'a> Filing<'a> {
+impl<'a> ValueWriter<'a> {
     pub(super) fn new(engine: &'a dyn Engine, level: Level) -> Self {
         let values = engine.values().filter(|_| level >= Level::VALUE_FILES);
-        Self { values, changes: Changes::default() }
+        Self { values, changes: UsageDeltas::default() }
     }
 
     /// Writes values, and tells where they stand.
-    pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<Place, Filed>, Error> {
+    pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
         let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
         let mut filed = link(values, long)?;
-        let rest: Vec<_> = long.iter().filter(|long| !filed.contains_key(&long.place)).collect();
-        let owned: Vec<_> = rest.iter().map(|long| (owner(long.place), long.value.clone())).collect();
-        filed.extend(rest.into_iter().zip(values.append(&owned)?).map(filed_at));
+        let rest: Vec<_> = long.iter().filter(|long| !filed.contains_key(&long.record_id)).collect();
+        let owned: Vec<_> = rest.iter().map(|long| (owner(long.record_id), long.value.clone())).collect();
+        filed.extend(rest.into_iter().zip(values.append(&owned)?).map(file_ref_at));
         filed.values().for_each(|filed| self.changes.add(&filed.location));
         Ok(filed)
     }
 }
 
-fn filed_at((long, location): (&LongValue, Location)) -> (Place, Filed) {
-    (long.place, Filed { location, hash: long.hash })
+fn file_ref_at((long, location): (&LongValue, Location)) -> (RecordId, FileRef) {
+    (long.record_id, FileRef { location, hash: long.hash })
 }
 
 /// Leaves as many values as can be where the log has them.
-fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<Place, Filed>, Error> {
+fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
     let mut logged: Vec<_> = long.iter().filter_map(|long| Some((long, long.origin.as_ref()?))).collect();
     logged.sort_unstable_by_key(|(_, origin)| (origin.chunk.start, origin.offset));
     let mut filed = BTreeMap::new();
     for run in logged.chunk_by(|one, next| one.1.chunk.start == next.1.chunk.start).take(LINKED_CHUNKS_MAX) {
-        let offered = run.iter().map(|(long, origin)| Logged {
-            owner: owner(long.place),
+        let offered = run.iter().map(|(long, origin)| LoggedValue {
+            owner: owner(long.record_id),
             value: &long.value,
             offset: origin.offset,
         });
         let locations = values.link(&run[0].1.chunk, &offered.collect::<Vec<_>>())?;
-        filed.extend(run.iter().map(|(long, _)| *long).zip(locations).map(filed_at));
+        filed.extend(run.iter().map(|(long, _)| *long).zip(locations).map(file_ref_at));
     }
     Ok(filed)
 }
 
 impl Store {
-    fn look_at_linked(&self) -> Result<(), Error> {
+    fn refresh_linked_files(&self) -> Result<(), Error> {
         let linked = self.engine.values().map(Values::linked).transpose()?.unwrap_or_default();
         let files = &mut self.compaction.lock().files;
         files.linked = linked;
-        *self.bytes_of_the_log.lock() = files.bytes_of_the_log();
+        *self.log_only_bytes.lock() = files.log_only_bytes();
         Ok(())
     }
 
@@ -270,19 +271,19 @@ impl Store {
         if let Some(values) = self.engine.values() {
             empty.into_iter().try_for_each(|file| values.remove(file))?;
         }
-        self.look_at_linked()
+        self.refresh_linked_files()
     }
 
     /// Moves a few values out of a file that is mostly waste. `durable` is the revision of the engine's marker, which the caller
     /// holds.
-    pub(super) fn clear_out(&self, durable: Revision) -> Result<(), Error> {
-        if std::mem::take(&mut self.signal.lock().is_look_due) {
-            self.look_at_linked()?;
+    pub(super) fn collect_file_garbage(&self, durable: Revision) -> Result<(), Error> {
+        if std::mem::take(&mut self.signal.lock().is_link_check_due) {
+            self.refresh_linked_files()?;
         }
         let engine = &*self.engine;
         let (file, from) = {
             let compaction = self.compaction.lock();
-            let Some(file) = compaction.files.wasteful() else { return Ok(()) };
+            let Some(file) = compaction.files.mostly_garbage() else { return Ok(()) };
             (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
         };
         let Some(values) = engine.values() else { return Ok(()) };
@@ -302,11 +303,11 @@ impl Store {
             }
         }
         let added = if moved.is_empty() { Vec::new() } else { values.append(&moved)? };
-        let mut changes = Changes::default();
+        let mut changes = UsageDeltas::default();
         added.iter().for_each(|location| changes.add(location));
         found.iter().for_each(|(.., location)| changes.free(location));
         let rows = found.into_iter().zip(&added);
-        let rows = rows.map(|((key, body, _), location)| Ok::<_, Error>(Write::Put(key, refile(&body, *location)?)));
+        let rows = rows.map(|((key, body, _), location)| Ok::<_, Error>(Write::Put(key, relocate(&body, *location)?)));
         let mut batch = rows.collect::<Result<Vec<_>, _>>()?;
         let uses = self.compaction.lock().files.with(&changes)?;
         if !batch.is_empty() {
@@ -329,16 +330,16 @@ impl Store {
 /// writes it again.
 fn record_at(
     engine: &dyn Engine,
-    owner: &Owner,
+    owner: &ValueOwner,
     location: Location,
     durable: Revision,
 ) -> Result<Option<(Bytes, Bytes)>, Error> {
-    let place = decode_owner(*owner);
-    if place.revision > durable {
+    let record_id = decode_owner(*owner);
+    if record_id.revision > durable {
         return Ok(None);
     }
-    let key = Bytes::from(StorageKey::Record(place).encode());
+    let key = Bytes::from(StorageKey::Record(record_id).encode());
     let Some(body) = engine.get(&key)? else { return Ok(None) };
-    let is_there = decode_filed(&body)?.is_some_and(|filed| filed.location == location);
+    let is_there = decode_file_ref(&body)?.is_some_and(|filed| filed.location == location);
     Ok(is_there.then_some((key, body)))
 }

@@ -8,25 +8,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::answer_lookup;
-use super::answers;
 use super::authorize;
 use super::checkpoint::Checkpointer;
 use super::command::{Command, Operation, Outcome, Reply, Txn, TxnReply};
-use super::compaction::Compaction;
+use super::compaction::CompactionState;
 use super::internal::{self, InternalChanges, InternalKey};
 use super::leases;
 use super::level::Level;
 use super::mirrors;
-use super::origins::ValueOrigins;
 use super::pinned::PinnedState;
 use super::reader::StateReader;
 use super::record::VersionedRecord;
 use super::rejection::Rejection;
+use super::responses;
 use super::schema::Applied;
-use super::store::{Space, Store};
-use super::txn::{self, Executed, Stop};
+use super::store::{RecordSpace, Store};
+use super::txn::{self, TxnAbort, TxnEffects};
 use super::users;
+use super::value_origins::ValueOrigins;
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term, WallTime};
 
@@ -42,17 +41,17 @@ pub struct StateConfig {
 }
 
 /// What the cache of internal records is of that of users' records.
-const INTERNAL_CACHE_PART: usize = 8;
+const INTERNAL_CACHE_DIVISOR: usize = 8;
 
 /// The part of the overlay's memory at which a checkpoint begins. A larger one would write less in all, since a checkpoint
 /// writes every page that holds the pointer of a changed key; but what comes in meanwhile must have room.
-const CHECKPOINT_PART: usize = 4;
+const CHECKPOINT_DIVISOR: usize = 4;
 
 impl StateConfig {
     /// With so many bytes for the overlay and for the cache of newest values.
     #[must_use]
     pub fn new(overlay_bytes: usize, cache_bytes: usize) -> Self {
-        Self { overlay_bytes_soft: overlay_bytes / CHECKPOINT_PART, overlay_bytes_hard: overlay_bytes, cache_bytes }
+        Self { overlay_bytes_soft: overlay_bytes / CHECKPOINT_DIVISOR, overlay_bytes_hard: overlay_bytes, cache_bytes }
     }
 }
 
@@ -91,8 +90,8 @@ impl Applied {
 }
 
 /// Brings what is declared under these names to the internal records, from their level on.
-fn keep_targets<'a>(
-    internal: &Space,
+fn store_targets<'a>(
+    internal: &RecordSpace,
     applied: &mut Applied,
     names: impl IntoIterator<Item = &'a str>,
 ) -> Result<(), Error> {
@@ -110,9 +109,9 @@ fn keep_targets<'a>(
 ///
 /// The outer error is a failure of the local disk and ends this node. Whatever is wrong with the command itself is a
 /// [`Rejection`] inside the [`Outcome`].
-fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
+fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
     // Also before a stored response is looked up: it discloses what the transaction read.
-    if let Err(rejection) = Stop::settle(authorize::at_apply(store, applied, command))? {
+    if let Err(rejection) = TxnAbort::split(authorize::at_apply(store, applied, command))? {
         return Ok(Err(rejection));
     }
     if let Err(rejection) = command.operation.check_storable() {
@@ -130,7 +129,7 @@ fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command
         Operation::Target(change) => {
             let outcome = applied.targets.apply(change);
             if outcome.is_ok() {
-                keep_targets(&store.internal, applied, [change.name()])?;
+                store_targets(&store.internal, applied, [change.name()])?;
             }
             outcome
         }
@@ -138,8 +137,8 @@ fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command
             let before = applied.level;
             applied.raise(*level, command.proposed_at);
             if before < Level::INTERNAL_RECORDS {
-                let targets = applied.targets.alone();
-                keep_targets(&store.internal, applied, targets.iter().map(|(name, _)| name))?;
+                let targets = applied.targets.declarations_only();
+                store_targets(&store.internal, applied, targets.iter().map(|(name, _)| name))?;
             }
             Ok(())
         }
@@ -150,7 +149,7 @@ fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command
         // A leader that has found it and was deposed knows nothing of who kept them alive since.
         Operation::Expire { term: found, .. } if *found != term => Ok(()),
         Operation::Expire { leases, turn, .. } => match leases::expire(store, applied, leases, *turn)? {
-            Ok(done) => take_over(store, applied, done, command.proposed_at).map(drop).map(Ok)?,
+            Ok(done) => commit_effects(store, applied, done, command.proposed_at).map(drop).map(Ok)?,
             Err(rejection) => Err(rejection),
         },
     };
@@ -160,7 +159,7 @@ fn carry_out(store: &Store, applied: &mut Applied, term: Term, command: &Command
 /// Applies a transaction, unless it has come before.
 fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> Result<Outcome, Error> {
     if let Some(request) = &command.request
-        && let Some(answered) = answer_lookup::recall(&store.internal, applied, &command.principal, request)?
+        && let Some(answered) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
     {
         return Ok(answered.map(Reply::Txn));
     }
@@ -170,16 +169,21 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     };
     if let Some(request) = &command.request {
         let internal = &mut done.internal;
-        if let Err(rejection) = answers::keep(&store.internal, applied, command, request, &done.reply, internal)? {
+        if let Err(rejection) = responses::store(&store.internal, applied, command, request, &done.reply, internal)? {
             return Ok(Err(rejection));
         }
     }
-    take_over(store, applied, done, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
+    commit_effects(store, applied, done, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
 }
 
 /// Makes what was worked out part of the state.
-pub(super) fn take_over(store: &Store, applied: &mut Applied, done: Executed, at: WallTime) -> Result<TxnReply, Error> {
-    let Executed { reply, records, internal, usage } = done;
+pub(super) fn commit_effects(
+    store: &Store,
+    applied: &mut Applied,
+    done: TxnEffects,
+    at: WallTime,
+) -> Result<TxnReply, Error> {
+    let TxnEffects { reply, records, internal, usage } = done;
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {
@@ -210,11 +214,13 @@ impl StateMachine {
         // Below the soft limit no checkpoint would ever make room.
         config.overlay_bytes_hard = config.overlay_bytes_hard.max(config.overlay_bytes_soft);
         let section = Arc::new(Section::new(Arc::clone(&engine), internal::SECTION));
-        let spaces =
-            [Space::new(engine, config.cache_bytes), Space::new(section, config.cache_bytes / INTERNAL_CACHE_PART)];
+        let spaces = [
+            RecordSpace::new(engine, config.cache_bytes),
+            RecordSpace::new(section, config.cache_bytes / INTERNAL_CACHE_DIVISOR),
+        ];
         if applied.level >= Level::INTERNAL_RECORDS {
-            let later = applied.targets.later.clone();
-            applied.targets = internal::targets(&spaces[1], applied.internal.turn)?.with(later);
+            let extended = applied.targets.extended.clone();
+            applied.targets = internal::targets(&spaces[1], applied.internal.turn)?.with(extended);
         }
         if applied.level >= Level::USERS {
             applied.users = users::load(&spaces[1], applied.internal.turn)?;
@@ -222,7 +228,7 @@ impl StateMachine {
         if applied.level >= Level::MIRRORS {
             applied.mirrors = mirrors::load(&spaces[1], applied.internal.turn)?;
         }
-        let compaction = Compaction::open(&spaces, &applied)?;
+        let compaction = CompactionState::open(&spaces, &applied)?;
         let store = Arc::new_cyclic(|own| Store::new(spaces, config, &applied, compaction, own.clone()));
         Ok(Self { store, applied })
     }
@@ -254,7 +260,7 @@ impl StateMachine {
         // Looked at behind the lock: a layer that is frozen in between would be outgrown without a word to the checkpointer.
         let had_room = self.store.active_bytes() < soft;
         for command in commands {
-            outcomes.push(carry_out(&self.store, &mut self.applied, position.term, command)?);
+            outcomes.push(apply_command(&self.store, &mut self.applied, position.term, command)?);
         }
         if self.applied.level >= Level::LINKED_VALUES && !origins.is_empty() {
             self.store.users.note_origins(boundary.revision, origins);
@@ -305,8 +311,8 @@ impl StateMachine {
     pub fn publish(&mut self) -> Arc<Applied> {
         let applied = Arc::new(self.applied.clone());
         let before = self.store.published.swap(Arc::clone(&applied));
-        if before.given_up() < applied.given_up() {
-            self.store.end_era(applied.given_up());
+        if before.removable_revision() < applied.removable_revision() {
+            self.store.end_read_epoch(applied.removable_revision());
         }
         if before.internal.revision() < applied.internal.revision() {
             self.store.release_internal_history();
@@ -315,17 +321,17 @@ impl StateMachine {
     }
 
     /// Whether the overlay is below its hard limit. If not, apply nothing before a checkpoint has made room
-    /// ([`Self::wait_for_room`]).
+    /// ([`Self::wait_for_capacity`]).
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.store.overlay_bytes() < self.store.config.overlay_bytes_hard
     }
 
     /// Blocks until there is room; `false` if no checkpoint will follow, because the checkpointer was closed.
     #[must_use]
-    pub fn wait_for_room(&self) -> bool {
+    pub fn wait_for_capacity(&self) -> bool {
         let mut signal = self.store.signal.lock();
-        while !self.has_room() {
+        while !self.has_capacity() {
             if signal.closed {
                 return false;
             }

@@ -38,18 +38,18 @@ const NAME_BYTES_MAX: usize = 64;
 
 /// How far a mirror has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct MirrorProgress {
     /// Which cluster the data is of; `None` before the first look.
     pub source: Option<ClusterId>,
     /// Its revision: what stands here is what stood there, as far as it was compared.
     pub revision: Revision,
     /// While all of it is compared.
-    pub comparing: Option<Comparing>,
+    pub comparing: Option<ComparisonProgress>,
 }
 
 /// How far a comparison has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Comparing {
+pub struct ComparisonProgress {
     /// In which prefix, by its place in the declaration.
     pub part: u32,
     /// The key behind which it goes on, without what it begins with; `None` at the beginning.
@@ -62,7 +62,7 @@ pub struct Comparing {
 
 /// What the last comparison found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compared {
+pub struct ComparisonResult {
     /// When it ended, by the leader's clock.
     pub at: WallTime,
     /// At which revision of the source.
@@ -85,16 +85,16 @@ pub struct Mirror {
     /// Whether the source is to become the mirror, and this the source, once all is here.
     pub is_switching: bool,
     /// How far it has come.
-    pub progress: Progress,
+    pub progress: MirrorProgress,
     /// What the last comparison has found.
-    pub compared: Option<Compared>,
+    pub compared: Option<ComparisonResult>,
 }
 
 /// What one revision of the source does here, or a part of a comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorStep {
     /// How far the mirror has come with it.
-    pub now: Progress,
+    pub now: MirrorProgress,
     /// New values by key; `None` for keys that go.
     pub writes: Vec<(Bytes, Option<Bytes>)>,
 }
@@ -144,7 +144,7 @@ pub enum MirrorChange {
         /// Its name.
         name: String,
         /// How far it had come, as whoever asks has seen it.
-        was: Progress,
+        was: MirrorProgress,
         /// What happened there since. Those that a quota refuses, and all behind, are left out, unless it is the first.
         steps: Vec<MirrorStep>,
     },
@@ -163,7 +163,7 @@ pub enum MirrorChange {
         /// The name of the mirror.
         name: String,
         /// The progress that the steps follow.
-        was: Progress,
+        was: MirrorProgress,
         /// The steps, in order.
         steps: Vec<LeasedStep>,
         /// Whether the leases of all keys are recorded after these steps.
@@ -226,7 +226,7 @@ impl MirrorChange {
     /// Bytes of names, keys and values.
     #[must_use]
     pub fn payload_len(&self) -> usize {
-        let of_progress = |progress: &Progress| {
+        let of_progress = |progress: &MirrorProgress| {
             let last_key = progress.comparing.as_ref().and_then(|at| at.behind.as_ref());
             last_key.map_or(0, Bytes::len)
         };
@@ -273,7 +273,7 @@ impl MirrorStep {
 
 /// Why something was refused that has to do with mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum MirrorRefusal {
+pub enum MirrorRejection {
     /// Somebody writes where only a mirror does.
     #[error(
         "'{}' is read-only because the sync {name} mirrors it from another cluster: write to that cluster, or promote the mirror with 'quorate sync promote {name}'",
@@ -337,8 +337,8 @@ pub enum MirrorRefusal {
     CannotSwitch(String),
 }
 
-impl From<MirrorRefusal> for Rejection {
-    fn from(refusal: MirrorRefusal) -> Self {
+impl From<MirrorRejection> for Rejection {
+    fn from(refusal: MirrorRejection) -> Self {
         Self::Mirror(refusal)
     }
 }
@@ -396,23 +396,23 @@ impl Mirrors {
     }
 
     /// Refuses changes of keys that only a mirror makes.
-    pub(super) fn check(&self, changes: &BTreeMap<Bytes, Change>) -> Result<(), MirrorRefusal> {
+    pub(super) fn check(&self, changes: &BTreeMap<Bytes, Change>) -> Result<(), MirrorRejection> {
         let owned = self.iter().flat_map(|(name, mirror)| mirror.prefixes.iter().map(move |prefix| (name, prefix)));
         for (name, prefix) in owned {
             let first = changes.range(prefix.clone()..).next();
             if first.is_some_and(|(key, _)| key.starts_with(prefix)) {
-                return Err(MirrorRefusal::ReadOnly { name: name.to_owned(), prefix: prefix.clone() });
+                return Err(MirrorRejection::ReadOnly { name: name.to_owned(), prefix: prefix.clone() });
             }
         }
         Ok(())
     }
 
-    fn known(&self, name: &str) -> Result<&Mirror, MirrorRefusal> {
-        self.get(name).ok_or_else(|| MirrorRefusal::Unknown { name: name.to_owned() })
+    fn known(&self, name: &str) -> Result<&Mirror, MirrorRejection> {
+        self.get(name).ok_or_else(|| MirrorRejection::Unknown { name: name.to_owned() })
     }
 
     /// What a mirror is behind a change; `None` if it ends. One that brings data is not for here.
-    fn changed(&self, change: &MirrorChange, applied: &Applied) -> Result<(String, Option<Mirror>), MirrorRefusal> {
+    fn changed(&self, change: &MirrorChange, applied: &Applied) -> Result<(String, Option<Mirror>), MirrorRejection> {
         let (name, mirror) = match change {
             MirrorChange::Add { name, declaration, prefixes, is_paused, .. } => {
                 let mirror = self.added(name, declaration, prefixes, *is_paused)?;
@@ -422,7 +422,7 @@ impl Mirrors {
                 // What changes behind the answer is told, whenever somebody begins to.
                 let is_new = mirror.is_feed() && self.get(name).is_none();
                 let revision = if is_new { applied.revision } else { mirror.progress.revision };
-                (name, Some(Mirror { progress: Progress { revision, ..mirror.progress }, ..mirror }))
+                (name, Some(Mirror { progress: MirrorProgress { revision, ..mirror.progress }, ..mirror }))
             }
             MirrorChange::Remove { name } => {
                 self.known(name)?;
@@ -436,21 +436,21 @@ impl Mirrors {
             MirrorChange::Switch { name } => (name, Some(Mirror { is_switching: true, ..self.known(name)?.clone() })),
             MirrorChange::Compare { name } => {
                 let mut mirror = self.known(name)?.clone();
-                mirror.progress.comparing = Some(Comparing::default());
+                mirror.progress.comparing = Some(ComparisonProgress::default());
                 (name, Some(mirror))
             }
             MirrorChange::Declare { name, declaration, prefixes } => {
                 let known = self.known(name)?.clone();
                 if known.prefixes != *prefixes || declaration.len() > DECLARATION_BYTES_MAX {
-                    return Err(MirrorRefusal::Exists { name: name.clone() });
+                    return Err(MirrorRejection::Exists { name: name.clone() });
                 }
-                let progress = Progress { comparing: Some(Comparing::default()), ..known.progress };
+                let progress = MirrorProgress { comparing: Some(ComparisonProgress::default()), ..known.progress };
                 (name, Some(Mirror { declaration: declaration.clone(), progress, ..known }))
             }
             MirrorChange::Take { name, .. }
             | MirrorChange::TakeLeased { name, .. }
             | MirrorChange::CompleteSwitch { name }
-            | MirrorChange::RemovePaused { name } => return Err(MirrorRefusal::Moved { name: name.clone() }),
+            | MirrorChange::RemovePaused { name } => return Err(MirrorRejection::Moved { name: name.clone() }),
         };
         Ok((name.clone(), mirror))
     }
@@ -461,15 +461,15 @@ impl Mirrors {
         declaration: &Bytes,
         prefixes: &[Bytes],
         is_paused: bool,
-    ) -> Result<Mirror, MirrorRefusal> {
+    ) -> Result<Mirror, MirrorRejection> {
         if let Some(known) = self.get(name) {
             let is_same = known.declaration == *declaration && known.prefixes == prefixes;
-            return is_same.then(|| known.clone()).ok_or_else(|| MirrorRefusal::Exists { name: name.to_owned() });
+            return is_same.then(|| known.clone()).ok_or_else(|| MirrorRejection::Exists { name: name.to_owned() });
         }
         if self.0.by_name.len() >= MIRRORS_MAX {
-            return Err(MirrorRefusal::TooMany { limit: MIRRORS_MAX as u64 });
+            return Err(MirrorRejection::TooMany { limit: MIRRORS_MAX as u64 });
         }
-        let invalid = |why: &str| Err(MirrorRefusal::Invalid(why.to_owned()));
+        let invalid = |why: &str| Err(MirrorRejection::Invalid(why.to_owned()));
         if name.is_empty() || name.len() > NAME_BYTES_MAX || declaration.len() > DECLARATION_BYTES_MAX {
             return invalid("the name of a sync has 1 to 64 bytes, and its declaration at most 16 KiB");
         }
@@ -481,7 +481,7 @@ impl Mirrors {
             let others = self.iter().flat_map(|(name, other)| other.prefixes.iter().map(move |prefix| (name, prefix)));
             let overlaps = |(_, other): &(&str, &Bytes)| other.starts_with(prefix) || prefix.starts_with(other);
             if let Some((name, prefix)) = own.chain(others).find(overlaps) {
-                return Err(MirrorRefusal::Overlaps { name: name.to_owned(), prefix: prefix.clone() });
+                return Err(MirrorRejection::Overlaps { name: name.to_owned(), prefix: prefix.clone() });
             }
         }
         Ok(Mirror {
@@ -489,7 +489,7 @@ impl Mirrors {
             prefixes: prefixes.to_vec(),
             is_paused,
             is_switching: false,
-            progress: Progress { comparing: Some(Comparing::default()), ..Progress::default() },
+            progress: MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() },
             compared: None,
         })
     }
@@ -503,8 +503,8 @@ impl Mirrors {
     }
 }
 
-fn no_prefixes() -> MirrorRefusal {
-    MirrorRefusal::Invalid("a sync is about 1 to 64 prefixes".to_owned())
+fn no_prefixes() -> MirrorRejection {
+    MirrorRejection::Invalid("a sync is about 1 to 64 prefixes".to_owned())
 }
 
 impl Mirror {
@@ -515,9 +515,9 @@ impl Mirror {
     }
 
     /// The same one step further.
-    fn behind(&self, step: &MirrorStep, at: WallTime) -> Self {
+    fn after_step(&self, step: &MirrorStep, at: WallTime) -> Self {
         let ended = self.progress.comparing.as_ref().filter(|_| step.now.comparing.is_none());
-        let compared = ended.map(|ended| Compared {
+        let compared = ended.map(|ended| ComparisonResult {
             at,
             revision: step.now.revision,
             equal: ended.equal,

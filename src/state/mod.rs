@@ -5,20 +5,17 @@
 //! regardless of checkpoints and crashes. Applied changes go to memory first (the overlay), and checkpoints move them
 //! to the engine. Readers see both as one. The log, threads, clocks and clients belong to other modules.
 
-mod answer_lookup;
-mod answer_usage;
-mod answers;
 mod authorize;
+mod backup_targets;
 mod batch;
 mod cache;
 mod caller;
-mod chain;
 mod checkpoint;
 mod command;
 mod compaction;
 mod compare;
+mod compat;
 mod cost;
-mod form;
 mod gaps;
 mod history;
 mod internal;
@@ -30,8 +27,8 @@ mod log_entry;
 mod long_values;
 mod machine;
 mod mirrors;
-mod origins;
 mod overlay;
+mod permissions;
 mod pinned;
 mod query;
 mod quotas;
@@ -39,33 +36,34 @@ mod read_only;
 mod reader;
 mod record;
 mod rejection;
-mod rights;
+mod responses;
 mod rows;
 mod scan;
 mod schema;
 pub mod snapshot;
 mod store;
 mod sweep;
-mod targets;
 #[cfg(test)]
 mod tests;
 mod timeline;
 mod txn;
+mod txn_limits;
 mod users;
+mod value_origins;
+mod version_chain;
 mod view;
 
-pub(crate) use answer_usage::ResponseUsage;
+pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use batch::{Batch, BatchError};
 pub(crate) use caller::CLAIM_MAPPINGS_MAX;
 pub use caller::{Credential, Identity};
-pub use checkpoint::{CheckpointReport, Checkpointer, Work};
+pub use checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use command::{
     Command, Compare, CompareOperator, CompareTarget, OpReply, Operation, Outcome, Principal, Query, Record,
     RecordMeta, Reply, RequestId, SortBy, Span, Txn, TxnOp, TxnReply,
 };
-pub use compaction::{CompactionReport, Removed};
+pub use compaction::{CompactionReport, RemovedRecords};
 pub(crate) use cost::INLINE_COST_MAX;
-pub use form::TxnSize;
 pub use internal::{InternalKey, InternalMark};
 pub use leases::Lease;
 pub use level::Level;
@@ -73,18 +71,27 @@ pub use load::{LoadError, fill, load};
 pub use log_entry::{LogContent, LogEntry};
 pub use machine::{StateConfig, StateMachine};
 pub use mirrors::{
-    Compared, Comparing, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Progress,
-    SourceLease,
+    ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress,
+    MirrorRejection, MirrorStep, Mirrors, SourceLease,
 };
+pub use permissions::{Grant, KeySpan, Permission};
 pub use pinned::PinnedState;
 pub use quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};
 pub use reader::StateReader;
 pub use record::{Change, VersionedRecord};
 pub use rejection::Rejection;
-pub use rights::{Grant, Keys, Right};
+pub(crate) use responses::ResponseUsage;
 pub use schema::Applied;
-pub use targets::{Later, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use timeline::Timeline;
 pub use txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
+pub use txn_limits::TxnSize;
 pub use users::{ADMIN_ROLE, Denial, Token, User, UserChange, Users};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    CheckpointWork as Work, ComparisonProgress as Comparing, ComparisonResult as Compared, ExtendedState as Later,
+    KeySpan as Keys, MirrorProgress as Progress, MirrorRejection as MirrorRefusal, Permission as Right,
+    RemovedRecords as Removed,
+};

@@ -8,12 +8,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::chain::Place;
 use super::interval::Interval;
-use super::origins::ValueOrigins;
 use super::record::{Change, VersionedRecord};
-use super::rows::FILED_BYTES_MIN;
-use crate::storage::{Order, Origin};
+use super::rows::FILE_VALUE_BYTES_MIN;
+use super::value_origins::ValueOrigins;
+use super::version_chain::RecordId;
+use crate::storage::{LogOrigin, Order};
 use crate::types::Revision;
 
 /// What one record costs beside key and value, in bytes: tree node, version, index row, reference counts (measured: 190 to
@@ -38,8 +38,8 @@ pub(super) struct Version {
 
 impl Version {
     /// Where its record stands.
-    pub(super) fn place(&self) -> Place {
-        Place { revision: self.revision, sub: self.sub }
+    pub(super) fn record_id(&self) -> RecordId {
+        RecordId { revision: self.revision, sub: self.sub }
     }
 }
 
@@ -97,7 +97,7 @@ impl Versions {
 pub(super) struct Layer {
     keys: BTreeMap<Bytes, Versions>,
     /// The keys in the order in which their records came.
-    changes: Vec<(Place, Bytes)>,
+    changes: Vec<(RecordId, Bytes)>,
     /// The values that are long enough for a file, as they came.
     long_values: Vec<LongValue>,
     bytes: usize,
@@ -106,11 +106,11 @@ pub(super) struct Layer {
 /// A value with the place and the hash of its record, so that it need not be hashed again.
 #[derive(Debug)]
 pub(super) struct LongValue {
-    pub(super) place: Place,
+    pub(super) record_id: RecordId,
     pub(super) hash: u128,
     pub(super) value: Bytes,
     /// Where the log has it, if that is known.
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<LogOrigin>,
 }
 
 impl Layer {
@@ -120,13 +120,13 @@ impl Layer {
         self.bytes += record.payload_len() + RECORD_OVERHEAD_BYTES;
         let VersionedRecord { key, revision, sub, change } = record;
         let key = key.into_bytes();
-        let place = Place { revision, sub };
-        self.changes.push((place, key.clone()));
+        let record_id = RecordId { revision, sub };
+        self.changes.push((record_id, key.clone()));
         if let Change::Put { value, .. } = &change
-            && value.len() >= FILED_BYTES_MIN
+            && value.len() >= FILE_VALUE_BYTES_MIN
         {
             self.bytes += size_of::<LongValue>();
-            self.long_values.push(LongValue { place, hash, value: value.clone(), origin: None });
+            self.long_values.push(LongValue { record_id, hash, value: value.clone(), origin: None });
         }
         let version = Version { revision, sub, change };
         match self.keys.entry(key) {
@@ -138,8 +138,8 @@ impl Layer {
     }
 
     /// Notes where the log has the long values that came behind a revision.
-    pub(super) fn note_origins(&mut self, behind: Revision, mut origins: ValueOrigins) {
-        for long in self.long_values.iter_mut().rev().take_while(|long| long.place.revision > behind) {
+    pub(super) fn note_origins(&mut self, after: Revision, mut origins: ValueOrigins) {
+        for long in self.long_values.iter_mut().rev().take_while(|long| long.record_id.revision > after) {
             long.origin = origins.take(&long.value);
         }
     }
@@ -176,7 +176,7 @@ impl Layer {
     }
 
     /// The keys in the order of their records, from a place on.
-    pub(super) fn changes_from(&self, from: Place) -> &[(Place, Bytes)] {
+    pub(super) fn changes_from(&self, from: RecordId) -> &[(RecordId, Bytes)] {
         &self.changes[self.changes.partition_point(|row| row.0 < from)..]
     }
 
@@ -185,7 +185,7 @@ impl Layer {
     }
 
     /// The first place; `None` if there are no records.
-    pub(super) fn first(&self) -> Option<Place> {
+    pub(super) fn first(&self) -> Option<RecordId> {
         self.changes.first().map(|row| row.0)
     }
 
@@ -240,7 +240,7 @@ mod tests {
             layer.insert(put(key, revision), 0);
         }
         let from = |at| {
-            let rows = layer.changes_from(Place::first_of(Revision::new(at)));
+            let rows = layer.changes_from(RecordId::first_of(Revision::new(at)));
             rows.iter().map(|row| row.0.revision.get()).collect::<Vec<_>>()
         };
         assert_eq!([from(0), from(4), from(9), from(10)], [vec![3, 5, 9], vec![5, 9], vec![9], vec![]]);

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use super::compaction::Hold;
+use super::compaction::CompactionHold;
 use super::record::VersionedRecord;
 use super::scan::ChangeScan;
 use super::schema::Applied;
@@ -23,7 +23,7 @@ pub struct PinnedState {
     store: Arc<Store>,
     applied: Applied,
     keys: OnceLock<u64>,
-    hold: Hold,
+    hold: CompactionHold,
 }
 
 impl fmt::Debug for PinnedState {
@@ -35,7 +35,7 @@ impl fmt::Debug for PinnedState {
 impl PinnedState {
     /// `applied` is asked for once nothing goes any more that is there.
     pub(super) fn new(store: Arc<Store>, applied: impl FnOnce() -> Applied) -> Self {
-        let (hold, [users, internal]) = Hold::begin(&store);
+        let (hold, [users, internal]) = CompactionHold::begin(&store);
         let mut applied = applied();
         (applied.removed, applied.internal.removed) = (users, internal);
         Self { store, applied, keys: OnceLock::new(), hold }
@@ -55,8 +55,8 @@ impl PinnedState {
         if let Some(keys) = self.keys.get() {
             return Ok(*keys);
         }
-        let (revision, turn) = (self.applied.revision, self.applied.internal.turn);
-        let view = StateView::new(Arc::clone(&self.store), self.store.era(), revision, turn);
+        let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
+        let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
         let keys = view.count(&KeyRange::all())?;
         Ok(*self.keys.get_or_init(|| keys))
     }
@@ -80,7 +80,7 @@ impl PinnedState {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn hand_over(&self) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
+    pub fn records_once(&self) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
         let records = self.records().enumerate().map(|(at, record)| {
             if let Ok(record) = &record
                 && at.is_multiple_of(PASSED_STEP)

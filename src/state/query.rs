@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::command::{OpReply, Query, SortBy};
 use super::rejection::Rejection;
 use super::scan::LiveScan;
-use super::store::Live;
-use super::txn::{Scratch, Stop};
+use super::store::LiveValue;
+use super::txn::{TxnAbort, TxnContext};
 use crate::storage::Order;
 use crate::types::{Revision, Selector};
 
@@ -20,15 +20,15 @@ enum Rank {
     Bytes(Bytes),
 }
 
-impl Scratch<'_> {
-    pub(super) fn query(&mut self, query: &Query) -> Result<OpReply, Stop> {
-        self.account(0)?;
+impl TxnContext<'_> {
+    pub(super) fn query(&mut self, query: &Query) -> Result<OpReply, TxnAbort> {
+        self.count_reply_bytes(0)?;
         let mut found = match query.revision {
             Revision::ZERO => self.select(&query.selector)?,
             revision => self.select_at(&query.selector, revision)?,
         };
         let count = found.len() as u64;
-        found.retain(|(_, Live { meta, .. })| {
+        found.retain(|(_, LiveValue { meta, .. })| {
             query.modified.contains(meta.mod_revision) && query.created.contains(meta.create_revision)
         });
         let limit = query.limit as usize;
@@ -45,7 +45,7 @@ impl Scratch<'_> {
     }
 
     /// All that a selector matched at a revision, in key order.
-    fn select_at(&mut self, selector: &Selector, at: Revision) -> Result<Vec<(Bytes, Live)>, Stop> {
+    fn select_at(&mut self, selector: &Selector, at: Revision) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
         if at > self.current {
             return Err(Rejection::NotWritten { requested: at, newest: self.current }.into());
         }
@@ -63,7 +63,7 @@ impl Scratch<'_> {
                 let mut found = Vec::new();
                 let mut scan = LiveScan::new(self.store, range, at, Order::Ascending, usize::MAX);
                 while let Some(next) = scan.next()? {
-                    self.pass()?;
+                    self.count_key()?;
                     found.push(next);
                 }
                 Ok(found)
@@ -71,7 +71,12 @@ impl Scratch<'_> {
         }
     }
 
-    fn sort(&mut self, found: Vec<(Bytes, Live)>, by: SortBy, descending: bool) -> Result<Vec<(Bytes, Live)>, Stop> {
+    fn sort(
+        &mut self,
+        found: Vec<(Bytes, LiveValue)>,
+        by: SortBy,
+        descending: bool,
+    ) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
         if by == SortBy::Key && !descending {
             return Ok(found);
         }

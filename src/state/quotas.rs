@@ -19,7 +19,7 @@ use super::level::Level;
 use super::record::Change;
 use super::rejection::Rejection;
 use super::schema::Applied;
-use super::store::{Live, Space};
+use super::store::{LiveValue, RecordSpace};
 use crate::storage::Error;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Revision, prefixes_of};
@@ -96,45 +96,45 @@ impl QuotaChange {
 
 /// What is declared, in the order of the prefixes. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<(Declared, i64)>", into = "Vec<(Declared, i64)>")]
+#[serde(from = "Vec<(QuotaRule, i64)>", into = "Vec<(QuotaRule, i64)>")]
 pub struct Quotas {
-    declared: Arc<Vec<Declared>>,
+    declared: Arc<Vec<QuotaRule>>,
     /// For each the bytes that are used; while it is being counted, by how many that has changed. Apart, because it changes with
     /// each write.
     bytes: Arc<Vec<i64>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Declared {
+struct QuotaRule {
     prefix: Bytes,
     limit_bytes: u64,
     /// Until it is known what was there before.
-    counting: Option<Counting>,
+    counting: Option<PendingCount>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Counting {
+struct PendingCount {
     /// The revision behind which changes count.
     since: Revision,
     /// Whether the quota stays if more was stored than it allows.
     force: bool,
 }
 
-impl From<Vec<(Declared, i64)>> for Quotas {
-    fn from(rows: Vec<(Declared, i64)>) -> Self {
+impl From<Vec<(QuotaRule, i64)>> for Quotas {
+    fn from(rows: Vec<(QuotaRule, i64)>) -> Self {
         let (declared, bytes) = rows.into_iter().unzip();
         Self { declared: Arc::new(declared), bytes: Arc::new(bytes) }
     }
 }
 
-impl From<Quotas> for Vec<(Declared, i64)> {
+impl From<Quotas> for Vec<(QuotaRule, i64)> {
     fn from(quotas: Quotas) -> Self {
         quotas.declared.iter().cloned().zip(quotas.bytes.iter().copied()).collect()
     }
 }
 
 /// By how many bytes a transaction changes the quotas, by their place.
-pub(super) type Usage = BTreeMap<usize, i64>;
+pub(super) type UsageDelta = BTreeMap<usize, i64>;
 
 impl Quotas {
     /// Whether nothing is declared.
@@ -166,8 +166,8 @@ impl Quotas {
     }
 
     fn at(&self, at: usize) -> Quota {
-        let Declared { prefix, limit_bytes, counting } = &self.declared[at];
-        let used_bytes = counting.is_none().then(|| whole(self.bytes[at]));
+        let QuotaRule { prefix, limit_bytes, counting } = &self.declared[at];
+        let used_bytes = counting.is_none().then(|| non_negative(self.bytes[at]));
         Quota { prefix: prefix.clone(), limit_bytes: *limit_bytes, used_bytes }
     }
 
@@ -184,7 +184,7 @@ impl Quotas {
     }
 
     /// Takes over what a transaction has changed.
-    pub(super) fn note(&mut self, usage: &Usage) {
+    pub(super) fn note(&mut self, usage: &UsageDelta) {
         if !usage.is_empty() {
             let bytes = Arc::make_mut(&mut self.bytes);
             usage.iter().for_each(|(at, change)| bytes[*at] = bytes[*at].saturating_add(*change));
@@ -194,7 +194,7 @@ impl Quotas {
     /// Refuses what would raise the usage above the limit.
     fn check(&self, at: usize, change: i64) -> Result<(), Rejection> {
         let Quota { prefix, limit_bytes, used_bytes: Some(used_bytes) } = self.at(at) else { return Ok(()) };
-        let wanted_bytes = whole(self.bytes[at].saturating_add(change));
+        let wanted_bytes = non_negative(self.bytes[at].saturating_add(change));
         if change <= 0 || wanted_bytes <= limit_bytes {
             return Ok(());
         }
@@ -207,8 +207,8 @@ impl Quotas {
             QuotaChange::Set { prefix, limit_bytes, force } => match self.find(prefix) {
                 Ok(at) => self.change(at, *limit_bytes, *force),
                 Err(at) => {
-                    let counting = Some(Counting { since: revision, force: *force });
-                    self.insert(at, Declared { prefix: prefix.clone(), limit_bytes: *limit_bytes, counting })
+                    let counting = Some(PendingCount { since: revision, force: *force });
+                    self.insert(at, QuotaRule { prefix: prefix.clone(), limit_bytes: *limit_bytes, counting })
                 }
             },
             QuotaChange::Remove { prefix } => {
@@ -223,7 +223,7 @@ impl Quotas {
         }
     }
 
-    fn insert(&mut self, at: usize, declared: Declared) -> Result<(), Rejection> {
+    fn insert(&mut self, at: usize, declared: QuotaRule) -> Result<(), Rejection> {
         let taken: usize = self.declared.iter().map(|declared| declared.prefix.len()).sum();
         let (limit, limit_bytes) = (QUOTAS_MAX as u64, QUOTA_PREFIXES_BYTES_MAX as u64);
         let len = declared.prefix.len();
@@ -263,7 +263,7 @@ impl Quotas {
         let changed = &mut Arc::make_mut(&mut self.bytes)[at];
         let Some(bytes) = bytes else {
             *changed = 0;
-            Arc::make_mut(&mut self.declared)[at].counting = Some(Counting { since: now, ..counting });
+            Arc::make_mut(&mut self.declared)[at].counting = Some(PendingCount { since: now, ..counting });
             return Ok(());
         };
         *changed = changed.saturating_add_unsigned(bytes);
@@ -281,7 +281,7 @@ impl Quotas {
 }
 
 /// A sum that can't be below zero.
-fn whole(bytes: i64) -> u64 {
+fn non_negative(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or_default()
 }
 
@@ -302,19 +302,19 @@ impl Applied {
 }
 
 /// What a transaction does to the quotas, while it is worked out.
-pub(super) struct Tally<'a> {
-    store: &'a Space,
+pub(super) struct UsageTracker<'a> {
+    store: &'a RecordSpace,
     quotas: &'a Quotas,
-    usage: Usage,
+    usage: UsageDelta,
 }
 
-impl<'a> Tally<'a> {
-    pub(super) fn new(store: &'a Space, quotas: &'a Quotas) -> Self {
-        Self { store, quotas, usage: Usage::new() }
+impl<'a> UsageTracker<'a> {
+    pub(super) fn new(store: &'a RecordSpace, quotas: &'a Quotas) -> Self {
+        Self { store, quotas, usage: UsageDelta::new() }
     }
 
     /// Takes note of what the store has under a key that the transaction changes: once, before it does.
-    pub(super) fn replaces(&mut self, key: &[u8], live: &Live) -> Result<(), Error> {
+    pub(super) fn replaces(&mut self, key: &[u8], live: &LiveValue) -> Result<(), Error> {
         if self.quotas.of(key).next().is_some() {
             let bytes = key.len() as u64 + self.store.value_len(key, live)?;
             self.add(key, -signed(bytes));
@@ -323,9 +323,9 @@ impl<'a> Tally<'a> {
     }
 
     /// What all changes come to.
-    pub(super) fn settle(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<Usage, Rejection> {
+    pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<UsageDelta, Rejection> {
         if self.quotas.is_empty() {
-            return Ok(Usage::new());
+            return Ok(UsageDelta::new());
         }
         for (key, change) in changes {
             if let Change::Put { value, .. } = change {

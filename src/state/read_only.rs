@@ -61,7 +61,7 @@ impl StateReader {
         if !txn.is_read_only() {
             return Ok(Err(Rejection::Malformed("a transaction that writes must go through the log".to_owned())));
         }
-        let _era = self.store.era();
+        let _read_epoch = self.store.read_epoch();
         let applied = match self.authorize(txn, principal, now)? {
             Ok(applied) => applied,
             Err(rejection) => return Ok(Err(rejection)),
@@ -76,9 +76,9 @@ impl StateReader {
         principal: &Principal,
         now: WallTime,
     ) -> Result<Result<Arc<Applied>, Rejection>, Error> {
-        let era = self.store.era();
+        let read_epoch = self.store.read_epoch();
         let applied = self.applied();
-        let view = StateView::new(Arc::clone(&self.store), era, applied.revision, applied.internal.turn);
+        let view = StateView::new(Arc::clone(&self.store), read_epoch, applied.revision, applied.internal.turn);
         let operation = Operation::Txn(txn.clone());
         let command = Command { proposed_at: now, principal: principal.clone(), request: None, operation };
         let authorized = view.authorize(&applied.users, &command, now)?;

@@ -37,9 +37,9 @@ impl StateReader {
     /// A view of the newest published revision.
     #[must_use]
     pub fn view(&self) -> StateView {
-        let era = self.store.era();
+        let read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
-        StateView::new(Arc::clone(&self.store), era, published.revision, published.internal.turn)
+        StateView::new(Arc::clone(&self.store), read_epoch, published.revision, published.internal.turn)
     }
 
     /// A view of a revision that was published and not compacted.
@@ -47,7 +47,7 @@ impl StateReader {
     /// # Errors
     /// [`ViewError`] names the bound.
     pub fn view_at(&self, revision: Revision) -> Result<StateView, ViewError> {
-        let era = self.store.era();
+        let read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
         if revision > published.revision {
             return Err(ViewError::Future { requested: revision, newest: published.revision });
@@ -55,7 +55,7 @@ impl StateReader {
         if revision < published.compacted {
             return Err(ViewError::Compacted { requested: revision, oldest: published.compacted });
         }
-        Ok(StateView::new(Arc::clone(&self.store), era, revision, published.internal.turn))
+        Ok(StateView::new(Arc::clone(&self.store), read_epoch, revision, published.internal.turn))
     }
 
     /// The state as of what is published. It stays exact while writes go on and across checkpoints.
@@ -89,13 +89,13 @@ impl StateReader {
     /// The local disk failed.
     pub fn engine_bytes(&self) -> Result<u64, Error> {
         let bytes = self.store.engine.size_on_disk()?;
-        Ok(bytes.saturating_sub(self.store.bytes_of_the_log.lock().unwrap_or(0)))
+        Ok(bytes.saturating_sub(self.store.log_only_bytes.lock().unwrap_or(0)))
     }
 
     /// Has the checkpointer look whether the log has let go of files that it shared with the state: their room may be given back then.
-    pub(crate) fn look_for_purged_chunks(&self) {
-        if self.store.bytes_of_the_log.lock().is_some() {
-            self.store.signal.lock().is_look_due = true;
+    pub(crate) fn check_for_purged_chunks(&self) {
+        if self.store.log_only_bytes.lock().is_some() {
+            self.store.signal.lock().is_link_check_due = true;
             self.store.signalled.notify_all();
         }
     }
@@ -114,7 +114,7 @@ impl StateReader {
     /// # Errors
     /// The local disk failed.
     pub fn changes(&self, from: Revision, to: Revision, limit: usize) -> Result<Vec<VersionedRecord>, Error> {
-        let _era = self.store.era();
+        let _read_epoch = self.store.read_epoch();
         let published = self.store.published.load().revision;
         let mut records: Vec<VersionedRecord> = Vec::new();
         for record in ChangeScan::new(&self.store.users, from, to.min(published)) {
@@ -132,20 +132,20 @@ impl StateReader {
     ///
     /// # Errors
     /// [`ViewError::Compacted`] if not all of them are there any more; or the local disk failed.
-    pub fn changes_behind(
+    pub fn changes_after(
         &self,
-        behind: Revision,
+        after: Revision,
         records_max: usize,
         bytes_max: usize,
     ) -> Result<Result<(Vec<VersionedRecord>, Revision), ViewError>, Error> {
-        let _era = self.store.era();
+        let _read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
         let (newest, oldest) = (published.revision, published.compacted);
-        if behind < oldest {
-            return Ok(Err(ViewError::Compacted { requested: behind.next(), oldest }));
+        if after < oldest {
+            return Ok(Err(ViewError::Compacted { requested: after.next(), oldest }));
         }
         let (mut records, mut bytes): (Vec<VersionedRecord>, _) = (Vec::new(), 0);
-        for record in ChangeScan::new(&self.store.users, behind.next(), newest) {
+        for record in ChangeScan::new(&self.store.users, after.next(), newest) {
             let record = record?;
             let is_full = records.len() >= records_max || bytes >= bytes_max;
             if let Some(last) = records.last().filter(|last| is_full && last.revision < record.revision) {
@@ -155,12 +155,12 @@ impl StateReader {
             bytes += record.payload_len();
             records.push(record);
         }
-        Ok(Ok((records, newest.max(behind))))
+        Ok(Ok((records, newest.max(after))))
     }
 
     /// How far internal records have come.
     #[must_use]
-    pub fn turn(&self) -> Turn {
+    pub fn internal_revision(&self) -> Turn {
         self.store.published.load().internal.turn
     }
 
@@ -175,8 +175,8 @@ impl StateReader {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn lease_changes(&self, behind: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
-        let _era = self.store.era();
-        leases::changes(&self.store, behind, to)
+    pub fn lease_changes(&self, after: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
+        let _read_epoch = self.store.read_epoch();
+        leases::changes(&self.store, after, to)
     }
 }

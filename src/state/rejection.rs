@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::level::Level;
-use super::mirrors::MirrorRefusal;
+use super::mirrors::MirrorRejection;
 use super::quotas::subject;
 use super::users::Denial;
 use crate::types::{Key, LeaseId, Revision};
@@ -194,7 +194,7 @@ pub enum Rejection {
     Denied(Denial),
     /// It has to do with what is kept as it is in another cluster.
     #[error("{}", mirror_refusal(.0))]
-    Mirror(MirrorRefusal),
+    Mirror(MirrorRejection),
 }
 
 fn quota_usage(used_bytes: u64, wanted_bytes: u64) -> String {
@@ -205,9 +205,9 @@ fn quota_usage(used_bytes: u64, wanted_bytes: u64) -> String {
 }
 
 /// Name and prefix of a mirror are empty for a caller who may not read its keys.
-fn mirror_refusal(refusal: &MirrorRefusal) -> String {
+fn mirror_refusal(refusal: &MirrorRejection) -> String {
     match refusal {
-        MirrorRefusal::ReadOnly { name, .. } if name.is_empty() => {
+        MirrorRejection::ReadOnly { name, .. } if name.is_empty() => {
             "the request changes keys that a sync mirrors from another cluster; write to that cluster instead"
                 .to_owned()
         }

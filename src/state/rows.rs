@@ -10,18 +10,18 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::chain::{Chain, Links, Place};
 use super::command::RecordMeta;
 use super::level::Level;
 use super::record::{Change, VersionedRecord};
 use super::schema::stored_key;
+use super::version_chain::{RecordId, VersionChain, VersionLinks};
 use crate::storage::{Error, Location};
 use crate::types::{LeaseId, Revision};
 
 /// The format byte of a record.
 const RECORD_FORMAT: u8 = 2;
-/// That of a record whose value stands in a file: behind the same head comes [`Filed`].
-const FILED_FORMAT: u8 = 3;
+/// That of a record whose value stands in a file: behind the same head comes [`FileRef`].
+const FILE_REF_FORMAT: u8 = 3;
 /// The format byte of a pointer.
 const POINTER_FORMAT: u8 = 2;
 
@@ -42,18 +42,18 @@ pub(super) const PART_BYTES: usize = if cfg!(test) { 64 } else { 960 };
 /// | 16,384 | 164 / 33 | 150 / 20 |
 /// | 102,400 | 956 / 211 | 346 / 48 |
 /// | 1,048,576 | 10,800 / 2,340 | 3,230 / 365 |
-pub(super) const FILED_BYTES_MIN: usize = if cfg!(test) { 128 } else { 901 };
+pub(super) const FILE_VALUE_BYTES_MIN: usize = if cfg!(test) { 128 } else { 901 };
 
 /// A value in a file, with the hash of its record: so that it can be removed without being read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Filed {
+pub(super) struct FileRef {
     pub(super) location: Location,
     pub(super) hash: u128,
 }
 
 /// Where a value stands that is not in its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Apart {
+pub(super) enum ExternalValue {
     /// In parts, of this length together.
     Parts(u64),
     /// In a file.
@@ -64,14 +64,14 @@ pub(super) enum Apart {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StoredRecord {
     pub(super) record: VersionedRecord,
-    pub(super) links: Links,
+    pub(super) links: VersionLinks,
 }
 
 /// What stands before the value.
 #[derive(Serialize, Deserialize)]
 struct RecordHead<'a> {
     key: &'a [u8],
-    links: Links,
+    links: VersionLinks,
     /// Of a put; `None` for a delete.
     put: Option<PutHead>,
 }
@@ -83,14 +83,14 @@ struct PutHead {
     lease: LeaseId,
     /// Of a record the length of a value that stands apart; `None` if it follows. Of a pointer the length of the value, from
     /// [`Level::QUOTAS`] on.
-    apart: Option<u64>,
+    external: Option<u64>,
 }
 
 impl PutHead {
-    fn of(change: &Change, apart: Option<u64>) -> Option<Self> {
+    fn of(change: &Change, external: Option<u64>) -> Option<Self> {
         match *change {
             Change::Put { create_revision, version, lease, .. } => {
-                Some(Self { create_revision, version, lease, apart })
+                Some(Self { create_revision, version, lease, external })
             }
             Change::Delete => None,
         }
@@ -120,14 +120,14 @@ pub(super) fn parts(key: &[u8], change: &Change) -> impl Iterator<Item = Bytes> 
 }
 
 /// The stored form of a record whose value stands in a file.
-pub(super) fn encode_filed(key: &[u8], change: &Change, links: Links, filed: Filed) -> Vec<u8> {
+pub(super) fn encode_with_file_ref(key: &[u8], change: &Change, links: VersionLinks, filed: FileRef) -> Vec<u8> {
     let head = RecordHead { key, links, put: PutHead::of(change, None) };
-    serialize_into(serialize_into(begun(FILED_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &filed)
+    serialize_into(serialize_into(begun(FILE_REF_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &filed)
 }
 
 /// Where the value of a record stands in a file; `None` for all others.
-pub(super) fn decode_filed(body: &[u8]) -> Result<Option<Filed>, Error> {
-    if body.first() != Some(&FILED_FORMAT) {
+pub(super) fn decode_file_ref(body: &[u8]) -> Result<Option<FileRef>, Error> {
+    if body.first() != Some(&FILE_REF_FORMAT) {
         return Ok(None);
     }
     let (_, rest) = decode_head(body)?;
@@ -135,19 +135,19 @@ pub(super) fn decode_filed(body: &[u8]) -> Result<Option<Filed>, Error> {
 }
 
 /// The same record with its value in another place.
-pub(super) fn refile(body: &[u8], location: Location) -> Result<Bytes, Error> {
+pub(super) fn relocate(body: &[u8], location: Location) -> Result<Bytes, Error> {
     let (_, rest) = decode_head(body)?;
-    let Filed { hash, .. } = filed(body, rest)?;
+    let FileRef { hash, .. } = filed(body, rest)?;
     let head = body[..body.len() - rest.len()].to_vec();
-    Ok(serialize_into(head, &Filed { location, hash }).into())
+    Ok(serialize_into(head, &FileRef { location, hash }).into())
 }
 
-fn filed(body: &[u8], rest: &[u8]) -> Result<Filed, Error> {
+fn filed(body: &[u8], rest: &[u8]) -> Result<FileRef, Error> {
     postcard::from_bytes(rest).map_err(|_| damaged_record(body))
 }
 
 /// The stored form of a record, without its place and its parts.
-pub(super) fn encode_record(key: &[u8], change: &Change, links: Links) -> Vec<u8> {
+pub(super) fn encode_record(key: &[u8], change: &Change, links: VersionLinks) -> Vec<u8> {
     let (value, is_apart) = placed_value(key, change);
     let put = PutHead::of(change, is_apart.then_some(value.len() as u64));
     let value = if is_apart { &[] } else { value };
@@ -158,54 +158,54 @@ pub(super) fn encode_record(key: &[u8], change: &Change, links: Links) -> Vec<u8
     out
 }
 
-/// Reads what [`encode_record`] or [`encode_filed`] wrote. `apart` fetches a value that stands apart.
+/// Reads what [`encode_record`] or [`encode_with_file_ref`] wrote. `external` fetches a value that stands apart.
 pub(super) fn decode_record(
-    place: Place,
+    record_id: RecordId,
     body: &Bytes,
-    apart: impl FnOnce(Apart) -> Result<Bytes, Error>,
+    external: impl FnOnce(ExternalValue) -> Result<Bytes, Error>,
 ) -> Result<StoredRecord, Error> {
     let (head, value) = decode_head(body)?;
     let change = match head.put {
-        Some(PutHead { create_revision, version, lease, apart: None }) if body[0] == FILED_FORMAT => {
-            let value = apart(Apart::File(filed(body, value)?.location))?;
+        Some(PutHead { create_revision, version, lease, external: None }) if body[0] == FILE_REF_FORMAT => {
+            let value = external(ExternalValue::File(filed(body, value)?.location))?;
             Change::Put { create_revision, version, lease, value }
         }
-        Some(PutHead { create_revision, version, lease, apart: None }) => {
+        Some(PutHead { create_revision, version, lease, external: None }) => {
             Change::Put { create_revision, version, lease, value: body.slice_ref(value) }
         }
-        Some(PutHead { create_revision, version, lease, apart: Some(len) }) if value.is_empty() => {
-            Change::Put { create_revision, version, lease, value: apart(Apart::Parts(len))? }
+        Some(PutHead { create_revision, version, lease, external: Some(len) }) if value.is_empty() => {
+            Change::Put { create_revision, version, lease, value: external(ExternalValue::Parts(len))? }
         }
         None if value.is_empty() => Change::Delete,
         _ => return Err(damaged_record(body)),
     };
     let key = stored_key(body.slice_ref(head.key))?;
-    let record = VersionedRecord { key, revision: place.revision, sub: place.sub, change };
+    let record = VersionedRecord { key, revision: record_id.revision, sub: record_id.sub, change };
     Ok(StoredRecord { record, links: head.links })
 }
 
 /// Reads the key and the links of a record.
-pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], Links), Error> {
+pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], VersionLinks), Error> {
     decode_head(body).map(|(head, _)| (head.key, head.links))
 }
 
 /// Reads the key of a record and how long its value is; in a file it takes `overhead` bytes more.
 pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64), Error> {
     let (head, value) = decode_head(body)?;
-    if body[0] == FILED_FORMAT {
+    if body[0] == FILE_REF_FORMAT {
         return Ok((head.key, filed(body, value)?.location.len.saturating_sub(overhead).into()));
     }
-    Ok((head.key, head.put.and_then(|put| put.apart).unwrap_or(value.len() as u64)))
+    Ok((head.key, head.put.and_then(|put| put.external).unwrap_or(value.len() as u64)))
 }
 
 /// Reads the key of a record and where its value comes from; `None` for a delete.
-pub(super) fn decode_meta(place: Place, body: &[u8]) -> Result<(&[u8], Option<RecordMeta>), Error> {
+pub(super) fn decode_meta(record_id: RecordId, body: &[u8]) -> Result<(&[u8], Option<RecordMeta>), Error> {
     let (head, _) = decode_head(body)?;
-    Ok((head.key, head.put.map(|put| put.meta(place.revision))))
+    Ok((head.key, head.put.map(|put| put.meta(record_id.revision))))
 }
 
 fn decode_head(body: &[u8]) -> Result<(RecordHead<'_>, &[u8]), Error> {
-    let Some((&(RECORD_FORMAT | FILED_FORMAT), rest)) = body.split_first() else { return Err(damaged_record(body)) };
+    let Some((&(RECORD_FORMAT | FILE_REF_FORMAT), rest)) = body.split_first() else { return Err(damaged_record(body)) };
     postcard::take_from_bytes(rest).map_err(|_| damaged_record(body))
 }
 
@@ -227,18 +227,18 @@ pub(super) struct Pointer {
     /// How long the value is, where the pointer tells.
     pub(super) value_len: Option<u64>,
     /// The version and the way to older ones. Never empty.
-    pub(super) chain: Chain,
+    pub(super) chain: VersionChain,
 }
 
 /// The stored form.
 #[derive(Serialize, Deserialize)]
 struct PointerRow {
     put: Option<PutHead>,
-    chain: Chain,
+    chain: VersionChain,
 }
 
 /// The stored form of the pointer to a version, which `chain` ends with.
-pub(super) fn encode_pointer(change: &Change, chain: Chain, level: Level) -> Vec<u8> {
+pub(super) fn encode_pointer(change: &Change, chain: VersionChain, level: Level) -> Vec<u8> {
     let value_len = match change {
         Change::Put { value, .. } if level >= Level::QUOTAS => Some(value.len() as u64),
         Change::Put { .. } | Change::Delete => None,
@@ -253,8 +253,8 @@ impl Pointer {
         let damaged = || Error::Damaged(format!("a pointer can't be decoded: {}", bytes.escape_ascii()));
         let Some((&POINTER_FORMAT, rest)) = bytes.split_first() else { return Err(damaged()) };
         let Ok((PointerRow { put, chain }, [])) = postcard::take_from_bytes(rest) else { return Err(damaged()) };
-        let Place { revision: mod_revision, sub } = chain.newest().ok_or_else(damaged)?;
-        let (deleted, value_len) = (put.is_none(), put.as_ref().and_then(|put| put.apart));
+        let RecordId { revision: mod_revision, sub } = chain.newest().ok_or_else(damaged)?;
+        let (deleted, value_len) = (put.is_none(), put.as_ref().and_then(|put| put.external));
         let meta = put.map_or(RecordMeta { mod_revision, ..RecordMeta::default() }, |put| put.meta(mod_revision));
         Ok(Self { meta, sub, deleted, value_len, chain })
     }
@@ -282,8 +282,8 @@ mod tests {
 
     use super::*;
 
-    fn place(revision: u64, sub: u32) -> Place {
-        Place { revision: Revision::new(revision), sub }
+    fn record_id(revision: u64, sub: u32) -> RecordId {
+        RecordId { revision: Revision::new(revision), sub }
     }
 
     fn put(value: &'static [u8]) -> Change {
@@ -295,19 +295,21 @@ mod tests {
         }
     }
 
-    fn no_parts(apart: Apart) -> Result<Bytes, Error> {
-        Err(Error::Damaged(format!("{apart:?} is missing")))
+    fn no_parts(external: ExternalValue) -> Result<Bytes, Error> {
+        Err(Error::Damaged(format!("{external:?} is missing")))
     }
 
-    fn links() -> Links {
-        Links { previous: Some(place(300, 1)), jump: Some(place(2, 0)) }
+    fn links() -> VersionLinks {
+        VersionLinks { previous: Some(record_id(300, 1)), jump: Some(record_id(2, 0)) }
     }
 
     #[test]
     fn records_come_back() {
-        for (change, links) in [(put(b"value"), links()), (put(b""), Links::default()), (Change::Delete, links())] {
+        for (change, links) in
+            [(put(b"value"), links()), (put(b""), VersionLinks::default()), (Change::Delete, links())]
+        {
             let body = Bytes::from(encode_record(b"k", &change, links));
-            let found = decode_record(place(310, 2), &body, no_parts).unwrap();
+            let found = decode_record(record_id(310, 2), &body, no_parts).unwrap();
             let key = stored_key(Bytes::from_static(b"k")).unwrap();
             let record = VersionedRecord { key, revision: Revision::new(310), sub: 2, change };
             assert_eq!(found, StoredRecord { record, links });
@@ -318,12 +320,12 @@ mod tests {
     fn cut_and_foreign_records_are_refused() {
         let body = Bytes::from(encode_record(b"k", &put(b""), links()));
         for len in 0..body.len() {
-            assert!(decode_record(place(9, 0), &body.slice(..len), no_parts).is_err());
+            assert!(decode_record(record_id(9, 0), &body.slice(..len), no_parts).is_err());
         }
         let mut delete = encode_record(b"k", &Change::Delete, links());
         delete.push(0);
         for foreign in [delete, vec![9; 40], encode_record(b"", &Change::Delete, links())] {
-            assert!(matches!(decode_record(place(9, 0), &Bytes::from(foreign), no_parts), Err(Error::Damaged(_))));
+            assert!(matches!(decode_record(record_id(9, 0), &Bytes::from(foreign), no_parts), Err(Error::Damaged(_))));
         }
     }
 
@@ -339,15 +341,15 @@ mod tests {
         for (len, count) in [(PART_BYTES + 1, 2), (2 * PART_BYTES, 2), (5 * PART_BYTES - 1, 5)] {
             let body = Bytes::from(encode_record(b"k", &put(len), links()));
             assert!(body.len() < 32);
-            let found = decode_record(place(9, 0), &body, |asked| {
-                assert_eq!(asked, Apart::Parts(len as u64));
+            let found = decode_record(record_id(9, 0), &body, |asked| {
+                assert_eq!(asked, ExternalValue::Parts(len as u64));
                 let parts: Vec<Bytes> = parts(b"k", &put(len)).collect();
                 assert_eq!(parts.len(), count);
                 Ok(parts.concat().into())
             });
             assert_eq!(found.unwrap().record.change, put(len));
             assert_eq!(decode_links(&body).unwrap(), (&b"k"[..], links()));
-            assert!(decode_record(place(9, 0), &body, no_parts).is_err());
+            assert!(decode_record(record_id(9, 0), &body, no_parts).is_err());
         }
     }
 
@@ -355,34 +357,34 @@ mod tests {
     fn the_bytes_of_a_record_stay_as_they_are() {
         let bytes = b"\x02\x01k\x01\xAC\x02\x01\x01\x02\0\x01\x03\x04\x05\0value";
         assert_eq!(encode_record(b"k", &put(b"value"), links()), bytes);
-        assert_eq!(encode_record(b"k", &Change::Delete, Links::default()), b"\x02\x01k\0\0\0");
+        assert_eq!(encode_record(b"k", &Change::Delete, VersionLinks::default()), b"\x02\x01k\0\0\0");
     }
 
     #[test]
     fn a_record_whose_value_stands_in_a_file_says_where_and_keeps_its_bytes() {
-        let filed = Filed { location: Location { file: 6, offset: 300, len: 7 }, hash: 128 };
-        let body = Bytes::from(encode_filed(b"k", &put(b"in file"), links(), filed));
+        let filed = FileRef { location: Location { file: 6, offset: 300, len: 7 }, hash: 128 };
+        let body = Bytes::from(encode_with_file_ref(b"k", &put(b"in file"), links(), filed));
         assert_eq!(body, &b"\x03\x01k\x01\xAC\x02\x01\x01\x02\0\x01\x03\x04\x05\0\x06\xAC\x02\x07\x80\x01"[..]);
         let fetch = |asked| {
-            assert_eq!(asked, Apart::File(filed.location));
+            assert_eq!(asked, ExternalValue::File(filed.location));
             Ok(Bytes::from_static(b"in file"))
         };
-        assert_eq!(decode_record(place(310, 2), &body, fetch).unwrap().record.change, put(b"in file"));
+        assert_eq!(decode_record(record_id(310, 2), &body, fetch).unwrap().record.change, put(b"in file"));
         assert_eq!(decode_links(&body).unwrap(), (&b"k"[..], links()));
-        assert_eq!(decode_filed(&body).unwrap(), Some(filed));
-        assert_eq!(decode_filed(&encode_record(b"k", &put(b"value"), links())).unwrap(), None);
+        assert_eq!(decode_file_ref(&body).unwrap(), Some(filed));
+        assert_eq!(decode_file_ref(&encode_record(b"k", &put(b"value"), links())).unwrap(), None);
         let moved = Location { file: 9, ..filed.location };
-        let body = refile(&body, moved).unwrap();
-        assert_eq!(decode_filed(&body).unwrap(), Some(Filed { location: moved, ..filed }));
+        let body = relocate(&body, moved).unwrap();
+        assert_eq!(decode_file_ref(&body).unwrap(), Some(FileRef { location: moved, ..filed }));
         for len in 0..body.len() {
-            assert!(decode_record(place(9, 0), &body.slice(..len), |_| Ok(Bytes::new())).is_err());
+            assert!(decode_record(record_id(9, 0), &body.slice(..len), |_| Ok(Bytes::new())).is_err());
         }
     }
 
     #[test]
     fn the_bytes_of_a_pointer_stay_as_they_are() {
-        let mut chain = Chain::begun_at(place(3, 0));
-        chain.append(place(300, 1));
+        let mut chain = VersionChain::starting_at(record_id(3, 0));
+        chain.append(record_id(300, 1));
         let bytes = b"\x02\x01\x03\x04\x05\0\x02\x03\0\x01\xAC\x02\x01\x01";
         assert_eq!(encode_pointer(&put(b"left out"), chain.clone(), Level::COMPACTION), bytes);
         let meta = RecordMeta {
@@ -398,7 +400,7 @@ mod tests {
         assert_eq!(Pointer::decode(with_length).unwrap(), Pointer { value_len: Some(8), ..pointer });
         let deleted = Pointer::decode(&encode_pointer(&Change::Delete, chain, Level::QUOTAS)).unwrap();
         assert_eq!((deleted.deleted, deleted.meta.mod_revision), (true, Revision::new(300)));
-        let empty = encode_pointer(&Change::Delete, Chain::default(), Level::FIRST);
+        let empty = encode_pointer(&Change::Delete, VersionChain::default(), Level::FIRST);
         for bad in [&bytes[1..], b"", b"\x01\0", &[&bytes[..], b"\0"].concat(), &empty] {
             assert!(Pointer::decode(bad).is_err());
         }
@@ -407,7 +409,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(prop_oneof![0..4_u8, any::<u8>()], 0..48)) {
-            let _ = (Pointer::decode(&bytes), decode_record(place(1, 0), &Bytes::from(bytes), no_parts));
+            let _ = (Pointer::decode(&bytes), decode_record(record_id(1, 0), &Bytes::from(bytes), no_parts));
         }
     }
 }

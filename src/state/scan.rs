@@ -12,14 +12,14 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::chain::Place;
 use super::gaps::{DeletedRun, DeletedSince, Gap};
 use super::history;
 use super::interval::{Interval, edge_after};
 use super::record::VersionedRecord;
 use super::rows::{Pointer, decode_links, decode_record};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
-use super::store::{Layers, Live, Space};
+use super::store::{LiveValue, Overlay, RecordSpace};
+use super::version_chain::RecordId;
 use crate::storage::{Error, Order, Scan};
 use crate::types::{KeyRange, Revision};
 
@@ -35,7 +35,7 @@ const RECORD_CHUNK_BYTES_MAX: usize = if cfg!(test) { 100 } else { 4 * 1024 * 10
 /// What a chunk knows of a key.
 enum Candidate {
     /// Its value at the revision; `None` for a delete.
-    Known(Option<Live>),
+    Known(Option<LiveValue>),
     /// The engine's pointer, not yet looked into.
     Pointer(Pointer),
     /// It is in a gap and may be live.
@@ -44,7 +44,7 @@ enum Candidate {
 
 /// The keys of a range that have a value at a revision, in order.
 pub(super) struct LiveScan<'a> {
-    store: &'a Space,
+    store: &'a RecordSpace,
     at: Revision,
     order: Order,
     /// What was not read yet; `None` at the end.
@@ -60,11 +60,11 @@ pub(super) struct LiveScan<'a> {
 
 impl<'a> LiveScan<'a> {
     /// Starts. `expected` is how many keys the caller is likely to take.
-    pub(super) fn new(store: &'a Space, range: &KeyRange, at: Revision, order: Order, expected: usize) -> Self {
+    pub(super) fn new(store: &'a RecordSpace, range: &KeyRange, at: Revision, order: Order, expected: usize) -> Self {
         Self::over(store, range.into(), at, order, expected)
     }
 
-    fn over(store: &'a Space, interval: Interval, at: Revision, order: Order, expected: usize) -> Self {
+    fn over(store: &'a RecordSpace, interval: Interval, at: Revision, order: Order, expected: usize) -> Self {
         Self {
             store,
             at,
@@ -86,7 +86,7 @@ impl<'a> LiveScan<'a> {
 
     /// Reads about `rows` rows from the start of an interval, only to find gaps. Returns what is left, and the rows read.
     pub(super) fn sweep(
-        store: &'a Space,
+        store: &'a RecordSpace,
         interval: Interval,
         at: Revision,
         rows: usize,
@@ -113,7 +113,7 @@ impl<'a> LiveScan<'a> {
     }
 
     /// The next key.
-    pub(super) fn next(&mut self) -> Result<Option<(Bytes, Live)>, Error> {
+    pub(super) fn next(&mut self) -> Result<Option<(Bytes, LiveValue)>, Error> {
         loop {
             if let Some(found) = self.next_ready()? {
                 return Ok(Some(found));
@@ -127,7 +127,7 @@ impl<'a> LiveScan<'a> {
     }
 
     /// The next live key of the current chunk.
-    fn next_ready(&mut self) -> Result<Option<(Bytes, Live)>, Error> {
+    fn next_ready(&mut self) -> Result<Option<(Bytes, LiveValue)>, Error> {
         for (key, candidate) in self.ready.by_ref() {
             let live = match candidate {
                 Candidate::Known(live) => live,
@@ -173,7 +173,7 @@ impl<'a> LiveScan<'a> {
             Order::Ascending => found.sort_by(|a, b| a.0.cmp(&b.0)),
             Order::Descending => found.sort_by(|a, b| b.0.cmp(&a.0)),
         }
-        found.dedup_by(|later, kept| later.0 == kept.0);
+        found.dedup_by(|extended, kept| extended.0 == kept.0);
         while found.last().is_some_and(|(key, _)| !covered.contains(key)) {
             found.pop();
         }
@@ -224,13 +224,13 @@ impl<'a> LiveScan<'a> {
     }
 
     /// Reads up to a chunk of each layer, and cuts `covered` where one has more.
-    fn read_layers(&mut self, layers: &Layers, covered: &mut Interval) -> Vec<(Bytes, Candidate)> {
+    fn read_layers(&mut self, layers: &Overlay, covered: &mut Interval) -> Vec<(Bytes, Candidate)> {
         let mut found = Vec::new();
         for layer in layers.newest_first() {
             for (passed, (key, versions)) in (1..).zip(layer.range(covered, self.order)) {
                 self.rows += 1;
                 if let Some(version) = versions.at(self.at) {
-                    let live = Live::from_version(version.revision, &version.change);
+                    let live = LiveValue::from_version(version.revision, &version.change);
                     found.push((key.clone(), Candidate::Known(live)));
                 }
                 // The keys passed over count: they too keep the writer waiting.
@@ -270,9 +270,9 @@ impl<'a> LiveScan<'a> {
 
 /// The records from one revision to another, both included, in the order in which they were made.
 pub(super) struct ChangeScan<'a> {
-    store: &'a Space,
+    store: &'a RecordSpace,
     /// What comes next; `None` at the end.
-    next: Option<Place>,
+    next: Option<RecordId>,
     to: Revision,
     /// What the keys begin with; all if it is `None`.
     kind: Option<u8>,
@@ -281,8 +281,8 @@ pub(super) struct ChangeScan<'a> {
 
 impl<'a> ChangeScan<'a> {
     /// Starts. Everything up to `to` must have been applied.
-    pub(super) fn new(store: &'a Space, from: Revision, to: Revision) -> Self {
-        Self { store, next: Some(Place::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
+    pub(super) fn new(store: &'a RecordSpace, from: Revision, to: Revision) -> Self {
+        Self { store, next: Some(RecordId::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
     }
 
     /// Passes over what begins otherwise, and reads no value of it.
@@ -296,14 +296,14 @@ impl<'a> ChangeScan<'a> {
 
     /// Reads the next chunk. Every record stands either in the engine or, from the oldest one there on, in the overlay;
     /// those that move meanwhile are in both.
-    fn fill(&mut self, from: Place) -> Result<(), Error> {
+    fn fill(&mut self, from: RecordId) -> Result<(), Error> {
         let mut chunk: Vec<VersionedRecord> = Vec::new();
         let (next, end) = {
             let layers = self.store.layers();
             match layers.first() {
                 Some(first) if first <= from => (self.read_layers(&layers, from, &mut chunk)?, None),
-                Some(first) => (None, Some(first.min(Place::first_of(self.to.next())))),
-                None => (None, Some(Place::first_of(self.to.next()))),
+                Some(first) => (None, Some(first.min(RecordId::first_of(self.to.next())))),
+                None => (None, Some(RecordId::first_of(self.to.next()))),
             }
         };
         self.next = match end {
@@ -318,16 +318,16 @@ impl<'a> ChangeScan<'a> {
     /// Reads a chunk of the overlay; tells where the next one begins, if there is more.
     fn read_layers(
         &self,
-        layers: &Layers,
-        from: Place,
+        layers: &Overlay,
+        from: RecordId,
         chunk: &mut Vec<VersionedRecord>,
-    ) -> Result<Option<Place>, Error> {
+    ) -> Result<Option<RecordId>, Error> {
         for layer in layers.oldest_first() {
-            for (place, key) in layer.changes_from(from).iter().take_while(|row| row.0.revision <= self.to) {
+            for (record_id, key) in layer.changes_from(from).iter().take_while(|row| row.0.revision <= self.to) {
                 if chunk.len() >= CHUNK_KEYS_MAX {
-                    return Ok(Some(*place));
+                    return Ok(Some(*record_id));
                 }
-                let Place { revision, sub } = *place;
+                let RecordId { revision, sub } = *record_id;
                 if self.is_wanted(key)
                     && let Some(version) = layer.version(key, revision)
                 {
@@ -340,7 +340,12 @@ impl<'a> ChangeScan<'a> {
     }
 
     /// Reads a chunk of the engine; tells where the next one begins, if there may be more before the end.
-    fn read_engine(&self, from: Place, end: Place, chunk: &mut Vec<VersionedRecord>) -> Result<Option<Place>, Error> {
+    fn read_engine(
+        &self,
+        from: RecordId,
+        end: RecordId,
+        chunk: &mut Vec<VersionedRecord>,
+    ) -> Result<Option<RecordId>, Error> {
         if from >= end {
             return Ok(None);
         }
@@ -354,12 +359,13 @@ impl<'a> ChangeScan<'a> {
         })?;
         let (mut bytes, mut last) = (0, None);
         for (key, body) in &pairs {
-            let (engine, place) = (&*self.store.engine, decode_record_key(key)?);
-            last = Some(place.next());
+            let (engine, record_id) = (&*self.store.engine, decode_record_key(key)?);
+            last = Some(record_id.next());
             if self.kind.is_some() && !self.is_wanted(decode_links(body)?.0) {
                 continue;
             }
-            let record = decode_record(place, body, |apart| history::value_apart(engine, place, apart))?.record;
+            let record =
+                decode_record(record_id, body, |external| history::external_value(engine, record_id, external))?.record;
             bytes += record.payload_len();
             chunk.push(record);
             if bytes >= RECORD_CHUNK_BYTES_MAX {

@@ -8,7 +8,7 @@
 //! | `00 00` … | the same layout for internal records, without the marker and value files |
 //! | `01 key` | the pointer to the newest version of the key, without its value |
 //! | `02 revision sub part` | one part of a long value, numbered from 0 |
-//! | `03 revision sub` | one version of a key, with its links to older ones (`rows`, `chain`) |
+//! | `03 revision sub` | one version of a key, with its links to older ones (`rows`, `version_chain`) |
 //!
 //! Records are stored in creation order, as in etcd's bbolt, so a checkpoint writes each once, into pages that never
 //! change again. Only the small, dense pointers are updated in place. The same order serves as the change index.
@@ -23,11 +23,11 @@ use std::ops::{Deref, DerefMut};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::chain::Place;
+use super::backup_targets::{ExtendedState, Targets};
 use super::level::Level;
-use super::targets::{Later, Targets};
+use super::version_chain::RecordId;
 use crate::codec::{framed, ordered};
-use crate::storage::{Engine, Error, Owner};
+use crate::storage::{Engine, Error, ValueOwner};
 use crate::types::{Key, LogPosition, Revision};
 
 /// First bytes of the sections.
@@ -72,16 +72,16 @@ pub struct Applied {
 
 /// Reads as if its fields were here; see [`Targets`].
 impl Deref for Applied {
-    type Target = Later;
+    type Target = ExtendedState;
 
-    fn deref(&self) -> &Later {
-        &self.targets.later
+    fn deref(&self) -> &ExtendedState {
+        &self.targets.extended
     }
 }
 
 impl DerefMut for Applied {
-    fn deref_mut(&mut self) -> &mut Later {
-        &mut self.targets.later
+    fn deref_mut(&mut self) -> &mut ExtendedState {
+        &mut self.targets.extended
     }
 }
 
@@ -95,9 +95,9 @@ pub(super) enum StorageKey<'a> {
     /// How much of a file of long values is in use.
     ValueFile(u64),
     /// A version of a key.
-    Record(Place),
+    Record(RecordId),
     /// A part of the value of a version.
-    Part { place: Place, part: u32 },
+    Part { record_id: RecordId, part: u32 },
     /// The pointer to the newest version of a key. The empty key stands for the start of the section.
     Latest { key: &'a [u8] },
     /// Right behind the last pointer.
@@ -111,9 +111,9 @@ impl StorageKey<'_> {
             StorageKey::Applied => [&[APPLIED], &b"applied"[..]].concat(),
             StorageKey::Removed => [&[APPLIED], &b"removed"[..]].concat(),
             StorageKey::ValueFile(file) => [VALUE_FILE, &file.to_be_bytes()[..]].concat(),
-            StorageKey::Record(place) => placed(RECORDS, place),
-            StorageKey::Part { place, part } => {
-                let mut out = placed(PARTS, place);
+            StorageKey::Record(record_id) => placed(RECORDS, record_id),
+            StorageKey::Part { record_id, part } => {
+                let mut out = placed(PARTS, record_id);
                 out.extend_from_slice(&part.to_be_bytes());
                 out
             }
@@ -128,7 +128,7 @@ impl StorageKey<'_> {
     }
 }
 
-fn placed(section: u8, Place { revision, sub }: Place) -> Vec<u8> {
+fn placed(section: u8, RecordId { revision, sub }: RecordId) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + 8 + 4 + 4);
     out.push(section);
     out.extend_from_slice(&revision.get().to_be_bytes());
@@ -137,16 +137,16 @@ fn placed(section: u8, Place { revision, sub }: Place) -> Vec<u8> {
 }
 
 /// Whose a long value is, for the files that it stands in: the key of its record, without the section.
-pub(super) fn owner(Place { revision, sub }: Place) -> Owner {
-    let mut owner = Owner::default();
+pub(super) fn owner(RecordId { revision, sub }: RecordId) -> ValueOwner {
+    let mut owner = ValueOwner::default();
     owner[..8].copy_from_slice(&revision.get().to_be_bytes());
     owner[8..].copy_from_slice(&sub.to_be_bytes());
     owner
 }
 
 /// Reads what [`owner`] made.
-pub(super) fn decode_owner([a, b, c, d, e, f, g, h, sub @ ..]: Owner) -> Place {
-    Place { revision: Revision::new(u64::from_be_bytes([a, b, c, d, e, f, g, h])), sub: u32::from_be_bytes(sub) }
+pub(super) fn decode_owner([a, b, c, d, e, f, g, h, sub @ ..]: ValueOwner) -> RecordId {
+    RecordId { revision: Revision::new(u64::from_be_bytes([a, b, c, d, e, f, g, h])), sub: u32::from_be_bytes(sub) }
 }
 
 /// Reads a `ValueFile` key.
@@ -156,11 +156,11 @@ pub(super) fn decode_file_key(bytes: &[u8]) -> Result<u64, Error> {
 }
 
 /// Reads a `Record` key.
-pub(super) fn decode_record_key(bytes: &[u8]) -> Result<Place, Error> {
+pub(super) fn decode_record_key(bytes: &[u8]) -> Result<RecordId, Error> {
     let parse = || {
         let (revision, rest) = ordered::take_u64(bytes.strip_prefix(&[RECORDS])?).ok()?;
         let (sub, rest) = ordered::take_u32(rest).ok()?;
-        rest.is_empty().then_some(Place { revision: Revision::new(revision), sub })
+        rest.is_empty().then_some(RecordId { revision: Revision::new(revision), sub })
     };
     parse().ok_or_else(|| damaged_key(bytes))
 }
@@ -206,7 +206,7 @@ impl Applied {
     }
 
     /// Up to which revision versions may be removed that can't be read any more.
-    pub(super) fn given_up(&self) -> Revision {
+    pub(super) fn removable_revision(&self) -> Revision {
         if self.level < Level::COMPACTION { Revision::ZERO } else { self.compacted }
     }
 
@@ -240,8 +240,8 @@ impl Applied {
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::backup_targets::TargetChange;
     use super::super::quotas::QuotaChange;
-    use super::super::targets::TargetChange;
     use super::*;
     use crate::types::{LogIndex, NodeId, Term, Turn, WallTime};
 
@@ -316,22 +316,22 @@ mod tests {
 
     #[test]
     fn the_bytes_of_storage_keys_stay_as_they_are() {
-        let place = Place { revision: Revision::new(0x0102), sub: 3 };
+        let record_id = RecordId { revision: Revision::new(0x0102), sub: 3 };
         assert_eq!(StorageKey::Applied.encode(), b"\0applied");
         assert_eq!(StorageKey::Removed.encode(), b"\0removed");
         assert_eq!(StorageKey::ValueFile(5).encode(), b"\0values\0\0\0\0\0\0\0\x05");
         assert_eq!(decode_file_key(&StorageKey::ValueFile(5).encode()).unwrap(), 5);
-        assert_eq!(owner(place), StorageKey::Record(place).encode()[1..]);
-        assert_eq!(decode_owner(owner(place)), place);
-        assert_eq!(StorageKey::Record(place).encode(), b"\x03\0\0\0\0\0\0\x01\x02\0\0\0\x03");
-        assert_eq!(StorageKey::Part { place, part: 4 }.encode(), b"\x02\0\0\0\0\0\0\x01\x02\0\0\0\x03\0\0\0\x04");
+        assert_eq!(owner(record_id), StorageKey::Record(record_id).encode()[1..]);
+        assert_eq!(decode_owner(owner(record_id)), record_id);
+        assert_eq!(StorageKey::Record(record_id).encode(), b"\x03\0\0\0\0\0\0\x01\x02\0\0\0\x03");
+        assert_eq!(StorageKey::Part { record_id, part: 4 }.encode(), b"\x02\0\0\0\0\0\0\x01\x02\0\0\0\x03\0\0\0\x04");
         assert_eq!(StorageKey::Latest { key: b"a\0b" }.encode(), b"\x01a\0b");
     }
 
     proptest! {
         #[test]
         fn records_sort_by_revision_then_sub(x in any::<u64>(), m in any::<u32>(), y in any::<u64>(), n in any::<u32>()) {
-            let (a, b) = (Place { revision: Revision::new(x), sub: m }, Place { revision: Revision::new(y), sub: n });
+            let (a, b) = (RecordId { revision: Revision::new(x), sub: m }, RecordId { revision: Revision::new(y), sub: n });
             let (left, right) = (StorageKey::Record(a).encode(), StorageKey::Record(b).encode());
             prop_assert_eq!(left.cmp(&right), a.cmp(&b));
             prop_assert_eq!(decode_record_key(&left).unwrap(), a);

@@ -14,19 +14,19 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::cache::{CachedRecord, LatestCache};
-use super::chain::Place;
 use super::command::RecordMeta;
-use super::compaction::{Compaction, Era};
+use super::compaction::{CompactionState, ReadEpoch};
 use super::gaps::{Gap, Gaps};
 use super::history;
 use super::interval::Interval;
 use super::machine::StateConfig;
-use super::origins::ValueOrigins;
 use super::overlay::{Layer, Version};
 use super::record::{Change, VersionedRecord};
 use super::rows::Pointer;
 use super::schema::{Applied, StorageKey};
 use super::sweep::SweepPlan;
+use super::value_origins::ValueOrigins;
+use super::version_chain::RecordId;
 use crate::storage::{Engine, Error, Order};
 use crate::types::Revision;
 
@@ -39,9 +39,9 @@ pub(super) struct Store {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) config: StateConfig,
     /// The users' records.
-    pub(super) users: Space,
+    pub(super) users: RecordSpace,
     /// The internal ones, whose revisions are turns.
-    pub(super) internal: Space,
+    pub(super) internal: RecordSpace,
     /// What readers may see.
     pub(super) published: ArcSwap<Applied>,
     /// Held by the writer while it applies an entry, and by the checkpointer while it freezes: so a layer is never frozen
@@ -50,47 +50,47 @@ pub(super) struct Store {
     /// Held while a checkpoint runs. The value is the engine's durable marker.
     pub(super) durable: Mutex<Arc<Applied>>,
     /// Wakes the checkpointer and whoever waits for room. Taken before `layers`, never after.
-    pub(super) signal: Mutex<Signal>,
+    pub(super) signal: Mutex<CheckpointSignal>,
     pub(super) signalled: Condvar,
     /// Held while versions are removed, and to begin a copy. Taken behind `durable` and `signal`, never before.
-    pub(super) compaction: Mutex<Compaction>,
+    pub(super) compaction: Mutex<CompactionState>,
     /// What files of values hold for the log alone, as last seen; `None` if it shares none. Apart from `compaction`, which is held
     /// while the engine writes.
-    pub(super) bytes_of_the_log: Mutex<Option<u64>>,
+    pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// Taken by readers before they look at `published`.
-    era: ArcSwap<Era>,
+    read_epoch: ArcSwap<ReadEpoch>,
 }
 
 /// One kind of records: a section of the engine, and what is in memory of it.
-pub(super) struct Space {
+pub(super) struct RecordSpace {
     pub(super) engine: Arc<dyn Engine>,
     cache: LatestCache,
-    layers: RwLock<Layers>,
+    layers: RwLock<Overlay>,
 }
 
 /// What the threads tell each other.
 #[derive(Debug, Default)]
-pub(super) struct Signal {
+pub(super) struct CheckpointSignal {
     /// A checkpoint is wanted whatever the size of the overlay.
     pub(super) requested: bool,
     /// It is to be looked whether the log still has the files that it shared.
-    pub(super) is_look_due: bool,
+    pub(super) is_link_check_due: bool,
     /// No checkpoint will follow.
     pub(super) closed: bool,
 }
 
 /// A layer on its way to the engine, with the state it completes.
 #[derive(Debug)]
-pub(super) struct Frozen {
+pub(super) struct FrozenLayer {
     pub(super) layer: Layer,
     pub(super) applied: Arc<Applied>,
 }
 
 /// The overlay.
 #[derive(Debug, Default)]
-pub(super) struct Layers {
+pub(super) struct Overlay {
     active: Layer,
-    frozen: Option<Arc<Frozen>>,
+    frozen: Option<Arc<FrozenLayer>>,
     /// Counts the layers that have arrived in the engine; see `cache`.
     generation: u64,
     /// Every record after this revision is in a layer; `None` while the store is being opened.
@@ -99,7 +99,7 @@ pub(super) struct Layers {
     pub(super) gaps: Gaps,
 }
 
-impl Layers {
+impl Overlay {
     /// The layers, newest first. All versions of a key in one are newer than those in the next, and than the engine's.
     pub(super) fn newest_first(&self) -> impl Iterator<Item = &Layer> {
         std::iter::once(&self.active).chain(self.frozen.as_ref().map(|frozen| &frozen.layer))
@@ -111,13 +111,13 @@ impl Layers {
     }
 
     /// The place of the oldest record; `None` if there are none. Every applied record from there on is here.
-    pub(super) fn first(&self) -> Option<Place> {
+    pub(super) fn first(&self) -> Option<RecordId> {
         self.oldest_first().find_map(Layer::first)
     }
 
     /// How many records came after a revision; `None` if some of them have moved to the engine.
     pub(super) fn count_after(&self, revision: Revision) -> Option<usize> {
-        let count = |layer: &Layer| layer.changes_from(Place::first_of(revision.next())).len();
+        let count = |layer: &Layer| layer.changes_from(RecordId::first_of(revision.next())).len();
         (self.complete_after? <= revision).then(|| self.oldest_first().map(count).sum())
     }
 
@@ -128,14 +128,14 @@ impl Layers {
 
 /// The value of a key at the revision asked for.
 #[derive(Debug, Clone)]
-pub(super) struct Live {
+pub(super) struct LiveValue {
     pub(super) meta: RecordMeta,
-    pub(super) value: Value,
+    pub(super) value: ValueSource,
 }
 
 /// Where a value is.
 #[derive(Debug, Clone)]
-pub(super) enum Value {
+pub(super) enum ValueSource {
     /// Here.
     Here(Bytes),
     /// In the engine, as the record that the pointer names: that of `mod_revision` with this `sub`. With a generation it
@@ -143,14 +143,14 @@ pub(super) enum Value {
     Engine { sub: u32, generation: Option<u64>, len: Option<u64> },
 }
 
-impl Live {
+impl LiveValue {
     /// What a version says: `None` if it is a delete.
     pub(super) fn from_version(revision: Revision, change: &Change) -> Option<Self> {
         match change {
             Change::Put { create_revision, version, lease, value } => {
                 let (create_revision, version, lease) = (*create_revision, *version, *lease);
                 let meta = RecordMeta { create_revision, mod_revision: revision, version, lease };
-                Some(Self { meta, value: Value::Here(value.clone()) })
+                Some(Self { meta, value: ValueSource::Here(value.clone()) })
             }
             Change::Delete => None,
         }
@@ -160,10 +160,10 @@ impl Live {
 impl Store {
     /// `own` is to lead to the store itself.
     pub(super) fn new(
-        [users, internal]: [Space; 2],
+        [users, internal]: [RecordSpace; 2],
         config: StateConfig,
         applied: &Applied,
-        compaction: Compaction,
+        compaction: CompactionState,
         own: Weak<Self>,
     ) -> Self {
         let shared = Arc::new(applied.clone());
@@ -177,33 +177,33 @@ impl Store {
             published: ArcSwap::new(Arc::clone(&shared)),
             boundary: Mutex::new(applied.clone()),
             durable: Mutex::new(shared),
-            signal: Mutex::new(Signal::default()),
+            signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
-            bytes_of_the_log: Mutex::new(compaction.files.bytes_of_the_log()),
+            log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
-            era: ArcSwap::from_pointee(Era(own)),
+            read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),
         }
     }
 
     /// Both spaces; what is known of each elsewhere has the same order.
-    pub(super) fn spaces(&self) -> [&Space; 2] {
+    pub(super) fn spaces(&self) -> [&RecordSpace; 2] {
         [&self.users, &self.internal]
     }
 
     /// What a reader holds from before it looks at what is published until it has read.
-    pub(super) fn era(&self) -> Arc<Era> {
-        self.era.load_full()
+    pub(super) fn read_epoch(&self) -> Arc<ReadEpoch> {
+        self.read_epoch.load_full()
     }
 
     /// Begins an era; gives the one that ends.
-    pub(super) fn next_era(self: &Arc<Self>) -> Arc<Era> {
-        self.era.swap(Arc::new(Era(Arc::downgrade(self))))
+    pub(super) fn next_read_epoch(self: &Arc<Self>) -> Arc<ReadEpoch> {
+        self.read_epoch.swap(Arc::new(ReadEpoch(Arc::downgrade(self))))
     }
 
     /// Readers have seen until now that history begins earlier.
-    pub(super) fn end_era(self: &Arc<Self>, given_up: Revision) {
-        let ended = self.next_era();
-        self.compaction.lock().publish(given_up, &ended);
+    pub(super) fn end_read_epoch(self: &Arc<Self>, removable_revision: Revision) {
+        let ended = self.next_read_epoch();
+        self.compaction.lock().publish(removable_revision, &ended);
         // Nothing is removed before the marker has it, too.
         self.signal.lock().requested = true;
         self.signalled.notify_all();
@@ -228,18 +228,18 @@ impl Store {
 
     /// Puts the active layers aside, whole entries only, unless some are aside already (an earlier checkpoint failed). They
     /// come in the order of [`Self::spaces`], and belong to the same state.
-    pub(super) fn freeze(&self) -> [Arc<Frozen>; 2] {
+    pub(super) fn freeze(&self) -> [Arc<FrozenLayer>; 2] {
         let boundary = self.boundary.lock();
         let applied = Arc::new(boundary.clone());
         self.spaces().map(|space| space.freeze(&applied))
     }
 }
 
-impl Space {
+impl RecordSpace {
     /// With a cache of so many bytes.
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
-        Self { engine, cache, layers: RwLock::new(Layers::default()) }
+        Self { engine, cache, layers: RwLock::new(Overlay::default()) }
     }
 
     fn open_at(&self, revision: Revision) {
@@ -272,23 +272,23 @@ impl Space {
     }
 
     /// The overlay, to read. Hold it briefly: the writer waits.
-    pub(super) fn layers(&self) -> RwLockReadGuard<'_, Layers> {
+    pub(super) fn layers(&self) -> RwLockReadGuard<'_, Overlay> {
         self.layers.read()
     }
 
     /// The state of a key at a revision; `None` if it is absent or deleted there.
-    pub(super) fn find(&self, key: &[u8], at: Revision) -> Result<Option<Live>, Error> {
+    pub(super) fn find(&self, key: &[u8], at: Revision) -> Result<Option<LiveValue>, Error> {
         let generation = {
             let layers = self.layers.read();
             if let Some(version) = layers.newest_first().find_map(|layer| layer.find(key, at)) {
-                return Ok(Live::from_version(version.revision, &version.change));
+                return Ok(LiveValue::from_version(version.revision, &version.change));
             }
             layers.generation
         };
         if let Some(CachedRecord { meta, value }) = self.cache.get(key)
             && meta.mod_revision <= at
         {
-            return Ok(Some(Live { meta, value: Value::Here(value) }));
+            return Ok(Some(LiveValue { meta, value: ValueSource::Here(value) }));
         }
         match self.engine.get(&StorageKey::Latest { key }.encode())? {
             Some(pointer) => self.resolve(key, Pointer::decode(&pointer)?, at, Some(generation)),
@@ -304,35 +304,35 @@ impl Space {
         pointer: Pointer,
         at: Revision,
         generation: Option<u64>,
-    ) -> Result<Option<Live>, Error> {
+    ) -> Result<Option<LiveValue>, Error> {
         if pointer.meta.mod_revision > at {
             let engine = &*self.engine;
-            let Some(place) = history::search(engine, key, &pointer.chain, at)? else { return Ok(None) };
-            let value = Value::Engine { sub: place.sub, generation: None, len: None };
-            return Ok(history::meta(engine, key, place)?.map(|meta| Live { meta, value }));
+            let Some(record_id) = history::search(engine, key, &pointer.chain, at)? else { return Ok(None) };
+            let value = ValueSource::Engine { sub: record_id.sub, generation: None, len: None };
+            return Ok(history::meta(engine, key, record_id)?.map(|meta| LiveValue { meta, value }));
         }
-        let value = Value::Engine { sub: pointer.sub, generation, len: pointer.value_len };
-        Ok((!pointer.deleted).then_some(Live { meta: pointer.meta, value }))
+        let value = ValueSource::Engine { sub: pointer.sub, generation, len: pointer.value_len };
+        Ok((!pointer.deleted).then_some(LiveValue { meta: pointer.meta, value }))
     }
 
     /// How long a value is.
-    pub(super) fn value_len(&self, key: &[u8], live: &Live) -> Result<u64, Error> {
+    pub(super) fn value_len(&self, key: &[u8], live: &LiveValue) -> Result<u64, Error> {
         match &live.value {
-            Value::Here(value) => Ok(value.len() as u64),
-            Value::Engine { len: Some(len), .. } => Ok(*len),
-            Value::Engine { sub, .. } => {
-                let place = Place { revision: live.meta.mod_revision, sub: *sub };
-                history::value_len(&*self.engine, key, place)
+            ValueSource::Here(value) => Ok(value.len() as u64),
+            ValueSource::Engine { len: Some(len), .. } => Ok(*len),
+            ValueSource::Engine { sub, .. } => {
+                let record_id = RecordId { revision: live.meta.mod_revision, sub: *sub };
+                history::value_len(&*self.engine, key, record_id)
             }
         }
     }
 
     /// The value itself, from the engine where it is there.
-    pub(super) fn value(&self, key: &[u8], live: Live) -> Result<Bytes, Error> {
-        let Live { meta, value } = live;
+    pub(super) fn value(&self, key: &[u8], live: LiveValue) -> Result<Bytes, Error> {
+        let LiveValue { meta, value } = live;
         let (sub, generation) = match value {
-            Value::Here(value) => return Ok(value),
-            Value::Engine { sub, generation, .. } => (sub, generation),
+            ValueSource::Here(value) => return Ok(value),
+            ValueSource::Engine { sub, generation, .. } => (sub, generation),
         };
         if generation.is_none()
             && let Some(cached) = self.cache.get(key)
@@ -340,8 +340,8 @@ impl Space {
         {
             return Ok(cached.value);
         }
-        let place = Place { revision: meta.mod_revision, sub };
-        let record = history::record(&*self.engine, key, place)?;
+        let record_id = RecordId { revision: meta.mod_revision, sub };
+        let record = history::record(&*self.engine, key, record_id)?;
         let Change::Put { value, .. } = record.change else {
             return Err(Error::Damaged(format!("{} has a pointer to a put, but a delete in its place", record.key)));
         };
@@ -374,30 +374,30 @@ impl Space {
     }
 
     /// See [`Layer::note_origins`]. Only the writer calls it, within the entry.
-    pub(super) fn note_origins(&self, behind: Revision, origins: ValueOrigins) {
-        self.layers.write().active.note_origins(behind, origins);
+    pub(super) fn note_origins(&self, after: Revision, origins: ValueOrigins) {
+        self.layers.write().active.note_origins(after, origins);
     }
 
-    fn freeze(&self, applied: &Arc<Applied>) -> Arc<Frozen> {
+    fn freeze(&self, applied: &Arc<Applied>) -> Arc<FrozenLayer> {
         let mut layers = self.layers.write();
         if let Some(frozen) = &layers.frozen {
             return Arc::clone(frozen);
         }
         let layer = std::mem::take(&mut layers.active);
-        let frozen = Arc::new(Frozen { layer, applied: Arc::clone(applied) });
+        let frozen = Arc::new(FrozenLayer { layer, applied: Arc::clone(applied) });
         layers.frozen = Some(Arc::clone(&frozen));
         frozen
     }
 
     /// Lets the frozen layer go once the engine has all of it.
-    pub(super) fn release(&self, frozen: &Frozen) {
+    pub(super) fn release(&self, frozen: &FrozenLayer) {
         // From here on nothing that was read from the engine before can enter the cache ...
         self.layers.write().generation += 1;
         // ... so that what is set here stays.
         for (key, versions) in frozen.layer.iter() {
             let Version { revision, change, .. } = versions.newest();
-            match Live::from_version(*revision, change) {
-                Some(Live { meta, value: Value::Here(value) }) => {
+            match LiveValue::from_version(*revision, change) {
+                Some(LiveValue { meta, value: ValueSource::Here(value) }) => {
                     self.cache.set(key.clone(), CachedRecord { meta, value });
                     self.cache.write_out();
                 }
@@ -410,6 +410,6 @@ impl Space {
         let released = layers.frozen.take();
         drop(layers);
         drop(released);
-        self.cache.tend();
+        self.cache.maintain();
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::checkpoint::Checkpointer;
 use super::interval::{Interval, successor};
 use super::scan::LiveScan;
-use super::store::{Space, Store};
+use super::store::{RecordSpace, Store};
 use crate::storage::Error;
 use crate::types::Revision;
 
@@ -105,9 +105,9 @@ impl Checkpointer {
 }
 
 /// `newest` is the revision that is applied, published or not: it includes the deletes that made the step due.
-fn step(store: &Arc<Store>, space: &Space, newest: fn(&Store) -> Revision) -> Result<bool, Error> {
+fn step(store: &Arc<Store>, space: &RecordSpace, newest: fn(&Store) -> Revision) -> Result<bool, Error> {
     let Some(interval) = space.plan_sweep(SweepPlan::begin_step) else { return Ok(false) };
-    let _era = store.era();
+    let _read_epoch = store.read_epoch();
     let (rest, rows) = LiveScan::sweep(space, interval, newest(store), STEP_ROWS)?;
     space.plan_sweep(|plan| plan.end_step(rest, rows));
     Ok(true)

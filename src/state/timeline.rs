@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Revision, WallTime};
 
 /// The most moments that are kept, and the least time between two, in milliseconds.
-const MOMENTS_MAX: usize = 256;
-const APART_MIN_MS: u64 = 60_000;
+const SAMPLES_MAX: usize = 256;
+const SAMPLE_INTERVAL_MIN_MS: u64 = 60_000;
 
 /// A moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Moment {
+struct Sample {
     at: WallTime,
     /// The newest revision then.
     revision: Revision,
@@ -30,7 +30,7 @@ pub struct Timeline {
     latest: WallTime,
     /// Bytes of keys and values written since counting began.
     written: u64,
-    moments: Arc<Vec<Moment>>,
+    samples: Arc<Vec<Sample>>,
 }
 
 impl Timeline {
@@ -38,22 +38,26 @@ impl Timeline {
     pub(super) fn note(&mut self, at: WallTime, revision: Revision, bytes: usize) {
         self.latest = self.latest.max(at);
         self.written = self.written.saturating_add(bytes as u64);
-        let span = |first: &Moment, last: &Moment| last.at.get() - first.at.get();
-        let is_due = match &self.moments[..] {
+        let span = |first: &Sample, last: &Sample| last.at.get() - first.at.get();
+        let is_due = match &self.samples[..] {
             [] => true,
             [first, .., last] => {
-                at.get() >= last.at.get().saturating_add(APART_MIN_MS.max(span(first, last) / MOMENTS_MAX as u64 * 2))
+                at.get()
+                    >= last
+                        .at
+                        .get()
+                        .saturating_add(SAMPLE_INTERVAL_MIN_MS.max(span(first, last) / SAMPLES_MAX as u64 * 2))
             }
-            [only] => at.get() >= only.at.get().saturating_add(APART_MIN_MS),
+            [only] => at.get() >= only.at.get().saturating_add(SAMPLE_INTERVAL_MIN_MS),
         };
         if !is_due {
             return;
         }
-        let moments = Arc::make_mut(&mut self.moments);
-        moments.push(Moment { at, revision, written: self.written });
-        if moments.len() > MOMENTS_MAX {
+        let samples = Arc::make_mut(&mut self.samples);
+        samples.push(Sample { at, revision, written: self.written });
+        if samples.len() > SAMPLES_MAX {
             let mut number = 0;
-            moments.retain(|_| {
+            samples.retain(|_| {
                 number += 1;
                 number % 2 == 1
             });
@@ -62,9 +66,9 @@ impl Timeline {
 
     /// Forgets the moments before a revision.
     pub(super) fn forget_before(&mut self, revision: Revision) {
-        let gone = self.moments.partition_point(|moment| moment.revision < revision);
+        let gone = self.samples.partition_point(|moment| moment.revision < revision);
         if gone > 0 {
-            Arc::make_mut(&mut self.moments).drain(..gone);
+            Arc::make_mut(&mut self.samples).drain(..gone);
         }
     }
 
@@ -72,17 +76,17 @@ impl Timeline {
     /// `newest` is the newest there is.
     #[must_use]
     pub fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
-        if !self.moments.is_empty() && self.latest <= time {
+        if !self.samples.is_empty() && self.latest <= time {
             return Some(newest);
         }
-        self.moments.iter().rev().find(|moment| moment.at <= time).map(|moment| moment.revision)
+        self.samples.iter().rev().find(|moment| moment.at <= time).map(|moment| moment.revision)
     }
 
     /// The oldest known revision behind which no more than so many bytes were written; `None` if that is all there is.
     #[must_use]
     pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
-        let beyond = self.moments.partition_point(|moment| self.written - moment.written > bytes);
-        let found = self.moments.get(beyond).or(self.moments.last()).filter(|_| beyond > 0);
+        let beyond = self.samples.partition_point(|moment| self.written - moment.written > bytes);
+        let found = self.samples.get(beyond).or(self.samples.last()).filter(|_| beyond > 0);
         found.map(|moment| moment.revision)
     }
 }
@@ -122,22 +126,22 @@ mod tests {
     fn it_stays_short_and_still_knows_all_of_a_long_history() {
         let minutes = 100 * 24 * 60;
         let mut timeline = written(minutes);
-        assert!(timeline.moments.len() <= MOMENTS_MAX);
+        assert!(timeline.samples.len() <= SAMPLES_MAX);
         for day in 3..100 {
             let (minute, found) = (day * 24 * 60, |found: Option<Revision>| found.unwrap().get());
             let found = found(timeline.revision_at(WallTime::new(minute * MINUTE), Revision::new(minutes)));
             assert!((minute - minutes / 50..=minute).contains(&found), "{found} for {minute}");
         }
         timeline.forget_before(Revision::new(minutes / 2));
-        assert!(timeline.moments.first().unwrap().revision.get() >= minutes / 2);
+        assert!(timeline.samples.first().unwrap().revision.get() >= minutes / 2);
     }
 
     #[test]
     fn a_clock_that_goes_back_adds_nothing() {
         let mut timeline = written(10);
-        let before = timeline.moments.clone();
+        let before = timeline.samples.clone();
         timeline.note(WallTime::new(MINUTE), Revision::new(11), 10);
-        assert_eq!((&timeline.moments, timeline.latest), (&before, WallTime::new(10 * MINUTE)));
+        assert_eq!((&timeline.samples, timeline.latest), (&before, WallTime::new(10 * MINUTE)));
         assert_eq!(timeline.written, 110);
     }
 }

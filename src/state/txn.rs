@@ -18,15 +18,15 @@ use bytes::Bytes;
 
 use super::command::{OpReply, Principal, Record, RecordMeta, Txn, TxnOp, TxnReply};
 use super::internal::InternalChanges;
-use super::leases::LeaseBook;
+use super::leases::LeaseChanges;
 use super::level::Level;
 use super::overlay::as_slices;
-use super::quotas::{Tally, Usage};
+use super::quotas::{UsageDelta, UsageTracker};
 use super::record::{Change, VersionedRecord};
 use super::rejection::Rejection;
 use super::scan::LiveScan;
 use super::schema::{Applied, stored_key};
-use super::store::{Live, Space, Store};
+use super::store::{LiveValue, RecordSpace, Store};
 use crate::storage::{Error, Order};
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
@@ -46,42 +46,42 @@ pub(super) const KEYS_MAX: usize = if cfg!(test) { 24 } else { TXN_KEYS_MAX };
 
 /// What a transaction comes to.
 #[derive(Debug)]
-pub(super) struct Executed {
+pub(super) struct TxnEffects {
     pub(super) reply: TxnReply,
     /// What it changes, by key.
     pub(super) records: Vec<VersionedRecord>,
     /// And what internal records say behind it.
     pub(super) internal: InternalChanges,
     /// What that does to the quotas.
-    pub(super) usage: Usage,
+    pub(super) usage: UsageDelta,
 }
 
 /// Why a transaction ends early.
-pub(super) enum Stop {
+pub(super) enum TxnAbort {
     Rejected(Rejection),
     Failed(Error),
 }
 
-impl Stop {
+impl TxnAbort {
     /// Tells what was refused from what failed.
-    pub(super) fn settle<T>(result: Result<T, Self>) -> Result<Result<T, Rejection>, Error> {
+    pub(super) fn split<T>(result: Result<T, Self>) -> Result<Result<T, Rejection>, Error> {
         match result {
             Ok(done) => Ok(Ok(done)),
-            Err(Stop::Rejected(rejection)) => Ok(Err(rejection)),
-            Err(Stop::Failed(error)) => Err(error),
+            Err(TxnAbort::Rejected(rejection)) => Ok(Err(rejection)),
+            Err(TxnAbort::Failed(error)) => Err(error),
         }
     }
 }
 
-impl From<Rejection> for Stop {
+impl From<Rejection> for TxnAbort {
     fn from(rejection: Rejection) -> Self {
-        Stop::Rejected(rejection)
+        TxnAbort::Rejected(rejection)
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for TxnAbort {
     fn from(error: Error) -> Self {
-        Stop::Failed(error)
+        TxnAbort::Failed(error)
     }
 }
 
@@ -91,40 +91,40 @@ pub(super) fn execute(
     txn: &Txn,
     applied: &Applied,
     principal: &Principal,
-) -> Result<Result<Executed, Rejection>, Error> {
-    Stop::settle(run(store, txn, applied, principal))
+) -> Result<Result<TxnEffects, Rejection>, Error> {
+    TxnAbort::split(run(store, txn, applied, principal))
 }
 
-fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Result<Executed, Stop> {
-    let (level, needed) = (applied.level, Level::WIDE_TXNS);
-    if level < needed && txn.is_wide() {
+fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Result<TxnEffects, TxnAbort> {
+    let (level, needed) = (applied.level, Level::EXTENDED_TXNS);
+    if level < needed && txn.is_extended() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
     txn.check().map_err(Rejection::Malformed)?;
-    let mut scratch = Scratch::new(store, applied);
-    scratch.leases.belong_to(principal, applied);
-    let (succeeded, responses) = scratch.carry_out(txn)?;
-    applied.mirrors.check(&scratch.changes).map_err(Rejection::from)?;
-    scratch.finish(succeeded, responses)
+    let mut context = TxnContext::new(store, applied);
+    context.leases.set_owner(principal, applied);
+    let (succeeded, responses) = context.run_branch(txn)?;
+    applied.mirrors.check(&context.changes).map_err(Rejection::from)?;
+    context.finish(succeeded, responses)
 }
 
 /// The state a transaction sees: the store at `current`, and above it what the transaction did.
-pub(super) struct Scratch<'a> {
-    pub(super) store: &'a Space,
+pub(super) struct TxnContext<'a> {
+    pub(super) store: &'a RecordSpace,
     pub(super) current: Revision,
     /// Where history begins.
     pub(super) compacted: Revision,
     next: Revision,
     pub(super) changes: BTreeMap<Bytes, Change>,
-    tally: Tally<'a>,
-    pub(super) leases: LeaseBook<'a>,
+    usage_tracker: UsageTracker<'a>,
+    pub(super) leases: LeaseChanges<'a>,
     reply_bytes: usize,
     read_bytes: usize,
     /// By its ranges, one after the other; see [`LiveKeys`].
     keys_passed: usize,
 }
 
-impl<'a> Scratch<'a> {
+impl<'a> TxnContext<'a> {
     pub(super) fn new(store: &'a Store, applied: &'a Applied) -> Self {
         Self {
             store: &store.users,
@@ -132,8 +132,8 @@ impl<'a> Scratch<'a> {
             compacted: applied.compacted,
             next: applied.mirrors.next_revision(applied.revision),
             changes: BTreeMap::new(),
-            tally: Tally::new(&store.users, &applied.quotas),
-            leases: LeaseBook::new(store, applied),
+            usage_tracker: UsageTracker::new(&store.users, &applied.quotas),
+            leases: LeaseChanges::new(store, applied),
             reply_bytes: 0,
             read_bytes: 0,
             keys_passed: 0,
@@ -141,21 +141,21 @@ impl<'a> Scratch<'a> {
     }
 
     /// What all of it comes to.
-    pub(super) fn finish(self, succeeded: bool, responses: Vec<OpReply>) -> Result<Executed, Stop> {
-        let usage = self.tally.settle(&self.changes)?;
-        let internal = self.leases.settle(&self.changes)?;
+    pub(super) fn finish(self, succeeded: bool, responses: Vec<OpReply>) -> Result<TxnEffects, TxnAbort> {
+        let usage = self.usage_tracker.finish(&self.changes)?;
+        let internal = self.leases.finish(&self.changes)?;
         let revision = if self.changes.is_empty() { self.current } else { self.next };
         let mut records = Vec::with_capacity(self.changes.len());
         for (sub, (key, change)) in (0u32..).zip(self.changes) {
             records.push(VersionedRecord { key: stored_key(key)?, revision, sub, change });
         }
-        Ok(Executed { reply: TxnReply { succeeded, revision, responses }, records, internal, usage })
+        Ok(TxnEffects { reply: TxnReply { succeeded, revision, responses }, records, internal, usage })
     }
 }
 
-impl Scratch<'_> {
+impl TxnContext<'_> {
     /// Carries out the branch that is due; tells whether all comparisons held, and what each operation answers.
-    fn carry_out(&mut self, txn: &Txn) -> Result<(bool, Vec<OpReply>), Stop> {
+    fn run_branch(&mut self, txn: &Txn) -> Result<(bool, Vec<OpReply>), TxnAbort> {
         let mut succeeded = true;
         for compare in &txn.compares {
             if !self.holds(compare)? {
@@ -174,7 +174,7 @@ impl Scratch<'_> {
                 TxnOp::Query(query) => self.query(query)?,
                 TxnOp::Take { selector } => self.take(selector)?,
                 TxnOp::Grant { lease, ttl_ms } => {
-                    self.account(0)?;
+                    self.count_reply_bytes(0)?;
                     self.leases.grant(*lease, *ttl_ms, None)?;
                     OpReply::Granted { lease: *lease }
                 }
@@ -185,8 +185,8 @@ impl Scratch<'_> {
                     self.put(key, value, lease)?
                 }
                 TxnOp::Txn(txn) => {
-                    self.account(0)?;
-                    let (succeeded, responses) = self.carry_out(txn)?;
+                    self.count_reply_bytes(0)?;
+                    let (succeeded, responses) = self.run_branch(txn)?;
                     OpReply::Txn { succeeded, responses }
                 }
             });
@@ -194,8 +194,8 @@ impl Scratch<'_> {
         Ok((succeeded, responses))
     }
 
-    pub(super) fn put(&mut self, key: &Key, value: &Bytes, lease: LeaseId) -> Result<OpReply, Stop> {
-        self.account(key.as_bytes().len())?;
+    pub(super) fn put(&mut self, key: &Key, value: &Bytes, lease: LeaseId) -> Result<OpReply, TxnAbort> {
+        self.count_reply_bytes(key.as_bytes().len())?;
         let (create_revision, version, has) = match self.changes.get(key.as_ref()) {
             // Only one version a revision: the second put takes the place of the first.
             Some(Change::Put { create_revision, version, lease, .. }) => (*create_revision, *version, *lease),
@@ -223,7 +223,7 @@ impl Scratch<'_> {
         value: Option<&Bytes>,
         lease: Option<LeaseId>,
         previous: bool,
-    ) -> Result<OpReply, Stop> {
+    ) -> Result<OpReply, TxnAbort> {
         let Some(live) = self.find(key.as_bytes())? else {
             let (Some(value), Some(lease)) = (value, lease) else {
                 return Err(Rejection::NothingToKeep { key: key.clone() }.into());
@@ -245,7 +245,7 @@ impl Scratch<'_> {
         })
     }
 
-    fn get(&mut self, selector: &Selector, limit: u32, keys_only: bool) -> Result<OpReply, Stop> {
+    fn get(&mut self, selector: &Selector, limit: u32, keys_only: bool) -> Result<OpReply, TxnAbort> {
         let mut records = Vec::new();
         let mut count = 0;
         match selector {
@@ -263,7 +263,7 @@ impl Scratch<'_> {
                     count += 1;
                     if records.len() < limit {
                         let value = if keys_only { Bytes::new() } else { store.value(&key, live.clone())? };
-                        account(&mut reply_bytes, key.len() + value.len())?;
+                        count_reply_bytes(&mut reply_bytes, key.len() + value.len())?;
                         records.push(Record { key: stored_key(key)?, value, meta: live.meta });
                     }
                 }
@@ -273,8 +273,8 @@ impl Scratch<'_> {
         Ok(OpReply::Get { records, count, keys_only })
     }
 
-    fn delete(&mut self, selector: &Selector) -> Result<OpReply, Stop> {
-        self.account(0)?;
+    fn delete(&mut self, selector: &Selector) -> Result<OpReply, TxnAbort> {
+        self.count_reply_bytes(0)?;
         let found = self.select(selector)?;
         let deleted = found.len() as u64;
         for (key, live) in found {
@@ -283,8 +283,8 @@ impl Scratch<'_> {
         Ok(OpReply::Delete { deleted })
     }
 
-    fn take(&mut self, selector: &Selector) -> Result<OpReply, Stop> {
-        self.account(0)?;
+    fn take(&mut self, selector: &Selector) -> Result<OpReply, TxnAbort> {
+        self.count_reply_bytes(0)?;
         let mut records = Vec::new();
         for (key, live) in self.select(selector)? {
             records.push(self.record(key.clone(), live.clone(), false)?);
@@ -294,7 +294,7 @@ impl Scratch<'_> {
     }
 
     /// A key that this very transaction created gets a delete too: the revision then tells that it came and went.
-    pub(super) fn remove(&mut self, key: Bytes, live: &Live) -> Result<(), Error> {
+    pub(super) fn remove(&mut self, key: Bytes, live: &LiveValue) -> Result<(), Error> {
         if !self.changes.contains_key(&key) {
             self.replaces(&key, live)?;
         }
@@ -303,13 +303,13 @@ impl Scratch<'_> {
     }
 
     /// Takes note of what the store has under a key: once, before the transaction changes it.
-    fn replaces(&mut self, key: &Bytes, live: &Live) -> Result<(), Error> {
+    fn replaces(&mut self, key: &Bytes, live: &LiveValue) -> Result<(), Error> {
         self.leases.replaces(key, live.meta.lease);
-        self.tally.replaces(key, live)
+        self.usage_tracker.replaces(key, live)
     }
 
     /// All that a selector matches, in key order.
-    pub(super) fn select(&mut self, selector: &Selector) -> Result<Vec<(Bytes, Live)>, Stop> {
+    pub(super) fn select(&mut self, selector: &Selector) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
         match selector {
             Selector::Key(key) => {
                 let key = key.as_bytes();
@@ -328,15 +328,15 @@ impl Scratch<'_> {
     }
 
     /// The state of one key.
-    pub(super) fn find(&self, key: &[u8]) -> Result<Option<Live>, Error> {
+    pub(super) fn find(&self, key: &[u8]) -> Result<Option<LiveValue>, Error> {
         match self.changes.get(key) {
-            Some(change) => Ok(Live::from_version(self.next, change)),
+            Some(change) => Ok(LiveValue::from_version(self.next, change)),
             None => self.store.find(key, self.current),
         }
     }
 
     /// A value that is not answered with.
-    pub(super) fn read(&mut self, key: &[u8], live: Live) -> Result<Bytes, Stop> {
+    pub(super) fn read(&mut self, key: &[u8], live: LiveValue) -> Result<Bytes, TxnAbort> {
         let value = self.store.value(key, live)?;
         self.read_bytes += value.len();
         if self.read_bytes > READ_BYTES_MAX {
@@ -346,10 +346,10 @@ impl Scratch<'_> {
     }
 
     /// A record of the answer.
-    pub(super) fn record(&mut self, key: Bytes, live: Live, keys_only: bool) -> Result<Record, Stop> {
+    pub(super) fn record(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, TxnAbort> {
         let meta = live.meta;
         let value = if keys_only { Bytes::new() } else { self.store.value(&key, live)? };
-        self.account(key.len() + value.len())?;
+        self.count_reply_bytes(key.len() + value.len())?;
         Ok(Record { key: stored_key(key)?, value, meta })
     }
 
@@ -367,17 +367,17 @@ impl Scratch<'_> {
     }
 
     /// Counts a key of a range that is not looked at by [`LiveKeys`].
-    pub(super) fn pass(&mut self) -> Result<(), Stop> {
-        pass(&mut self.keys_passed)
+    pub(super) fn count_key(&mut self) -> Result<(), TxnAbort> {
+        count_key(&mut self.keys_passed)
     }
 
-    pub(super) fn account(&mut self, bytes: usize) -> Result<(), Stop> {
-        account(&mut self.reply_bytes, bytes)
+    pub(super) fn count_reply_bytes(&mut self, bytes: usize) -> Result<(), TxnAbort> {
+        count_reply_bytes(&mut self.reply_bytes, bytes)
     }
 }
 
 /// Counts a part of the answer.
-fn account(reply_bytes: &mut usize, bytes: usize) -> Result<(), Stop> {
+fn count_reply_bytes(reply_bytes: &mut usize, bytes: usize) -> Result<(), TxnAbort> {
     *reply_bytes += bytes + REPLY_OVERHEAD_BYTES;
     if *reply_bytes > TXN_REPLY_BYTES_MAX {
         return Err(Rejection::ReplyTooLarge { limit_bytes: TXN_REPLY_BYTES_MAX as u64 }.into());
@@ -386,7 +386,7 @@ fn account(reply_bytes: &mut usize, bytes: usize) -> Result<(), Stop> {
 }
 
 /// Counts a key that a range passes.
-fn pass(passed: &mut usize) -> Result<(), Stop> {
+fn count_key(passed: &mut usize) -> Result<(), TxnAbort> {
     *passed += 1;
     if *passed > KEYS_MAX {
         return Err(Rejection::TooManyKeys { limit: KEYS_MAX as u64 }.into());
@@ -404,13 +404,13 @@ struct LiveKeys<'a> {
     own: Peekable<btree_map::Range<'a, Bytes, Change>>,
     scan: LiveScan<'a>,
     /// The scan's next key, if it was read already.
-    scanned: Option<(Bytes, Live)>,
+    scanned: Option<(Bytes, LiveValue)>,
     /// How many keys the transaction's ranges have passed, this one and those before it.
     passed: usize,
 }
 
 impl LiveKeys<'_> {
-    fn next(&mut self) -> Result<Option<(Bytes, Live)>, Stop> {
+    fn next(&mut self) -> Result<Option<(Bytes, LiveValue)>, TxnAbort> {
         loop {
             if self.scanned.is_none() {
                 self.scanned = self.scan.next()?;
@@ -421,18 +421,18 @@ impl LiveKeys<'_> {
                 Ordering::Equal => self.scanned = None,
                 Ordering::Greater => {}
             }
-            pass(&mut self.passed)?;
+            count_key(&mut self.passed)?;
             if let Some((key, change)) = self.own.next()
-                && let Some(live) = Live::from_version(self.next, change)
+                && let Some(live) = LiveValue::from_version(self.next, change)
             {
                 return Ok(Some((key.clone(), live)));
             }
         }
     }
 
-    fn take_scanned(&mut self) -> Result<Option<(Bytes, Live)>, Stop> {
+    fn take_scanned(&mut self) -> Result<Option<(Bytes, LiveValue)>, TxnAbort> {
         if self.scanned.is_some() {
-            pass(&mut self.passed)?;
+            count_key(&mut self.passed)?;
         }
         Ok(self.scanned.take())
     }

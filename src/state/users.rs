@@ -22,11 +22,11 @@ use super::caller::CLAIM_MAPPINGS_MAX;
 use super::command::{Principal, Txn};
 use super::internal::{self, InternalChanges, InternalKey};
 use super::level::Level;
+use super::permissions::{Coverage, Grant, KeySpan, Permission, claim_lease, covers};
 use super::rejection::Rejection;
-use super::rights::{Grant, Keys, Reach, Right, claimed, covers};
 use super::schema::Applied;
-use super::store::Space;
-use super::txn::Stop;
+use super::store::RecordSpace;
+use super::txn::TxnAbort;
 use crate::storage::Error;
 use crate::types::{LeaseId, Name, Turn, UserName, WallTime};
 
@@ -58,7 +58,7 @@ pub struct Token {
 impl Token {
     /// Whether the token has not expired at this time.
     #[must_use]
-    pub fn is_good(&self, at: WallTime) -> bool {
+    pub fn is_valid_at(&self, at: WallTime) -> bool {
         self.expires.is_none_or(|expires| at < expires)
     }
 }
@@ -157,7 +157,7 @@ pub enum Denial {
         /// The user.
         user: String,
         /// The permission that is missing.
-        right: Right,
+        right: Permission,
         /// On which keys, in words.
         what: String,
     },
@@ -190,7 +190,7 @@ impl From<Denial> for Rejection {
 }
 
 /// The state of keys and leases that the authorization of a transaction depends on.
-pub(super) trait Holdings {
+pub(super) trait LeaseLookup {
     /// The owner of a lease; `None` if it has none or does not exist.
     fn owner(&self, lease: LeaseId) -> Result<Option<String>, Error>;
 
@@ -205,12 +205,12 @@ pub(super) trait Holdings {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Role {
     grants: Arc<Vec<Grant>>,
-    reach: Arc<Reach>,
+    coverage: Arc<Coverage>,
 }
 
 impl From<Vec<Grant>> for Role {
     fn from(grants: Vec<Grant>) -> Self {
-        Self { reach: Arc::new(Reach::of(&grants)), grants: Arc::new(grants) }
+        Self { coverage: Arc::new(Coverage::of(&grants)), grants: Arc::new(grants) }
     }
 }
 
@@ -307,7 +307,7 @@ impl Users {
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`] and [`Denial::NotAllowed`].
-    pub fn check(&self, principal: &Principal, right: Right, keys: Keys<'_>) -> Result<(), Denial> {
+    pub fn check(&self, principal: &Principal, right: Permission, keys: KeySpan<'_>) -> Result<(), Denial> {
         self.check_any(principal, &[right], keys)
     }
 
@@ -315,30 +315,36 @@ impl Users {
     ///
     /// # Errors
     /// As [`Self::check`].
-    pub fn check_any(&self, principal: &Principal, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+    pub fn check_any(&self, principal: &Principal, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
         self.restricted_user(principal)?.map_or(Ok(()), |_| self.check_roles(principal, rights, keys))
     }
 
     /// Checks the permissions of a user's own roles, without claim mappings.
-    pub(super) fn check_user(&self, name: &str, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+    pub(super) fn check_user(&self, name: &str, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
         self.check_roles(&Principal::User(name.to_owned()), rights, keys)
     }
 
     /// Checks the caller's permissions, whether or not authentication is enabled.
-    pub(super) fn check_roles(&self, principal: &Principal, rights: &[Right], keys: Keys<'_>) -> Result<(), Denial> {
+    pub(super) fn check_roles(
+        &self,
+        principal: &Principal,
+        rights: &[Permission],
+        keys: KeySpan<'_>,
+    ) -> Result<(), Denial> {
         let name = principal.user().filter(|_| self.knows(principal)).ok_or(Denial::NotSignedIn)?;
-        let mut reaches: Vec<&Reach> = Vec::new();
+        let mut coverages: Vec<&Coverage> = Vec::new();
         for role in self.roles_of(principal) {
             if role == ADMIN_ROLE {
                 return Ok(());
             }
-            reaches.extend(self.0.roles.get(role).map(|role| &*role.reach));
+            coverages.extend(self.0.roles.get(role).map(|role| &*role.coverage));
         }
-        if rights.iter().any(|right| covers(&reaches, *right, keys)) {
+        if rights.iter().any(|right| covers(&coverages, *right, keys)) {
             return Ok(());
         }
-        let right = rights.first().copied().unwrap_or(Right::Admin);
-        let what = if right == Right::Admin && keys == Keys::ALL { "the cluster".to_owned() } else { keys.shown() };
+        let right = rights.first().copied().unwrap_or(Permission::Admin);
+        let what =
+            if right == Permission::Admin && keys == KeySpan::ALL { "the cluster".to_owned() } else { keys.describe() };
         Err(Denial::NotAllowed { user: name.to_owned(), right, what })
     }
 
@@ -356,28 +362,32 @@ impl Users {
     /// As [`Self::check`], and [`Denial::LeaseOfOther`].
     pub fn check_lease(&self, principal: &Principal, lease: LeaseId, owner: Option<&str>) -> Result<(), Denial> {
         let Some(name) = self.restricted_user(principal)? else { return Ok(()) };
-        if owner.is_none_or(|owner| owner == name) || self.check(principal, Right::Admin, Keys::ALL).is_ok() {
+        if owner.is_none_or(|owner| owner == name) || self.check(principal, Permission::Admin, KeySpan::ALL).is_ok() {
             return Ok(());
         }
         Err(Denial::LeaseOfOther { lease })
     }
 
     /// Checks that the caller is authorized to run a transaction.
-    pub(super) fn check_txn(&self, principal: &Principal, txn: &Txn, state: &impl Holdings) -> Result<(), Stop> {
-        let denied = |denial: Denial| Stop::from(Rejection::from(denial));
+    pub(super) fn check_txn(&self, principal: &Principal, txn: &Txn, state: &impl LeaseLookup) -> Result<(), TxnAbort> {
+        let denied = |denial: Denial| TxnAbort::from(Rejection::from(denial));
         if self.restricted_user(principal).map_err(denied)?.is_none() {
             return Ok(());
         }
         let use_lease = |lease| self.check_lease(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
-        txn.uses(&mut |right, keys, claimed| match (self.check(principal, right, keys), claimed) {
-            (Ok(()), _) => Ok(()),
-            // The `lock` permission covers only real lock keys, and only those of the caller's leases.
-            (Err(denial), Some(claimed)) if state.lease_of(keys.start())?.is_none_or(|lease| lease == claimed) => {
-                self.check(principal, Right::Lock, keys).map_err(|_| denied(denial))?;
-                if right == Right::Write { use_lease(claimed) } else { Ok(()) }
-            }
-            (Err(denial), _) => Err(denied(denial)),
-        })?;
+        txn.try_for_each_access(
+            &mut |right, keys, claim_lease| match (self.check(principal, right, keys), claim_lease) {
+                (Ok(()), _) => Ok(()),
+                // The `lock` permission covers only real lock keys, and only those of the caller's leases.
+                (Err(denial), Some(claim_lease))
+                    if state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
+                {
+                    self.check(principal, Permission::Lock, keys).map_err(|_| denied(denial))?;
+                    if right == Permission::Write { use_lease(claim_lease) } else { Ok(()) }
+                }
+                (Err(denial), _) => Err(denied(denial)),
+            },
+        )?;
         let mut leases = Vec::new();
         txn.leases_used(&mut leases);
         leases.sort_unstable();
@@ -388,10 +398,10 @@ impl Users {
             if is_ended && state.owner(lease)?.is_none() {
                 let may_end = match state.keys(lease)? {
                     Some(keys) => keys.iter().all(|key| {
-                        let right = if claimed(key) == Some(lease) { Right::Lock } else { Right::Write };
-                        self.check(principal, right, Keys::one(key)).is_ok()
+                        let right = if claim_lease(key) == Some(lease) { Permission::Lock } else { Permission::Write };
+                        self.check(principal, right, KeySpan::one(key)).is_ok()
                     }),
-                    None => self.check(principal, Right::Write, Keys::ALL).is_ok(),
+                    None => self.check(principal, Permission::Write, KeySpan::ALL).is_ok(),
                 };
                 if !may_end {
                     return Err(denied(Denial::LeaseOfOther { lease }));
@@ -499,7 +509,7 @@ fn valid_user_name(name: &str, level: Level) -> Result<String, Denial> {
 
 /// Applies a change, or rejects it and changes nothing.
 pub(super) fn apply(
-    internal: &Space,
+    internal: &RecordSpace,
     applied: &mut Applied,
     change: &UserChange,
     at: WallTime,
@@ -516,8 +526,12 @@ pub(super) fn apply(
 }
 
 /// Loads all users, roles and tokens at an internal revision.
-pub(super) fn load(space: &Space, at: Turn) -> Result<Users, Error> {
-    fn all<T: serde::de::DeserializeOwned>(space: &Space, kind: u8, at: Turn) -> Result<BTreeMap<String, T>, Error> {
+pub(super) fn load(space: &RecordSpace, at: Turn) -> Result<Users, Error> {
+    fn all<T: serde::de::DeserializeOwned>(
+        space: &RecordSpace,
+        kind: u8,
+        at: Turn,
+    ) -> Result<BTreeMap<String, T>, Error> {
         let found = internal::page(space, &[kind], None, at, usize::MAX)?;
         let named = |(key, value): (Bytes, Bytes)| {
             let name = String::from_utf8(key[1..].to_vec());

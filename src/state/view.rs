@@ -10,16 +10,16 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::command::Record;
-use super::compaction::Era;
+use super::compaction::ReadEpoch;
 use super::internal::{self, InternalKey};
 use super::scan::LiveScan;
 use super::schema::stored_key;
-use super::store::{Live, Store};
+use super::store::{LiveValue, Store};
 use crate::storage::{Error, Order};
 use crate::types::{Key, KeyRange, LeaseId, Revision, Turn};
 
 /// While keys are passed that take long in all, it is looked behind so many whether somebody still waits.
-const KEYS_BETWEEN_LOOKS: usize = 256;
+const KEYS_PER_CANCEL_CHECK: usize = 256;
 
 /// Why there is no view at a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -47,8 +47,8 @@ pub enum ViewError {
 pub struct StateView {
     pub(super) store: Arc<Store>,
     revision: Revision,
-    pub(super) turn: Turn,
-    _era: Arc<Era>,
+    pub(super) internal_revision: Turn,
+    _read_epoch: Arc<ReadEpoch>,
 }
 
 impl fmt::Debug for StateView {
@@ -103,9 +103,14 @@ impl Digest {
 }
 
 impl StateView {
-    /// `era` was taken before it was looked whether the revision can be read.
-    pub(super) fn new(store: Arc<Store>, era: Arc<Era>, revision: Revision, turn: Turn) -> Self {
-        Self { store, revision, turn, _era: era }
+    /// `read_epoch` was taken before it was looked whether the revision can be read.
+    pub(super) fn new(
+        store: Arc<Store>,
+        read_epoch: Arc<ReadEpoch>,
+        revision: Revision,
+        internal_revision: Turn,
+    ) -> Self {
+        Self { store, revision, internal_revision, _read_epoch: read_epoch }
     }
 
     /// The revision it is pinned at.
@@ -116,8 +121,8 @@ impl StateView {
 
     /// As of which turn it has the internal records.
     #[must_use]
-    pub fn turn(&self) -> Turn {
-        self.turn
+    pub fn internal_revision(&self) -> Turn {
+        self.internal_revision
     }
 
     /// The value of an internal record. That of the newest turn when the view was taken, whatever its revision.
@@ -125,7 +130,7 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn internal(&self, key: InternalKey<'_>) -> Result<Option<Bytes>, Error> {
-        internal::get(&self.store.internal, key, self.turn)
+        internal::get(&self.store.internal, key, self.internal_revision)
     }
 
     /// One record.
@@ -170,7 +175,7 @@ impl StateView {
         while let Some((key, live)) = scan.next()? {
             bytes += key.len() as u64 + self.store.users.value_len(&key, &live)?;
             keys += 1;
-            if keys.is_multiple_of(KEYS_BETWEEN_LOOKS) && is_over() {
+            if keys.is_multiple_of(KEYS_PER_CANCEL_CHECK) && is_over() {
                 return Ok(None);
             }
         }
@@ -220,7 +225,7 @@ impl StateView {
         skip: impl Fn(&[u8], LeaseId) -> bool,
     ) -> Result<Option<Record>, Error> {
         let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
-        let mut first: Option<(Bytes, Live)> = None;
+        let mut first: Option<(Bytes, LiveValue)> = None;
         while let Some((key, live)) = scan.next()? {
             if first.as_ref().is_none_or(|(_, first)| live.meta.create_revision < first.meta.create_revision)
                 && !skip(&key, live.meta.lease)

@@ -185,7 +185,7 @@ async fn begin(source: &OpenSource, into: &Path) -> Result<(StateMachine, Draft)
 /// Applies one entry, as every node does or would have done. Nothing else is to be served meanwhile, so it may block.
 fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> {
     let position = LogPosition::from(entry.log_id);
-    if !machine.has_room() {
+    if !machine.has_capacity() {
         // What is applied must be visible before the checkpoint can move it.
         machine.publish();
         machine.checkpointer().run()?;

@@ -18,7 +18,7 @@ use crate::host;
 use crate::raft::background::lower_thread_priority;
 use crate::raft::fatal::Fatal;
 use crate::raft::metrics::StateMetrics;
-use crate::state::{Checkpointer, Work};
+use crate::state::{CheckpointWork, Checkpointer};
 use crate::storage;
 
 /// How often a simulation, which has no threads, looks whether a checkpoint is wanted.
@@ -57,13 +57,13 @@ struct CheckpointWorker<C> {
 
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     /// Does what there is to do; whether there may be more.
-    fn perform(&self, work: Work) -> bool {
+    fn perform(&self, work: CheckpointWork) -> bool {
         // Without this thread the overlay fills up, and whoever waits for room waits for ever.
         let (what, made) = match work {
-            Work::Checkpoint => {
+            CheckpointWork::Checkpoint => {
                 ("writing a checkpoint of the state", catch_unwind(AssertUnwindSafe(|| self.checkpoint())))
             }
-            Work::Compaction => ("compacting the state", catch_unwind(AssertUnwindSafe(|| self.compact()))),
+            CheckpointWork::Compaction => ("compacting the state", catch_unwind(AssertUnwindSafe(|| self.compact()))),
         };
         match made {
             Ok(Ok(())) => {}
@@ -130,8 +130,8 @@ impl CheckpointThread {
                         return;
                     }
                     // All members compact and sweep at the same time, and as a rule nobody waits for it.
-                    if work != Some(Work::Checkpoint) {
-                        let ease_percent = 100_u32.saturating_sub(worker.checkpointer.lateness());
+                    if work != Some(CheckpointWork::Checkpoint) {
+                        let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
                         let rest = started.elapsed() * COMPACTION_RESTS * ease_percent / 100;
                         thread::sleep(rest.min(COMPACTION_REST_MAX));
                     }
@@ -176,7 +176,7 @@ impl CheckpointThread {
 
 /// What the thread does, as a task that never waits for a lock.
 async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error)>) {
-    while let Some(work) = worker.checkpointer.work_now() {
+    while let Some(work) = worker.checkpointer.poll_work() {
         if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
             return;
         }

@@ -336,7 +336,7 @@ impl SnapshotStore {
         }
         let meta = snapshot::SnapshotMeta::of(self.cluster, pinned.applied(), self.clocks.stamp());
         let path = self.dir.join(file_name(&meta));
-        let (keys, records) = pinned.hand_over().map_err(snapshot::WriteError::Records)?;
+        let (keys, records) = pinned.records_once().map_err(snapshot::WriteError::Records)?;
         let summary = snapshot::write(&path, &meta, keys, records)?;
         let handle = SnapshotHandle::new(path, meta, summary.file_bytes, Some(summary.sha256), self.cluster)?;
         self.add(handle.clone());

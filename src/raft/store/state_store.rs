@@ -141,7 +141,7 @@ impl StateStore {
         let checkpoint = checkpoints_of(&machine, &generation, metrics.clone(), fatal.clone())?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
         let (applied, applied_rx) = latest_value::channel(machine.applied().into());
-        let (targets, targets_rx) = latest_value::channel(machine.applied().targets.alone());
+        let (targets, targets_rx) = latest_value::channel(machine.applied().targets.declarations_only());
         let (levels, levels_rx) = latest_value::channel(machine.applied().level);
         let (quotas, quotas_rx) = latest_value::channel(machine.applied().quotas.clone());
         let (internal_revisions, internal_revisions_rx) = latest_value::channel(machine.applied().internal.turn);
@@ -227,8 +227,8 @@ impl StateStore {
         self.machine.lock().apply_logged(position, &commands, origins).map_err(io::Error::other)
     }
 
-    fn has_room(&self) -> bool {
-        self.machine.lock().has_room()
+    fn has_capacity(&self) -> bool {
+        self.machine.lock().has_capacity()
     }
 
     async fn apply_all<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -239,7 +239,7 @@ impl StateStore {
         let mut replies = Vec::new();
         let (mut count, mut spent) = (0_u32, 0);
         while let Some((entry, responder)) = entries.try_next().await? {
-            while !self.has_room() {
+            while !self.has_capacity() {
                 // What is applied must be visible before the checkpoint can move it.
                 self.machine.lock().publish();
                 self.checkpoint.wait_for_checkpoint().await;
@@ -267,7 +267,7 @@ impl StateStore {
         self.targets.send_if_modified(|targets| {
             let changed = !targets.is_same(&applied.targets);
             if changed {
-                *targets = applied.targets.alone();
+                *targets = applied.targets.declarations_only();
             }
             changed
         });
@@ -335,7 +335,7 @@ impl StateStore {
         let mut idle = 0;
         while idle < 2 {
             checkpointer.compact().unwrap();
-            idle = if checkpointer.work_now() == Some(None) { idle + 1 } else { 0 };
+            idle = if checkpointer.poll_work() == Some(None) { idle + 1 } else { 0 };
         }
     }
 

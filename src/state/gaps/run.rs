@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::DELETED_MIN;
 use crate::state::interval::{edge_after, edge_before};
-use crate::state::store::Space;
+use crate::state::store::RecordSpace;
 use crate::storage::Order;
 use crate::types::Revision;
 
@@ -16,7 +16,7 @@ const PART_KEYS: usize = if cfg!(test) { 5 } else { 4_096 };
 
 /// The run of deleted keys that a scan is in.
 pub(in crate::state) struct DeletedRun<'a> {
-    space: &'a Space,
+    space: &'a RecordSpace,
     at: Revision,
     order: Order,
     /// The edge at which the run starts; `None` outside a run.
@@ -27,7 +27,7 @@ pub(in crate::state) struct DeletedRun<'a> {
 }
 
 impl<'a> DeletedRun<'a> {
-    pub(in crate::state) fn new(space: &'a Space, at: Revision, order: Order) -> Self {
+    pub(in crate::state) fn new(space: &'a RecordSpace, at: Revision, order: Order) -> Self {
         Self { space, at, order, start: None, starts_at_gap: false, last: None, keys: 0 }
     }
 

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::leases::{self, MetaKey, Promotion, SourceLease};
-use super::{Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Progress, Registry, written_key};
+use super::{Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Registry, written_key};
 use crate::state::internal::{self, InternalChanges, InternalKey};
 use crate::state::level::Level;
-use crate::state::machine::take_over;
+use crate::state::machine::commit_effects;
 use crate::state::rejection::Rejection;
 use crate::state::scan::LiveScan;
 use crate::state::schema::Applied;
-use crate::state::store::{Space, Store};
-use crate::state::txn::{Executed, Scratch, Stop};
+use crate::state::store::{RecordSpace, Store};
+use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::storage::{Error, Order};
 use crate::types::{KeyRange, LeaseId, Revision, Turn, WallTime};
 
@@ -31,10 +31,10 @@ pub(in crate::state) fn apply(
     change: &MirrorChange,
     at: WallTime,
 ) -> Result<Result<(), Rejection>, Error> {
-    Stop::settle(execute(store, applied, change, at))
+    TxnAbort::split(execute(store, applied, change, at))
 }
 
-fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), Stop> {
+fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), TxnAbort> {
     let (level, needed) = (applied.level, change.level());
     if level < needed {
         return Err(Rejection::LevelTooLow { level, needed }.into());
@@ -73,12 +73,12 @@ fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: Wall
 fn expect(applied: &Applied, name: &str, holds: impl Fn(&Mirror) -> bool) -> Result<(), Rejection> {
     match holds(applied.mirrors.known(name)?) {
         true => Ok(()),
-        false => Err(MirrorRefusal::Moved { name: name.to_owned() }.into()),
+        false => Err(MirrorRejection::Moved { name: name.to_owned() }.into()),
     }
 }
 
 /// Applies a change that writes no keys.
-fn configure(store: &Store, applied: &mut Applied, change: &MirrorChange) -> Result<(), Stop> {
+fn configure(store: &Store, applied: &mut Applied, change: &MirrorChange) -> Result<(), TxnAbort> {
     let (name, mirror) = applied.mirrors.changed(change, applied).map_err(Rejection::from)?;
     if let MirrorChange::Add { prefixes, overwrites: false, .. } = change
         && applied.mirrors.get(&name).is_none()
@@ -103,11 +103,11 @@ pub(in crate::state) fn pause_all(store: &Store, applied: &mut Applied) -> Resul
     Ok(())
 }
 
-fn check_empty(space: &Space, at: Revision, prefixes: &[Bytes]) -> Result<(), Stop> {
+fn check_empty(space: &RecordSpace, at: Revision, prefixes: &[Bytes]) -> Result<(), TxnAbort> {
     for prefix in prefixes {
         let range = KeyRange::prefix(prefix.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
         if LiveScan::new(space, &range, at, Order::Ascending, 1).next()?.is_some() {
-            return Err(Rejection::from(MirrorRefusal::NotEmpty { prefix: prefix.clone() }).into());
+            return Err(Rejection::from(MirrorRejection::NotEmpty { prefix: prefix.clone() }).into());
         }
     }
     Ok(())
@@ -117,22 +117,22 @@ fn check_empty(space: &Space, at: Revision, prefixes: &[Bytes]) -> Result<(), St
 fn take(
     store: &Store,
     applied: &mut Applied,
-    (name, was): (&String, &Progress),
+    (name, was): (&String, &MirrorProgress),
     steps: &[Step<'_>],
     at: WallTime,
-) -> Result<bool, Stop> {
+) -> Result<bool, TxnAbort> {
     expect(applied, name, |mirror| !mirror.is_paused && mirror.progress == *was)?;
     for (nth, step) in steps.iter().enumerate() {
-        let Some(mirror) = applied.mirrors.get(name).map(|mirror| mirror.behind(step.0, at)) else { break };
+        let Some(mirror) = applied.mirrors.get(name).map(|mirror| mirror.after_step(step.0, at)) else { break };
         let mut done = match compute(store, applied, name, &mirror.prefixes, *step) {
             Ok(done) => done,
             // The progress shows where the command stopped. The next command starts with this step, and gets the rejection.
-            Err(Stop::Rejected(_)) if nth > 0 => return Ok(false),
+            Err(TxnAbort::Rejected(_)) if nth > 0 => return Ok(false),
             Err(stop) => return Err(stop),
         };
         done.internal.put(InternalKey::Mirror(name), &mirror);
         applied.mirrors.set(name.clone(), Some(mirror));
-        take_over(store, applied, done, at)?;
+        commit_effects(store, applied, done, at)?;
     }
     Ok(true)
 }
@@ -144,22 +144,22 @@ fn compute(
     name: &str,
     prefixes: &[Bytes],
     (step, source_leases): Step<'_>,
-) -> Result<Executed, Stop> {
-    let mut scratch = Scratch::new(store, applied);
+) -> Result<TxnEffects, TxnAbort> {
+    let mut context = TxnContext::new(store, applied);
     for (key, value) in &step.writes {
         check_owned(prefixes, key)?;
         match value {
-            Some(value) => drop(scratch.put(&written_key(key)?, value, LeaseId::ZERO)?),
+            Some(value) => drop(context.put(&written_key(key)?, value, LeaseId::ZERO)?),
             // An invalid key does not exist, and deleting it was never an error.
             None if written_key(key).is_err() => {}
             None => {
-                if let Some(live) = scratch.find(key)? {
-                    scratch.remove(key.clone(), &live)?;
+                if let Some(live) = context.find(key)? {
+                    context.remove(key.clone(), &live)?;
                 }
             }
         }
     }
-    let mut done = scratch.finish(true, Vec::new())?;
+    let mut done = context.finish(true, Vec::new())?;
     if applied.level >= Level::CHECKED_APPLY {
         for (key, _) in &step.writes {
             leases::forget(store, applied, name, key, &mut done.internal)?;
@@ -182,7 +182,7 @@ fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {
 }
 
 /// Reads all mirrors at an internal revision.
-pub(in crate::state) fn load(space: &Space, at: Turn) -> Result<Mirrors, Error> {
+pub(in crate::state) fn load(space: &RecordSpace, at: Turn) -> Result<Mirrors, Error> {
     let mut by_name = BTreeMap::new();
     for (key, mirror) in internal::page(space, &[internal::MIRROR], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());

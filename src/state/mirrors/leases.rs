@@ -8,15 +8,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::{Comparing, Mirror, MirrorStep};
+use super::{ComparisonProgress, Mirror, MirrorStep};
 use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
-use crate::state::machine::take_over;
+use crate::state::machine::commit_effects;
+use crate::state::permissions::{KeySpan, Permission, claim_lease};
 use crate::state::record::Change;
 use crate::state::rejection::Rejection;
-use crate::state::rights::{Keys, Right, claimed};
 use crate::state::schema::Applied;
 use crate::state::store::Store;
-use crate::state::txn::{Executed, Scratch, Stop};
+use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::state::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -119,7 +119,7 @@ impl StateView {
     /// The local disk failed.
     pub fn source_lease(&self, mirror: &str, key: &[u8]) -> Result<Option<SourceLease>, Error> {
         let found: Option<(Key, SourceLease)> =
-            internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.turn)?;
+            internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.internal_revision)?;
         Ok(found.map(|(_, lease)| lease))
     }
 }
@@ -140,7 +140,7 @@ pub(super) fn promote(
     name: &str,
     promotion: Promotion,
     at: WallTime,
-) -> Result<(), Stop> {
+) -> Result<(), TxnAbort> {
     let mirror = applied.mirrors.known(name).map_err(Rejection::from)?.clone();
     // A copy, so that a rejection leaves the floor unchanged.
     let mut next = applied.clone();
@@ -153,7 +153,8 @@ pub(super) fn promote(
     let (mut done, is_last) = attach_leases(store, &next, name)?;
     if is_last || promotion == Promotion::SourceLost {
         // Paused, so that no step overwrites a key that has its lease back. If it is resumed instead, a comparison undoes this.
-        let progress = super::Progress { comparing: Some(Comparing::default()), ..mirror.progress.clone() };
+        let progress =
+            super::MirrorProgress { comparing: Some(ComparisonProgress::default()), ..mirror.progress.clone() };
         let rest = (!is_last).then_some(Mirror { is_paused: true, is_switching: false, progress, ..mirror });
         match &rest {
             Some(rest) => done.internal.put(InternalKey::Mirror(name), rest),
@@ -166,28 +167,28 @@ pub(super) fn promote(
         done.internal.put(MetaKey, &next.mirrors.0.meta);
     }
     applied.mirrors.clone_from(&next.mirrors);
-    take_over(store, applied, done, at)?;
+    commit_effects(store, applied, done, at)?;
     Ok(())
 }
 
 /// Computes the puts that give the next keys their leases, and whether these are the last. Changes nothing.
-fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(Executed, bool), Stop> {
+fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(TxnEffects, bool), TxnAbort> {
     let records = internal::page(&store.internal, &lease_prefix(name), None, applied.internal.turn, KEYS_AT_ONCE + 1)?;
-    let mut scratch = Scratch::new(store, applied);
+    let mut context = TxnContext::new(store, applied);
     let (mut handled, mut bytes) = (Vec::new(), 0);
     for (_, record) in records.iter().take(KEYS_AT_ONCE) {
         if bytes >= BYTES_AT_ONCE {
             break;
         }
         let (key, lease): (Key, SourceLease) = internal::decode(record)?;
-        if let Some(live) = scratch.find(key.as_bytes())? {
+        if let Some(live) = context.find(key.as_bytes())? {
             let value = store.users.value(key.as_bytes(), live)?;
             bytes += value.len();
-            attach(&mut scratch, applied, &key, &value, lease)?;
+            attach(&mut context, applied, &key, &value, lease)?;
         }
         handled.push(key);
     }
-    let mut done = scratch.finish(true, Vec::new())?;
+    let mut done = context.finish(true, Vec::new())?;
     for key in &handled {
         done.internal.set(LeaseKey(name, key.as_bytes()), None);
     }
@@ -196,21 +197,21 @@ fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(Execut
 
 /// Writes a key again, with a lease.
 fn attach(
-    scratch: &mut Scratch<'_>,
+    context: &mut TxnContext<'_>,
     applied: &Applied,
     key: &Key,
     value: &Bytes,
     lease: SourceLease,
-) -> Result<(), Stop> {
-    let is_claim = claimed(key.as_bytes()) == Some(lease.id);
-    let Some(id) = local_lease(scratch, applied, key, lease, is_claim)? else { return Ok(()) };
-    scratch.put(key, value, id)?;
+) -> Result<(), TxnAbort> {
+    let is_claim = claim_lease(key.as_bytes()) == Some(lease.id);
+    let Some(id) = local_lease(context, applied, key, lease, is_claim)? else { return Ok(()) };
+    context.put(key, value, id)?;
     // The holder keeps its fencing token, and the waiters keep their order.
     let is_past = lease.create_revision < applied.mirrors.next_revision(applied.revision);
     if is_claim
         && is_past
         && lease.create_revision != Revision::ZERO
-        && let Some(Change::Put { create_revision, .. }) = scratch.changes.get_mut(key.as_bytes())
+        && let Some(Change::Put { create_revision, .. }) = context.changes.get_mut(key.as_bytes())
     {
         *create_revision = lease.create_revision;
     }
@@ -220,24 +221,24 @@ fn attach(
 /// Grants or restarts the lease for a key. It keeps its id, so that its holder can keep it alive here, unless an unrelated lease has
 /// that id.
 fn local_lease(
-    scratch: &mut Scratch<'_>,
+    context: &mut TxnContext<'_>,
     applied: &Applied,
     key: &Key,
     source: SourceLease,
     is_claim: bool,
-) -> Result<Option<LeaseId>, Stop> {
+) -> Result<Option<LeaseId>, TxnAbort> {
     let ttl_ms = match source.ttl_ms {
         0 if is_claim => CLAIM_TTL_MS,
         0 => TTL_MAX_MS,
         ttl_ms => ttl_ms.min(TTL_MAX_MS),
     };
-    let rights: &[Right] = if is_claim { &[Right::Lock, Right::Write] } else { &[Right::Write] };
+    let rights: &[Permission] = if is_claim { &[Permission::Lock, Permission::Write] } else { &[Permission::Write] };
     // The owner of a lease can delete its keys by revoking it.
-    let may_delete = |owner: &String| applied.users.check_user(owner, rights, Keys::one(key.as_bytes())).is_ok();
+    let may_delete = |owner: &String| applied.users.check_user(owner, rights, KeySpan::one(key.as_bytes())).is_ok();
     let mut id = source.id;
     for _ in 0..ID_ATTEMPTS {
-        let Some(mut local) = scratch.leases.find(id)? else {
-            scratch.leases.grant(id, ttl_ms, None)?;
+        let Some(mut local) = context.leases.find(id)? else {
+            context.leases.grant(id, ttl_ms, None)?;
             return Ok(Some(id));
         };
         // Granted for an earlier key, or left from when this cluster was the source.
@@ -247,7 +248,7 @@ fn local_lease(
             if source.ttl_ms != 0 {
                 local.ttl_ms = local.ttl_ms.max(ttl_ms);
             }
-            scratch.leases.restart(id, local);
+            context.leases.restart(id, local);
             return Ok(Some(id));
         }
         id = LeaseId::new((xxh3_64(&id.get().to_le_bytes()) & JSON_INTEGER_MAX).max(1));

@@ -20,23 +20,25 @@ use super::format::{
     HEADER_BYTES_MAX, PREAMBLE_BYTES, SECTION_END, SECTION_PADDING, SECTION_RECORDS, encode_preamble, put_record,
     record_bytes_max, section_of,
 };
-use super::tally::{RecordOrder, Tally};
+use super::totals::{RecordOrder, RecordTotals};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
 use crate::state::VersionedRecord;
+use crate::state::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
 use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
-use crate::state::targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
 use crate::types::Revision;
 
 /// Room for the membership in the header, and for all that is short in it, in bytes. One member fits well.
-const MEMBERSHIP_ROOM: usize = 64 * 1024;
+const MEMBERSHIP_RESERVED_BYTES: usize = 64 * 1024;
 
 /// Room for preamble, header and padding, in bytes: all that can be declared fits.
-const HEADER_ROOM: usize = PREAMBLE_BYTES + BLOCK_HEAD_BYTES + MEMBERSHIP_ROOM + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX;
+const HEADER_RESERVED_BYTES: usize =
+    PREAMBLE_BYTES + BLOCK_HEAD_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX;
 
-const _: () = assert!(PREAMBLE_BYTES + MEMBERSHIP_ROOM + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX <= HEADER_BYTES_MAX);
-const _: () = assert!(HEADER_ROOM <= BLOCK_BYTES_MAX, "the padding is one block");
+const _: () =
+    assert!(PREAMBLE_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX <= HEADER_BYTES_MAX);
+const _: () = assert!(HEADER_RESERVED_BYTES <= BLOCK_BYTES_MAX, "the padding is one block");
 
 /// A file that is being written. Dropped unfinished, it is removed.
 pub struct Draft {
@@ -53,15 +55,15 @@ pub struct Draft {
     block: Vec<u8>,
     items: u32,
     section: u16,
-    tally: Tally,
-    copied: Box<Copied>,
+    totals: RecordTotals,
+    copied: Box<CopiedBlocks>,
 }
 
 /// The blocks that were taken over. Their records were verified then: to read them back is to find the same bytes.
-struct Copied {
+struct CopiedBlocks {
     blocks: usize,
     digest: Xxh3,
-    tally: Tally,
+    totals: RecordTotals,
 }
 
 impl Draft {
@@ -72,23 +74,27 @@ impl Draft {
     pub fn create(temporary: &Path) -> io::Result<Self> {
         // Synced only at its end: somebody waits for the cluster, and the disk keeps up by itself.
         let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
-        file.write_all(&vec![0; HEADER_ROOM])?;
+        file.write_all(&vec![0; HEADER_RESERVED_BYTES])?;
         Ok(Self {
             temporary: Some(temporary.to_owned()),
             out: BufWriter::with_capacity(WRITE_BUFFER_BYTES, file),
-            at: HEADER_ROOM as u64,
+            at: HEADER_RESERVED_BYTES as u64,
             heads: Vec::new(),
             compressor: compressor()?,
             packed: Vec::new(),
             block: Vec::with_capacity(BLOCK_TARGET_BYTES + BLOCK_TARGET_BYTES / 4),
             items: 0,
             section: SECTION_RECORDS,
-            tally: Tally::new(RecordOrder::Revision),
-            copied: Box::new(Copied { blocks: 0, digest: Xxh3::new(), tally: Tally::new(RecordOrder::Revision) }),
+            totals: RecordTotals::new(RecordOrder::Revision),
+            copied: Box::new(CopiedBlocks {
+                blocks: 0,
+                digest: Xxh3::new(),
+                totals: RecordTotals::new(RecordOrder::Revision),
+            }),
         })
     }
 
-    /// Takes a block of users' records over as it stands in another file. What the records in it amount to comes with [`Self::go_on`].
+    /// Takes a block of users' records over as it stands in another file. What the records in it amount to comes with [`Self::resume`].
     pub(super) fn copy(&mut self, head: &[u8; BLOCK_HEAD_BYTES], stored: &[u8]) -> io::Result<()> {
         self.copied.blocks += 1;
         self.copied.digest.update(head);
@@ -104,15 +110,15 @@ impl Draft {
     }
 
     /// Goes on behind the blocks that were taken over, which were counted by their reader. The internal records come anew.
-    pub(super) fn go_on(&mut self, tally: Tally) {
-        self.tally = tally.without_internal();
-        self.copied.tally = self.tally.clone();
+    pub(super) fn resume(&mut self, totals: RecordTotals) {
+        self.totals = totals.without_internal();
+        self.copied.totals = self.totals.clone();
     }
 
     /// The first revision that is not in it: of each revision it has all records.
     #[must_use]
     pub fn next_revision(&self) -> Revision {
-        self.tally.last.as_ref().map_or(Revision::ZERO, |last| last.revision.next())
+        self.totals.last.as_ref().map_or(Revision::ZERO, |last| last.revision.next())
     }
 
     /// Adds a record behind all others.
@@ -120,7 +126,7 @@ impl Draft {
     /// # Errors
     /// [`WriteError`], also if it does not belong there.
     pub fn push<E>(&mut self, record: &VersionedRecord) -> Result<(), WriteError<E>> {
-        self.tally.add(record).map_err(|last| WriteError::Unsorted {
+        self.totals.add(record).map_err(|last| WriteError::Unsorted {
             last: last.key,
             last_revision: last.revision,
             next: record.key.clone(),
@@ -173,14 +179,14 @@ impl Draft {
         prepare: fn(SnapshotReader) -> SnapshotReader,
     ) -> Result<SnapshotSummary, WriteError<E>> {
         self.close_block().map_err(stream_failed)?;
-        self.tally.check(meta).map_err(WriteError::Mismatch)?;
-        let begin = beginning(meta)?;
+        self.totals.check(meta).map_err(WriteError::Mismatch)?;
+        let begin = prologue(meta)?;
         // The padding is a block, too.
         let blocks = self.heads.len() as u64 + 1;
         let chain = self.heads.iter().fold(begin.chain, |chain, head| crc32c::crc32c_append(chain, head));
         let file_bytes = self.at + (BLOCK_HEAD_BYTES + FOOTER_BYTES) as u64;
         let footer =
-            Footer { records: self.tally.records, keys, blocks, hash: self.tally.hash(), file_bytes, chain }.encode();
+            Footer { records: self.totals.records, keys, blocks, hash: self.totals.hash(), file_bytes, chain }.encode();
         let head = BlockHead::of(SECTION_END, 0, 1, FOOTER_BYTES, &footer).encode();
         self.put(&head).and_then(|()| self.put(&footer)).and_then(|()| self.out.flush()).map_err(stream_failed)?;
         let temporary = self.temporary.clone().unwrap_or_default();
@@ -188,7 +194,7 @@ impl Draft {
         file.write_all_at(&begin.bytes, 0).map_err(|source| failed("write", &temporary, source))?;
         file.sync_all().map_err(|source| failed("sync", &temporary, source))?;
         let found = self.read_back(prepare(SnapshotReader::open(&temporary).map_err(WriteError::ReadBack)?))?;
-        let records = self.tally.records;
+        let records = self.totals.records;
         if (&found.meta, found.records, found.keys, found.file_bytes) != (meta, records, keys, file_bytes) {
             return Err(WriteError::ReadBackDiffers);
         }
@@ -198,9 +204,9 @@ impl Draft {
     }
 
     fn read_back<E>(&self, mut reader: SnapshotReader) -> Result<SnapshotSummary, WriteError<E>> {
-        let Copied { blocks, digest, tally } = &*self.copied;
+        let CopiedBlocks { blocks, digest, totals } = &*self.copied;
         // With the padding before them.
-        if reader.pass(1 + blocks, tally.clone()).map_err(WriteError::ReadBack)? != digest.digest128() {
+        if reader.pass(1 + blocks, totals.clone()).map_err(WriteError::ReadBack)? != digest.digest128() {
             return Err(WriteError::ReadBackDiffers);
         }
         reader.finish().map_err(WriteError::ReadBack)
@@ -223,19 +229,21 @@ impl Drop for Draft {
 }
 
 /// What stands before the first block of records.
-struct Beginning {
+struct Prologue {
     bytes: Vec<u8>,
     /// The checksum over preamble, header and the head of the padding.
     chain: u32,
 }
 
-fn beginning<E>(meta: &SnapshotMeta) -> Result<Beginning, WriteError<E>> {
+fn prologue<E>(meta: &SnapshotMeta) -> Result<Prologue, WriteError<E>> {
     let frame = encode_header(meta)?;
     let used = PREAMBLE_BYTES + frame.len() + BLOCK_HEAD_BYTES;
-    let Some(room) = HEADER_ROOM.checked_sub(used) else { return Err(WriteError::HeaderTooLarge(frame.len())) };
+    let Some(room) = HEADER_RESERVED_BYTES.checked_sub(used) else {
+        return Err(WriteError::HeaderTooLarge(frame.len()));
+    };
     let padding = vec![0; room];
     let head = BlockHead::of(SECTION_PADDING, FLAG_SKIPPABLE, 1, room, &padding).encode();
     let bytes = [&encode_preamble(frame.len() as u32)[..], &frame, &head, &padding].concat();
     let chain = crc32c::crc32c(&bytes[..used]);
-    Ok(Beginning { bytes, chain })
+    Ok(Prologue { bytes, chain })
 }

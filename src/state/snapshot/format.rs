@@ -277,14 +277,14 @@ impl Records {
 
     fn varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
-        for place in 0..VARINT_BYTES_MAX {
+        for record_id in 0..VARINT_BYTES_MAX {
             let byte = *self.body.get(self.at)?;
             self.at += 1;
             // The tenth byte has room for one bit only.
-            if place == VARINT_BYTES_MAX - 1 && byte > 1 {
+            if record_id == VARINT_BYTES_MAX - 1 && byte > 1 {
                 return None;
             }
-            value |= u64::from(byte & 0x7F) << (7 * place);
+            value |= u64::from(byte & 0x7F) << (7 * record_id);
             if byte & 0x80 == 0 {
                 return Some(value);
             }

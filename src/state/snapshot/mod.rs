@@ -15,7 +15,7 @@ mod draft;
 mod error;
 mod format;
 mod reader;
-mod tally;
+mod totals;
 mod writer;
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use super::format::{
     FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, MAGIC, PREAMBLE_BYTES, RECORD_BYTES_MIN,
     Records, SECTION_END, SECTION_INTERNAL, SECTION_PADDING, SECTION_RECORDS, decode_preamble, section_of,
 };
-use super::tally::{RecordOrder, Tally};
+use super::totals::{RecordOrder, RecordTotals};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
 use crate::codec::sha256::Sha256;
@@ -39,7 +39,7 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     /// The stored form of a compressed block; kept for its memory.
     stored: Vec<u8>,
     block: OpenBlock,
-    tally: Tally,
+    totals: RecordTotals,
     blocks: u64,
     chain: u32,
     /// The newest record; held back until it is known whether it is the last.
@@ -90,7 +90,7 @@ impl<R: Read> SnapshotReader<R> {
             decompressor,
             stored: Vec::new(),
             block: OpenBlock::default(),
-            tally: Tally::new(order),
+            totals: RecordTotals::new(order),
             blocks: 0,
             chain,
             held: None,
@@ -107,9 +107,9 @@ impl<R: Read> SnapshotReader<R> {
         self
     }
 
-    /// Passes the first blocks without unpacking them, and takes them for what `tally` has counted. Gives the XXH3 of all their
+    /// Passes the first blocks without unpacking them, and takes them for what `totals` has counted. Gives the XXH3 of all their
     /// bytes but the padding, by which the caller must know them for blocks whose records were verified.
-    pub(super) fn pass(&mut self, blocks: usize, tally: Tally) -> Result<u128, SnapshotError> {
+    pub(super) fn pass(&mut self, blocks: usize, totals: RecordTotals) -> Result<u128, SnapshotError> {
         let mut digest = Xxh3::new();
         for _ in 0..blocks {
             let (head, head_bytes, at_byte) = self.next_head()?;
@@ -120,7 +120,7 @@ impl<R: Read> SnapshotReader<R> {
                 digest.update(&self.stored);
             }
         }
-        self.tally = tally;
+        self.totals = totals;
         Ok(digest.digest128())
     }
 
@@ -140,8 +140,8 @@ impl<R: Read> SnapshotReader<R> {
     #[must_use]
     pub fn into_draft(self) -> Option<Draft> {
         let mut draft = self.draft.filter(|_| self.summary.is_some())?;
-        if self.tally.order() == RecordOrder::Revision {
-            draft.go_on(self.tally);
+        if self.totals.order() == RecordOrder::Revision {
+            draft.resume(self.totals);
         }
         Some(draft)
     }
@@ -196,7 +196,7 @@ impl<R: Read> SnapshotReader<R> {
                 format!("a record has revision {}, the snapshot only revision {}", record.revision, self.meta.revision);
             return Err(SnapshotError::damaged(at_byte, what));
         }
-        self.tally.add(&record).map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
+        self.totals.add(&record).map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
         Ok(Some(record))
     }
 
@@ -248,7 +248,7 @@ impl<R: Read> SnapshotReader<R> {
         head_bytes: &[u8; BLOCK_HEAD_BYTES],
         body: &Bytes,
     ) -> Result<(), SnapshotError> {
-        let is_wanted = self.tally.order() == RecordOrder::Revision && head.section == SECTION_RECORDS;
+        let is_wanted = self.totals.order() == RecordOrder::Revision && head.section == SECTION_RECORDS;
         let Some(draft) = self.draft.as_mut().filter(|_| is_wanted) else {
             return Ok(());
         };
@@ -301,10 +301,10 @@ impl<R: Read> SnapshotReader<R> {
         self.source.fill_checked(&mut self.stored, head, at_byte)?;
         let footer = Footer::decode(&self.stored).ok_or_else(|| damaged("the footer can't be decoded"))?;
         let counted = Footer {
-            records: self.tally.records,
-            keys: self.tally.keys().unwrap_or(footer.keys),
+            records: self.totals.records,
+            keys: self.totals.keys().unwrap_or(footer.keys),
             blocks: self.blocks,
-            hash: self.tally.hash(),
+            hash: self.totals.hash(),
             file_bytes: self.source.at,
             chain: self.chain,
         };
@@ -312,7 +312,7 @@ impl<R: Read> SnapshotReader<R> {
             let what = format!("the footer does not match the preceding blocks: {footer:?} instead of {counted:?}");
             return Err(damaged(&what));
         }
-        self.tally.check(&self.meta).map_err(|what| damaged(&format!("header and records differ: {what}")))?;
+        self.totals.check(&self.meta).map_err(|what| damaged(&format!("header and records differ: {what}")))?;
         if !self.source.is_at_end()? {
             return Err(SnapshotError::damaged(self.source.at, "trailing bytes after the end of the snapshot"));
         }
@@ -420,11 +420,11 @@ fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordO
         let (targets, mut rest) = postcard::take_from_bytes(rest)?;
         meta.targets = targets;
         if version > FORMAT_TARGETS {
-            (meta.targets.later, rest) = postcard::take_from_bytes(rest)?;
+            (meta.targets.extended, rest) = postcard::take_from_bytes(rest)?;
         }
         if version > FORMAT_LEVELS {
-            let later = &mut meta.targets.later;
-            ((later.internal, later.quotas), rest) = postcard::take_from_bytes(rest)?;
+            let extended = &mut meta.targets.extended;
+            ((extended.internal, extended.quotas), rest) = postcard::take_from_bytes(rest)?;
         }
         Ok((meta, rest))
     });

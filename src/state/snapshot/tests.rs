@@ -12,11 +12,13 @@ use super::format::{
     BLOCK_HEAD_BYTES, BlockHead, FLAG_SKIPPABLE, FLAG_ZSTD, FOOTER_BYTES, HEADER_MAGIC, PREAMBLE_BYTES,
     SECTION_RECORDS, encode_preamble, put_record,
 };
-use super::tally::{RecordOrder, Tally};
+use super::totals::{RecordOrder, RecordTotals};
 use super::writer::{Encoder, encode, encode_header};
 use super::*;
 use crate::codec::framed;
-use crate::state::{Change, Level, Removed, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets, VersionedRecord};
+use crate::state::{
+    Change, Level, RemovedRecords, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets, VersionedRecord,
+};
 use crate::test_support::golden;
 use crate::types::limits::{JSON_INTEGER_MAX, VALUE_BYTES_MAX};
 use crate::types::{Key, LeaseId, LogIndex, NodeId, Term, Turn};
@@ -98,11 +100,11 @@ fn assembled(records: &[VersionedRecord], blocks: impl FnOnce(&mut Encoder<Vec<u
     let mut encoder = Encoder::new(Vec::new()).unwrap();
     encoder.header(&encode_header::<Infallible>(&meta).unwrap()).unwrap();
     blocks(&mut encoder);
-    let mut tally = Tally::new(RecordOrder::Revision);
+    let mut totals = RecordTotals::new(RecordOrder::Revision);
     for record in records {
-        tally.add(record).unwrap();
+        totals.add(record).unwrap();
     }
-    encoder.finish(&meta, &tally, live_keys(records)).unwrap().1
+    encoder.finish(&meta, &totals, live_keys(records)).unwrap().1
 }
 
 fn body(records: &[VersionedRecord]) -> Vec<u8> {
@@ -375,7 +377,7 @@ fn from_level_two_on_the_header_tells_what_was_removed() {
     let (_folder, path) = folder_and_path();
     let records = some_records();
     let mut applied = meta_of(&records).applied();
-    let removed = Removed { hash: 5, ..Removed::default() };
+    let removed = RemovedRecords { hash: 5, ..RemovedRecords::default() };
     (applied.level, applied.removed, applied.hash) = (Level::COMPACTION, removed, applied.hash.wrapping_add(5));
     let meta = SnapshotMeta::of(ClusterId::new(0xC0FFEE), &applied, WallTime::new(1_700_000_000_000));
     let written = write(&path, &meta, live_keys(&records), sound(&records)).unwrap();
@@ -543,10 +545,10 @@ proptest! {
 
     #[test]
     fn a_changed_byte_and_a_cut_of_any_file_are_noticed(
-        records in any_records(), place in any::<prop::sample::Index>(), change in 1..=255_u8,
+        records in any_records(), record_id in any::<prop::sample::Index>(), change in 1..=255_u8,
     ) {
         let mut bytes = encoded(&records);
-        let at = place.index(bytes.len());
+        let at = record_id.index(bytes.len());
         let is_cut = matches!(verify_stream(&bytes[..at]), Err(SnapshotError::Cut { .. }));
         prop_assert!(is_cut);
         bytes[at] ^= change;

@@ -16,7 +16,7 @@ use super::format::{
     FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, PREAMBLE_BYTES, SECTION_END,
     SECTION_RECORDS, encode_preamble, put_record, record_bytes_max, section_of,
 };
-use super::tally::{RecordOrder, Tally};
+use super::totals::{RecordOrder, RecordTotals};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::codec::framed;
 use crate::codec::sha256::Sha256;
@@ -34,7 +34,7 @@ const SYNC_EVERY_BYTES: u64 = 4 * 1024 * 1024;
 const ZSTD_LEVEL: i32 = 1;
 
 /// A block is stored as it is unless compression saves at least this part of it: decompressing costs time at each read.
-const SAVING_WORTH_IT: usize = 16;
+const SAVING_DIVISOR: usize = 16;
 
 /// Writes a snapshot file: to `<path>.tmp` beside it first, which is synced, read back, verified, renamed to `path`
 /// (in place of what stood there), and made durable by syncing the folder. Left-over `.tmp` files are overwritten.
@@ -109,12 +109,12 @@ pub(super) fn encode<W: Write, E>(
     let header = encode_header(meta)?;
     encoder.header(&header).map_err(stream_failed)?;
 
-    let mut tally = Tally::new(RecordOrder::Revision);
+    let mut totals = RecordTotals::new(RecordOrder::Revision);
     let mut block = Vec::with_capacity(BLOCK_TARGET_BYTES + BLOCK_TARGET_BYTES / 4);
     let (mut section, mut items) = (SECTION_RECORDS, 0);
     for record in records {
         let record = record.map_err(WriteError::Records)?;
-        tally.add(&record).map_err(|last| WriteError::Unsorted {
+        totals.add(&record).map_err(|last| WriteError::Unsorted {
             last: last.key,
             last_revision: last.revision,
             next: record.key.clone(),
@@ -137,8 +137,8 @@ pub(super) fn encode<W: Write, E>(
     if items > 0 {
         encoder.block(section, 0, items, &block).map_err(stream_failed)?;
     }
-    tally.check(meta).map_err(WriteError::Mismatch)?;
-    encoder.finish(meta, &tally, keys).map_err(stream_failed)
+    totals.check(meta).map_err(WriteError::Mismatch)?;
+    encoder.finish(meta, &totals, keys).map_err(stream_failed)
 }
 
 /// The header frame.
@@ -147,13 +147,14 @@ pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteErro
     let mismatch = |error: postcard::Error| WriteError::Mismatch(error.to_string());
     let mut body = postcard::to_stdvec(meta).map_err(mismatch)?;
     let mut version = FORMAT_PLAIN;
-    let later = &meta.targets.later;
-    if later.level > Level::COMPACTION {
+    let extended = &meta.targets.extended;
+    if extended.level > Level::COMPACTION {
         version = FORMAT_VERSION;
-        body = postcard::to_io(&(&meta.targets, later, later.internal, &later.quotas), body).map_err(mismatch)?;
-    } else if later.level > Level::FIRST {
+        body =
+            postcard::to_io(&(&meta.targets, extended, extended.internal, &extended.quotas), body).map_err(mismatch)?;
+    } else if extended.level > Level::FIRST {
         version = FORMAT_LEVELS;
-        body = postcard::to_io(&(&meta.targets, later), body).map_err(mismatch)?;
+        body = postcard::to_io(&(&meta.targets, extended), body).map_err(mismatch)?;
     } else if !meta.targets.is_empty() {
         version = FORMAT_TARGETS;
         body = postcard::to_io(&meta.targets, body).map_err(mismatch)?;
@@ -219,12 +220,17 @@ impl<W: Write> Encoder<W> {
     }
 
     /// Writes the footer and flushes.
-    pub(super) fn finish(mut self, meta: &SnapshotMeta, tally: &Tally, keys: u64) -> io::Result<(SnapshotSummary, W)> {
+    pub(super) fn finish(
+        mut self,
+        meta: &SnapshotMeta,
+        totals: &RecordTotals,
+        keys: u64,
+    ) -> io::Result<(SnapshotSummary, W)> {
         let footer = Footer {
-            records: tally.records,
+            records: totals.records,
             keys,
             blocks: self.blocks,
-            hash: tally.hash(),
+            hash: totals.hash(),
             file_bytes: self.at + (BLOCK_HEAD_BYTES + FOOTER_BYTES) as u64,
             chain: self.chain,
         };
@@ -232,7 +238,7 @@ impl<W: Write> Encoder<W> {
         self.out.flush()?;
         let summary = SnapshotSummary {
             meta: meta.clone(),
-            records: tally.records,
+            records: totals.records,
             keys,
             file_bytes: self.at,
             sha256: self.sha256.finalize(),
@@ -263,7 +269,7 @@ pub(super) fn pack<'a>(
     packed.clear();
     packed.reserve(zstd_safe::compress_bound(plain.len()));
     compressor.compress_to_buffer(plain, packed)?;
-    let worth_it = packed.len() + plain.len() / SAVING_WORTH_IT <= plain.len();
+    let worth_it = packed.len() + plain.len() / SAVING_DIVISOR <= plain.len();
     Ok(if worth_it { (FLAG_ZSTD, packed) } else { (0, plain) })
 }
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::super::answers::{ANSWERS_MAX, KEPT_MS};
 use super::super::authorize::CLAIM_VALUE_BYTES_MAX;
+use super::super::responses::{RESPONSES_MAX, RETENTION_MS};
 use super::super::*;
 use super::harness::{Harness, key, put_op};
 use crate::test_support::golden;
@@ -326,8 +326,8 @@ fn callers_without_a_user_have_their_own_shares_of_stored_responses() {
     cluster.enable();
     cluster.change(set_user("claim:groups=ops", &[ADMIN_ROLE]));
     let [one, other] = ["auth0|1", "auth0|2"].map(|user| by_claims(user, &["claim:groups=ops"]));
-    let stored = (0..=ANSWERS_MAX).filter(|at| cluster.write_once(&one, &at.to_string(), put_op("k", "v")).is_ok());
-    assert_eq!(stored.count() as u64, ANSWERS_MAX);
+    let stored = (0..=RESPONSES_MAX).filter(|at| cluster.write_once(&one, &at.to_string(), put_op("k", "v")).is_ok());
+    assert_eq!(stored.count() as u64, RESPONSES_MAX);
     cluster.write_once(&other, "0", put_op("k", "v")).unwrap();
 }
 
@@ -467,15 +467,18 @@ fn one_user_cannot_fill_the_stored_responses_for_everybody() {
         cluster.enable();
         let (eve, bob) = (cluster.user("eve", &["read:"]), cluster.user("bob", &["write:"]));
         let outcomes: Vec<Outcome> =
-            (0..3 * ANSWERS_MAX).map(|number| cluster.write_once(&eve, &format!("e{number}"), get("k"))).collect();
+            (0..3 * RESPONSES_MAX).map(|number| cluster.write_once(&eve, &format!("e{number}"), get("k"))).collect();
         let stored = outcomes.iter().filter(|outcome| outcome.is_ok()).count() as u64;
-        assert_eq!(stored, if cluster.applied().level >= Level::CHECKED_APPLY { ANSWERS_MAX } else { ANSWERS_MAX - 1 });
-        assert_eq!(outcomes.last(), Some(&Err(Rejection::TooManyAnswers { limit: ANSWERS_MAX })));
+        assert_eq!(
+            stored,
+            if cluster.applied().level >= Level::CHECKED_APPLY { RESPONSES_MAX } else { RESPONSES_MAX - 1 }
+        );
+        assert_eq!(outcomes.last(), Some(&Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX })));
         cluster.write_once(&bob, "b", put_op("k", "v")).unwrap();
         assert_eq!(cluster.write_once(&eve, "e0", get("k")), outcomes[0], "a retry is still answered");
         cluster.harness.restore();
         assert!(cluster.write_once(&eve, "later", get("k")).is_err());
-        cluster.now = WallTime::new(cluster.now.get() + KEPT_MS);
+        cluster.now = WallTime::new(cluster.now.get() + RETENTION_MS);
         cluster.write_once(&eve, "later", get("k")).unwrap();
     });
 }

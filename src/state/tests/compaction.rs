@@ -64,7 +64,7 @@ fn nothing_goes_while_a_reader_or_a_copy_may_need_it() {
     assert_eq!(refused, ViewError::Compacted { requested: Revision::new(2), oldest: Revision::new(9) });
     let copy = harness.machine.pin();
     drop(view);
-    assert_eq!(harness.machine.checkpointer().work_now(), Some(None), "the copy would miss it");
+    assert_eq!(harness.machine.checkpointer().poll_work(), Some(None), "the copy would miss it");
     assert_eq!(records(&copy).len(), 9);
     drop(copy);
     harness.compact().unwrap();
@@ -78,14 +78,14 @@ fn removal_follows_a_copy_through_the_revisions() {
         harness.done(compact(9));
         harness.checkpoint().unwrap();
         let copy = harness.machine.pin();
-        let (keys, mut handed_over) = copy.hand_over().unwrap();
+        let (keys, mut handed_over) = copy.records_once().unwrap();
         let mut copied: Vec<_> = handed_over.by_ref().take(given_out).map(Result::unwrap).collect();
         let passed = copied.last().map_or(0, |record| record.revision.get());
         harness.compact().unwrap();
         // What a record from there on makes superfluous may not have been read yet.
         let gone: Vec<u64> = (1..=9).filter(|revision| !left(&harness).contains(revision)).collect();
         let superfluous = [(1, 3), (2, 4), (3, 5), (4, 6), (6, 7), (7, 7), (8, 9), (9, 9)];
-        let expected = superfluous.into_iter().filter(|(_, later)| *later < passed).map(|(revision, _)| revision);
+        let expected = superfluous.into_iter().filter(|(_, extended)| *extended < passed).map(|(revision, _)| revision);
         assert_eq!(gone, expected.collect::<Vec<_>>(), "after {given_out} records");
         copied.extend(handed_over.map(Result::unwrap));
         assert_eq!((keys, copied.len()), (1, 9));
@@ -105,7 +105,7 @@ fn the_checkpointer_is_woken_once_the_last_reader_has_gone() {
     let checkpointer = harness.machine.checkpointer();
     let waiting = std::thread::spawn(move || checkpointer.next_work());
     drop(view);
-    assert_eq!(waiting.join().unwrap(), Some(Work::Compaction));
+    assert_eq!(waiting.join().unwrap(), Some(CheckpointWork::Compaction));
 }
 
 #[test]
@@ -115,19 +115,19 @@ fn removal_comes_before_checkpoints_once_more_was_written_than_removed() {
     harness.checkpoint().unwrap();
     let checkpointer = harness.machine.checkpointer();
     checkpointer.request();
-    assert!(checkpointer.lateness() >= 100);
-    while checkpointer.lateness() >= 100 {
-        assert_eq!(checkpointer.work_now(), Some(Some(Work::Compaction)));
+    assert!(checkpointer.compaction_lag_percent() >= 100);
+    while checkpointer.compaction_lag_percent() >= 100 {
+        assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Compaction)));
         checkpointer.compact().unwrap();
     }
-    assert_eq!(checkpointer.work_now(), Some(Some(Work::Checkpoint)));
+    assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Checkpoint)));
     harness.checkpoint().unwrap();
     harness.compact().unwrap();
     assert_eq!(left(&harness), [5]);
     // Nothing can go, so nothing is late, however much is written.
     harness.done(put("a", "4"));
     harness.checkpoint().unwrap();
-    assert_eq!(checkpointer.lateness(), 0);
+    assert_eq!(checkpointer.compaction_lag_percent(), 0);
 }
 
 #[test]
@@ -138,8 +138,8 @@ fn once_all_is_removed_the_next_compaction_is_not_late_from_the_start() {
     harness.done(compact(10));
     harness.checkpoint().unwrap();
     let checkpointer = harness.machine.checkpointer();
-    assert_eq!(checkpointer.work_now(), Some(Some(Work::Compaction)));
-    assert!(checkpointer.lateness() < 100);
+    assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Compaction)));
+    assert!(checkpointer.compaction_lag_percent() < 100);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_value_of_more_parts_than_fit_a_batch_goes_in_several() {
     harness.done(compact(3));
     harness.checkpoint().unwrap();
     // Cut off behind each batch.
-    while harness.machine.checkpointer().work_now() == Some(Some(Work::Compaction)) {
+    while harness.machine.checkpointer().poll_work() == Some(Some(CheckpointWork::Compaction)) {
         harness.machine.checkpointer().compact().unwrap();
         harness.crash_and_replay(usize::MAX);
     }

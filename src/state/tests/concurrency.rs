@@ -101,7 +101,7 @@ fn readers_stay_exact(engine: Arc<dyn Engine>, revisions: u64) {
             });
         }
         for revision in 1..=revisions {
-            assert!(machine.wait_for_room());
+            assert!(machine.wait_for_capacity());
             let success = written_by(revision).map(|of| put_op(name(of), revision.to_string())).to_vec();
             machine.apply(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
             machine.publish();
@@ -163,7 +163,7 @@ fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
             });
         }
         for revision in 1..=3_000 {
-            assert!(machine.wait_for_room());
+            assert!(machine.wait_for_capacity());
             let gone = TxnOp::Delete { selector: Selector::Key(key(of(revision + 97))) };
             // A third record, so that the writer lets readers in before the revision is complete.
             let short_lived = TxnOp::Delete { selector: Selector::Key(key("a")) };
@@ -181,7 +181,7 @@ struct Gate {
     engine: MemoryEngine,
     armed: AtomicBool,
     reached: Barrier,
-    go_on: Barrier,
+    resume: Barrier,
 }
 
 impl Engine for Gate {
@@ -190,7 +190,7 @@ impl Engine for Gate {
         // 3 is the section of records.
         if key[0] == 3 && self.armed.swap(false, Ordering::SeqCst) {
             self.reached.wait();
-            self.go_on.wait();
+            self.resume.wait();
         }
         found
     }
@@ -219,7 +219,7 @@ impl Engine for Gate {
 impl Gate {
     fn new() -> Arc<Self> {
         let (engine, armed) = (MemoryEngine::new(), AtomicBool::new(false));
-        Arc::new(Self { engine, armed, reached: Barrier::new(2), go_on: Barrier::new(2) })
+        Arc::new(Self { engine, armed, reached: Barrier::new(2), resume: Barrier::new(2) })
     }
 }
 
@@ -245,7 +245,7 @@ fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
             let slow = scope.spawn(|| reader.view().get(&key("k")).unwrap().unwrap().value);
             gate.reached.wait();
             write_and_checkpoint(&mut machine, 2 * round + 1, next.clone());
-            gate.go_on.wait();
+            gate.resume.wait();
             assert_eq!(slow.join().unwrap(), "old");
         });
         let expected = matches!(next, TxnOp::Put { .. }).then(|| Bytes::from("new"));
@@ -274,11 +274,11 @@ fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| reader.view().get(&key("kept")).unwrap().unwrap().value);
         gate.reached.wait();
-        while checkpointer.work_now() == Some(Some(Work::Compaction)) {
+        while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
             checkpointer.compact().unwrap();
         }
         assert!(!files().contains_key(&first), "the file is still there");
-        gate.go_on.wait();
+        gate.resume.wait();
         assert_eq!(slow.join().unwrap(), value(0));
     });
 }
@@ -296,8 +296,8 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
         scope.spawn(|| {
             while let Some(work) = checkpointer.next_work() {
                 match work {
-                    Work::Checkpoint => drop(checkpointer.run().unwrap()),
-                    Work::Compaction => drop(checkpointer.compact().unwrap()),
+                    CheckpointWork::Checkpoint => drop(checkpointer.run().unwrap()),
+                    CheckpointWork::Compaction => drop(checkpointer.compact().unwrap()),
                 }
             }
         });
@@ -318,7 +318,7 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
             });
         }
         for revision in 1..=rounds {
-            assert!(machine.wait_for_room());
+            assert!(machine.wait_for_capacity());
             let mut commands = vec![put(of(revision), value(revision))];
             if revision % 20 == 0 {
                 commands.push(operation(Operation::Compact(Revision::new(revision - 10))));
@@ -333,7 +333,7 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
     machine.checkpointer().run().unwrap();
     // What is left to remove: whoever was closed is told of no more work.
     let checkpointer = StateMachine::open(Arc::clone(&engine), StateConfig::default()).unwrap().checkpointer();
-    while checkpointer.work_now() == Some(Some(Work::Compaction)) {
+    while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
         checkpointer.compact().unwrap();
     }
     super::long_values::check_counts(&*engine);
@@ -400,7 +400,7 @@ fn a_full_overlay_has_no_room_until_it_is_checkpointed_or_closed() {
     let config = StateConfig { overlay_bytes_soft: 100, overlay_bytes_hard: 1_000, cache_bytes: 0 };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
     let mut index = 0;
-    while machine.has_room() {
+    while machine.has_capacity() {
         let success = vec![put_op("k", index.to_string())];
         machine.apply(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
         index += 1;
@@ -409,10 +409,10 @@ fn a_full_overlay_has_no_room_until_it_is_checkpointed_or_closed() {
     let checkpointer = machine.checkpointer();
     assert!(checkpointer.wait());
     checkpointer.run().unwrap();
-    assert!(machine.wait_for_room());
+    assert!(machine.wait_for_capacity());
     machine
         .apply(position(9), &[command(Txn { success: vec![put_op("k", vec![0; 2_000])], ..Txn::default() })])
         .unwrap();
     checkpointer.close();
-    assert!(!machine.wait_for_room());
+    assert!(!machine.wait_for_capacity());
 }

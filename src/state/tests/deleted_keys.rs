@@ -190,7 +190,7 @@ fn deletes_from_above_the_marker_hide_no_key_during_a_replay() {
 
 #[test]
 fn the_most_range_comparisons_read_deleted_keys_once() {
-    let mut harness = emptied(Level::WIDE_TXNS);
+    let mut harness = emptied(Level::EXTENDED_TXNS);
     harness.done(delete(name(0)));
     let target = CompareTarget::Every { end: prefix().end().cloned(), target: Box::new(CompareTarget::Version(0)) };
     let compares = vec![Compare { key: key("q/"), target, operator: CompareOperator::Equal }; 1_024];
@@ -228,19 +228,19 @@ fn a_backlog_of_lease_changes_is_detected_without_reading_them() {
         let success = vec![TxnOp::Grant { lease: LeaseId::new(id as u64), ttl_ms: 1_000 }];
         command(Txn { success, ..Txn::default() })
     };
-    let start = reader.turn();
+    let start = reader.internal_revision();
     harness.enter(Entry::Commands((1..=INLINE_COST_MAX).map(grant).collect()));
-    let middle = reader.turn();
+    let middle = reader.internal_revision();
     assert!(!reader.has_many_internal_changes(start));
     harness.done(grant(INLINE_COST_MAX + 1));
     assert!(reader.has_many_internal_changes(start) && !reader.has_many_internal_changes(middle));
     harness.checkpoint().unwrap();
-    assert!(reader.has_many_internal_changes(middle) && !reader.has_many_internal_changes(reader.turn()));
+    assert!(reader.has_many_internal_changes(middle) && !reader.has_many_internal_changes(reader.internal_revision()));
 }
 
 #[test]
 fn ranges_over_history_are_judged_without_the_gap_index_of_the_proposing_node() {
-    let mut harness = emptied(Level::WIDE_TXNS);
+    let mut harness = emptied(Level::EXTENDED_TXNS);
     let reader = harness.machine.reader();
     let revision = reader.applied().revision;
     // The first scan records the gap.
@@ -265,7 +265,7 @@ fn ranges_over_history_are_judged_without_the_gap_index_of_the_proposing_node() 
 
 #[test]
 fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
-    let harness = emptied(Level::WIDE_TXNS);
+    let harness = emptied(Level::EXTENDED_TXNS);
     let txn = |revision: Revision, times: usize| {
         let query = Query {
             selector: Selector::Range(prefix()),

@@ -28,7 +28,7 @@ use crate::types::{KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
 #[test]
 fn scripts_give_what_they_say() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/state/testscripts");
-    for area in ["mvcc", "txn", "quota", "lease", "answers"] {
+    for area in ["mvcc", "txn", "quota", "lease", "responses"] {
         let mut scripts: Vec<_> =
             std::fs::read_dir(root.join(area)).unwrap().map(|entry| entry.unwrap().path()).collect();
         scripts.sort();

@@ -138,7 +138,7 @@ impl Harness {
     /// Removes all that can go now.
     pub(super) fn compact(&self) -> Result<(), Error> {
         let checkpointer = self.machine.checkpointer();
-        while checkpointer.work_now() == Some(Some(Work::Compaction)) {
+        while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
             checkpointer.compact()?;
         }
         Ok(())

@@ -46,7 +46,7 @@ fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
     harness.replay(|_| ());
     assert_eq!(*harness.machine.applied(), after);
     assert_eq!((after.internal.turn, after.revision), (Turn::new(1), before.revision));
-    assert_eq!(after.targets.alone(), before.targets.alone());
+    assert_eq!(after.targets.declarations_only(), before.targets.declarations_only());
     assert_ne!(after.hash, before.hash, "members compare them");
     assert_eq!(internal(&records(&harness.machine.pin())), [(&b"\x01a"[..], 0), (b"\x01b", 1)]);
     // They are not in the marker any more.

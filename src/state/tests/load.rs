@@ -152,7 +152,7 @@ fn the_empty_state_is_loaded_too() {
 fn an_engine_that_fails_while_it_is_filled_ends_the_load_and_is_what_is_told() {
     let pinned = source().machine.pin();
     // Enough for more chunks than may wait.
-    let many = || records(&pinned).into_iter().chain((0..200).map(later)).map(Ok::<_, Infallible>);
+    let many = || records(&pinned).into_iter().chain((0..200).map(extended)).map(Ok::<_, Infallible>);
     for nth in [1, 2, 7, 60] {
         let engine = MemoryEngine::new();
         engine.fail(FaultPoint::Commit, nth);
@@ -169,7 +169,7 @@ fn an_engine_that_fails_while_it_is_filled_ends_the_load_and_is_what_is_told() {
 }
 
 /// A record behind all others.
-fn later(number: u64) -> VersionedRecord {
+fn extended(number: u64) -> VersionedRecord {
     let change = Change::Put {
         create_revision: Revision::new(1_000 + number),
         version: 1,

@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::super::rows::{FILED_BYTES_MIN, decode_filed};
+use super::super::rows::{FILE_VALUE_BYTES_MIN, decode_file_ref};
 use super::super::schema::{StorageKey, decode_record_key};
 use super::super::*;
 use super::harness::{Entry, Harness, delete, key, operation, put, records};
@@ -15,7 +15,9 @@ use crate::types::Revision;
 
 /// A value that says where it comes from, in each of its bytes.
 fn long(name: &str, round: usize) -> Bytes {
-    format!("{name}{round} ").repeat(FILED_BYTES_MIN).into_bytes()[..FILED_BYTES_MIN + 7 * round].to_vec().into()
+    format!("{name}{round} ").repeat(FILE_VALUE_BYTES_MIN).into_bytes()[..FILE_VALUE_BYTES_MIN + 7 * round]
+        .to_vec()
+        .into()
 }
 
 fn compact(to: u64) -> Command {
@@ -31,11 +33,11 @@ fn scan(engine: &dyn Engine, from: StorageKey<'_>, to: StorageKey<'_>) -> Vec<(B
 /// The bytes that count in each file, by the records up to the marker.
 fn led_to(engine: &dyn Engine) -> BTreeMap<u64, u64> {
     let newest = Applied::of(engine).unwrap().map_or(Revision::ZERO, |applied| applied.revision);
-    let (first, behind) = (chain::Place::default(), chain::Place::first_of(newest.next()));
+    let (first, behind) = (version_chain::RecordId::default(), version_chain::RecordId::first_of(newest.next()));
     let mut files = BTreeMap::new();
     for (key, body) in scan(engine, StorageKey::Record(first), StorageKey::Record(behind)) {
         decode_record_key(&key).unwrap();
-        if let Some(filed) = decode_filed(&body).unwrap() {
+        if let Some(filed) = decode_file_ref(&body).unwrap() {
             *files.entry(filed.location.file).or_insert(0) += filed.location.stored_bytes();
         }
     }
@@ -164,7 +166,7 @@ fn of_a_file_that_is_mostly_waste_the_rest_is_moved_and_the_file_removed() {
     harness.done(compact(13));
     harness.checkpoint().unwrap();
     let steps = std::iter::from_fn(|| {
-        (harness.machine.checkpointer().work_now() == Some(Some(Work::Compaction)))
+        (harness.machine.checkpointer().poll_work() == Some(Some(CheckpointWork::Compaction)))
             .then(|| harness.machine.checkpointer().compact().unwrap())
     });
     assert_eq!(steps.map(|report| report.versions).sum::<usize>(), 11);
@@ -189,8 +191,8 @@ fn below_the_level_values_stand_in_parts_and_are_read_and_removed_beside_those_i
     harness.done(put("k", long("k", 1)));
     harness.checkpoint().unwrap();
     let parts = |harness: &Harness| {
-        let behind = StorageKey::Record(chain::Place::default());
-        scan(&harness.engine, StorageKey::Part { place: chain::Place::default(), part: 0 }, behind).len()
+        let behind = StorageKey::Record(version_chain::RecordId::default());
+        scan(&harness.engine, StorageKey::Part { record_id: version_chain::RecordId::default(), part: 0 }, behind).len()
     };
     let before = parts(&harness);
     assert_eq!(led_to(&harness.engine).len(), 1);

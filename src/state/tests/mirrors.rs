@@ -24,15 +24,15 @@ fn change(change: MirrorChange) -> Command {
     operation(Operation::Mirror(change))
 }
 
-fn refusal(outcome: Outcome) -> MirrorRefusal {
+fn refusal(outcome: Outcome) -> MirrorRejection {
     match outcome {
         Err(Rejection::Mirror(refusal)) => refusal,
         other => panic!("{other:?}"),
     }
 }
 
-fn at(revision: u64) -> Progress {
-    Progress { source: Some(ClusterId::new(7)), revision: Revision::new(revision), comparing: None }
+fn at(revision: u64) -> MirrorProgress {
+    MirrorProgress { source: Some(ClusterId::new(7)), revision: Revision::new(revision), comparing: None }
 }
 
 fn step(revision: u64, writes: &[(&'static str, Option<&'static str>)]) -> MirrorStep {
@@ -40,7 +40,7 @@ fn step(revision: u64, writes: &[(&'static str, Option<&'static str>)]) -> Mirro
     MirrorStep { now: at(revision), writes: writes.iter().map(write).collect() }
 }
 
-fn take(was: Progress, steps: Vec<MirrorStep>) -> Command {
+fn take(was: MirrorProgress, steps: Vec<MirrorStep>) -> Command {
     change(MirrorChange::Take { name: "m".to_owned(), was, steps })
 }
 
@@ -70,7 +70,7 @@ fn each_revision_of_the_source_is_one_here_and_comes_once() {
     assert_eq!(applied.mirrors.get("m").unwrap().progress, at(20));
     // The same message again, and one of a leader that knows less.
     for was in [10, 12] {
-        let moved = MirrorRefusal::Moved { name: "m".to_owned() };
+        let moved = MirrorRejection::Moved { name: "m".to_owned() };
         assert_eq!(refusal(harness.run(take(at(was), steps.clone()))), moved);
     }
     assert_eq!(harness.machine.applied().revision, applied.revision);
@@ -99,7 +99,7 @@ fn nobody_else_writes_there_whichever_way_until_it_ends() {
         txn(TxnOp::Update { key: key("m/a"), value: None, lease: Some(LeaseId::ZERO), previous: false }),
         operation(Operation::Txn(Txn { success: vec![put_op("l", "x"), put_op("m/", "x")], ..Txn::default() })),
     ];
-    let read_only = MirrorRefusal::ReadOnly { name: "m".to_owned(), prefix: "m/".into() };
+    let read_only = MirrorRejection::ReadOnly { name: "m".to_owned(), prefix: "m/".into() };
     for write in &writes {
         assert_eq!(refusal(harness.run(write.clone())), read_only, "{write:?}");
     }
@@ -150,17 +150,17 @@ fn a_paused_one_takes_nothing_and_one_that_compares_begins_anew() {
     let pause = |is_paused| change(MirrorChange::Pause { name: "m".to_owned(), is_paused });
     harness.done(pause(true));
     let steps = vec![step(11, &[("m/a", None)])];
-    assert!(matches!(refusal(harness.run(take(at(10), steps.clone()))), MirrorRefusal::Moved { .. }));
-    assert!(matches!(refusal(harness.run(put("m/a", "x"))), MirrorRefusal::ReadOnly { .. }));
+    assert!(matches!(refusal(harness.run(take(at(10), steps.clone()))), MirrorRejection::Moved { .. }));
+    assert!(matches!(refusal(harness.run(put("m/a", "x"))), MirrorRejection::ReadOnly { .. }));
     harness.done(pause(false));
     harness.done(change(MirrorChange::Compare { name: "m".to_owned() }));
-    assert!(matches!(refusal(harness.run(take(at(10), steps))), MirrorRefusal::Moved { .. }));
-    let comparing = |comparing| Progress { comparing: Some(comparing), ..at(10) };
-    let found = Comparing { part: 1, behind: None, equal: 5, repaired: 1 };
+    assert!(matches!(refusal(harness.run(take(at(10), steps))), MirrorRejection::Moved { .. }));
+    let comparing = |comparing| MirrorProgress { comparing: Some(comparing), ..at(10) };
+    let found = ComparisonProgress { part: 1, behind: None, equal: 5, repaired: 1 };
     let counted = MirrorStep { now: comparing(found), writes: vec![("m/b".into(), None)] };
-    harness.done(take(comparing(Comparing::default()), vec![counted, step(10, &[])]));
+    harness.done(take(comparing(ComparisonProgress::default()), vec![counted, step(10, &[])]));
     let mirrors = harness.machine.applied().mirrors.clone();
-    let compared = Compared { at: WallTime::ZERO, revision: Revision::new(10), equal: 5, repaired: 1 };
+    let compared = ComparisonResult { at: WallTime::ZERO, revision: Revision::new(10), equal: 5, repaired: 1 };
     assert_eq!(mirrors.get("m").unwrap().compared, Some(compared));
 }
 
@@ -176,18 +176,18 @@ fn what_can_not_be_is_refused_and_changes_nothing() {
     let before = harness.machine.applied().mirrors.clone();
     let name = || "m".to_owned();
     for (wrong, why) in [
-        (add("m", &["m/"]), MirrorRefusal::Exists { name: name() }),
-        (add("o", &["m/inner/"]), MirrorRefusal::Overlaps { name: name(), prefix: "m/".into() }),
-        (add("o", &[""]), MirrorRefusal::Overlaps { name: name(), prefix: "m/".into() }),
-        (add("o", &["a", "ab"]), MirrorRefusal::Overlaps { name: "o".to_owned(), prefix: "a".into() }),
-        (add("o", &["full/"]), MirrorRefusal::NotEmpty { prefix: "full/".into() }),
-        (MirrorChange::Remove { name: "o".to_owned() }, MirrorRefusal::Unknown { name: "o".to_owned() }),
-        (MirrorChange::Switch { name: "o".to_owned() }, MirrorRefusal::Unknown { name: "o".to_owned() }),
+        (add("m", &["m/"]), MirrorRejection::Exists { name: name() }),
+        (add("o", &["m/inner/"]), MirrorRejection::Overlaps { name: name(), prefix: "m/".into() }),
+        (add("o", &[""]), MirrorRejection::Overlaps { name: name(), prefix: "m/".into() }),
+        (add("o", &["a", "ab"]), MirrorRejection::Overlaps { name: "o".to_owned(), prefix: "a".into() }),
+        (add("o", &["full/"]), MirrorRejection::NotEmpty { prefix: "full/".into() }),
+        (MirrorChange::Remove { name: "o".to_owned() }, MirrorRejection::Unknown { name: "o".to_owned() }),
+        (MirrorChange::Switch { name: "o".to_owned() }, MirrorRejection::Unknown { name: "o".to_owned() }),
     ] {
         assert_eq!(refusal(harness.run(change(wrong))), why);
     }
     for wrong in [add("", &["a"]), add(&"n".repeat(65), &["a"]), add("o", &[])] {
-        assert!(matches!(refusal(harness.run(change(wrong))), MirrorRefusal::Invalid(_)));
+        assert!(matches!(refusal(harness.run(change(wrong))), MirrorRejection::Invalid(_)));
     }
     assert_eq!(harness.machine.applied().mirrors, before);
     for number in 1..MIRRORS_MAX {
@@ -195,7 +195,7 @@ fn what_can_not_be_is_refused_and_changes_nothing() {
         let (declaration, name) = (Bytes::new(), format!("m{number}"));
         harness.done(change(MirrorChange::Add { name, declaration, prefixes, is_paused: true, overwrites: false }));
     }
-    let too_many = MirrorRefusal::TooMany { limit: MIRRORS_MAX as u64 };
+    let too_many = MirrorRejection::TooMany { limit: MIRRORS_MAX as u64 };
     assert_eq!(refusal(harness.run(change(add("more", &["z"])))), too_many);
 }
 
@@ -212,7 +212,7 @@ fn a_feed_begins_where_it_is_declared_and_writes_nothing() {
     let anew = |name: &str, prefixes| {
         change(MirrorChange::Declare { name: name.to_owned(), declaration: "new".into(), prefixes })
     };
-    assert!(matches!(refusal(harness.run(change(feed("d")))), MirrorRefusal::Invalid(_)));
+    assert!(matches!(refusal(harness.run(change(feed("d")))), MirrorRejection::Invalid(_)));
     let low = Rejection::LevelTooLow { level: Level::MIRRORS, needed: Level::FEEDS };
     assert_eq!(harness.run(anew("m", prefixes(&["m/"]))), Err(low));
     harness.done(operation(Operation::Raise(Level::FEEDS)));
@@ -226,15 +226,15 @@ fn a_feed_begins_where_it_is_declared_and_writes_nothing() {
     let first = get(&harness, "f");
     assert_eq!((first.is_feed(), first.progress.revision), (true, began));
 
-    assert!(matches!(refusal(harness.run(change(feed("other")))), MirrorRefusal::Exists { .. }));
+    assert!(matches!(refusal(harness.run(change(feed("other")))), MirrorRejection::Exists { .. }));
     harness.done(anew("f", Vec::new()));
     assert_eq!(get(&harness, "f"), Mirror { declaration: "new".into(), ..first });
     for (name, kept) in [("f", prefixes(&["m/"])), ("m", Vec::new())] {
-        assert!(matches!(refusal(harness.run(anew(name, kept))), MirrorRefusal::Exists { .. }));
+        assert!(matches!(refusal(harness.run(anew(name, kept))), MirrorRejection::Exists { .. }));
     }
     harness.done(anew("m", prefixes(&["m/"])));
     let mirror = get(&harness, "m");
-    assert_eq!(mirror.progress, Progress { comparing: Some(Comparing::default()), ..at(10) });
+    assert_eq!(mirror.progress, MirrorProgress { comparing: Some(ComparisonProgress::default()), ..at(10) });
     harness.crash_and_replay(0);
     assert_eq!(get(&harness, "m"), mirror);
 }
@@ -271,7 +271,7 @@ fn a_snapshot_of_a_state_with_mirrors_reads_back_as_it_was_written() {
     let pinned = harness.machine.pin();
     let meta = snapshot::SnapshotMeta::of(ClusterId::new(7), pinned.applied(), WallTime::new(1));
     let folder = tempfile::tempdir().unwrap();
-    let (keys, records) = pinned.hand_over().unwrap();
+    let (keys, records) = pinned.records_once().unwrap();
     let written = snapshot::write(&folder.path().join("state"), &meta, keys, records).unwrap();
     assert_eq!(written.keys, 2);
 }
@@ -293,8 +293,8 @@ fn a_quota_ends_what_comes_behind_and_tells_it_the_next_time() {
 
 /// Every variant and every field of what is logged, none of them zero.
 fn commands() -> Vec<Command> {
-    let comparing = Comparing { part: 1, behind: Some("k".into()), equal: 300, repaired: 4 };
-    let was = Progress { comparing: Some(comparing), ..at(9) };
+    let comparing = ComparisonProgress { part: 1, behind: Some("k".into()), equal: 300, repaired: 4 };
+    let was = MirrorProgress { comparing: Some(comparing), ..at(9) };
     let name = || "m".to_owned();
     let all = [
         MirrorChange::Add {
@@ -334,18 +334,18 @@ fn the_bytes_of_mirrors_that_are_declared_anew_stay_readable() {
 fn the_bytes_of_mirrors_stay_readable() {
     let name = || "m".to_owned();
     let refusals = [
-        MirrorRefusal::ReadOnly { name: name(), prefix: "a/".into() },
-        MirrorRefusal::Exists { name: name() },
-        MirrorRefusal::Unknown { name: name() },
-        MirrorRefusal::Overlaps { name: name(), prefix: "a/".into() },
-        MirrorRefusal::NotEmpty { prefix: "a/".into() },
-        MirrorRefusal::TooMany { limit: 16 },
-        MirrorRefusal::Moved { name: name() },
-        MirrorRefusal::Invalid("why".to_owned()),
+        MirrorRejection::ReadOnly { name: name(), prefix: "a/".into() },
+        MirrorRejection::Exists { name: name() },
+        MirrorRejection::Unknown { name: name() },
+        MirrorRejection::Overlaps { name: name(), prefix: "a/".into() },
+        MirrorRejection::NotEmpty { prefix: "a/".into() },
+        MirrorRejection::TooMany { limit: 16 },
+        MirrorRejection::Moved { name: name() },
+        MirrorRejection::Invalid("why".to_owned()),
     ];
     let outcomes: Vec<Outcome> =
         refusals.into_iter().map(|refusal| Err(refusal.into())).chain([Ok(Reply::Target)]).collect();
-    let compared = Compared { at: WallTime::new(1), revision: Revision::new(2), equal: 3, repaired: 4 };
+    let compared = ComparisonResult { at: WallTime::new(1), revision: Revision::new(2), equal: 3, repaired: 4 };
     let mirror = Mirror {
         declaration: "d".into(),
         prefixes: prefixes(&["a/"]),

@@ -40,13 +40,13 @@ impl Model {
     }
 
     pub(super) fn apply(&mut self, txn: &Txn) -> Outcome {
-        if self.level < Level::WIDE_TXNS && txn.is_wide() {
-            return Err(Rejection::LevelTooLow { level: self.level, needed: Level::WIDE_TXNS });
+        if self.level < Level::EXTENDED_TXNS && txn.is_extended() {
+            return Err(Rejection::LevelTooLow { level: self.level, needed: Level::EXTENDED_TXNS });
         }
         let mut naive = Naive::new(&self.states, self.compacted, self.leases.clone());
         let (succeeded, responses) = naive.run(txn)?;
         let (next, leases, work, touched) = (naive.next(), naive.leases(), naive.work, naive.touched);
-        let revision = self.take_over(next, leases, work, touched);
+        let revision = self.commit_effects(next, leases, work, touched);
         Ok(Reply::Txn(TxnReply { succeeded, revision, responses }))
     }
 
@@ -59,10 +59,10 @@ impl Model {
             }
         }
         let (next, leases, work, touched) = (naive.next(), naive.leases(), naive.work, naive.touched);
-        self.take_over(next, leases, work, touched);
+        self.commit_effects(next, leases, work, touched);
     }
 
-    fn take_over(&mut self, next: Revision, leases: Leases, work: Map, touched: BTreeSet<Bytes>) -> Revision {
+    fn commit_effects(&mut self, next: Revision, leases: Leases, work: Map, touched: BTreeSet<Bytes>) -> Revision {
         self.leases = leases;
         if touched.is_empty() {
             return self.revision();
@@ -94,8 +94,9 @@ impl Model {
 
     /// Whether it is a delete that a version which can be read may name as the one before it.
     fn is_named(&self, record: &VersionedRecord) -> bool {
-        let mut later = self.records.iter().filter(|other| other.key == record.key && other.revision > record.revision);
-        matches!(record.change, Change::Delete) && later.next().is_some_and(|next| next.revision > self.compacted)
+        let mut extended =
+            self.records.iter().filter(|other| other.key == record.key && other.revision > record.revision);
+        matches!(record.change, Change::Delete) && extended.next().is_some_and(|next| next.revision > self.compacted)
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -252,7 +253,7 @@ fn range_compares() -> impl Strategy<Value = Compare> {
     })
 }
 
-/// What takes [`Level::WIDE_TXNS`], with transactions inside.
+/// What takes [`Level::EXTENDED_TXNS`], with transactions inside.
 pub(super) fn wide_txns() -> impl Strategy<Value = Txn> {
     let take = selectors().prop_map(|selector| TxnOp::Take { selector });
     let leaf = prop_oneof![3 => operations(), 3 => updates(), 2 => queries(), 1 => take, 3 => lease_operations()];
@@ -365,7 +366,7 @@ fn check(
     prop_assert_eq!(reader.view_at(newest.next()).unwrap_err(), ViewError::Future { requested: newest.next(), newest });
     check_internal(&reader.view(), &model.internal())?;
     check_leases(&reader.view(), model)?;
-    prop_assert_eq!(&harness.machine.applied().targets.alone(), &model.targets);
+    prop_assert_eq!(&harness.machine.applied().targets.declarations_only(), &model.targets);
     let pinned = harness.machine.pin();
     let found = records(&pinned);
     let removed = pinned.applied().removed_hash();

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use self::commands::Generator;
-use super::super::form::STORABLE_BYTES_MAX;
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
+use super::super::txn_limits::STORABLE_BYTES_MAX;
 use super::super::*;
 use super::harness::{Entry, Harness, command, operation, position, put, put_op, records};
 use crate::encryption::Keyring;
@@ -40,9 +40,9 @@ fn at_level(level: u8) -> Harness {
 
 /// What replicas must agree on. How far each has removed compacted records is its own matter.
 fn replicated(applied: &Applied) -> impl PartialEq + std::fmt::Debug + use<> {
-    let Later { level, quotas, users, mirrors, timeline, internal, .. } = Later::clone(applied);
+    let ExtendedState { level, quotas, users, mirrors, timeline, internal, .. } = ExtendedState::clone(applied);
     let counters = (applied.position, applied.revision, applied.compacted, applied.hash, internal.turn, level);
-    (counters, applied.targets.alone(), quotas, users, mirrors, timeline)
+    (counters, applied.targets.declarations_only(), quotas, users, mirrors, timeline)
 }
 
 fn assert_survives_snapshot(harness: &Harness, path: &Path) {
@@ -130,7 +130,7 @@ fn the_engines_on_disk_store_whatever_is_applied() {
 
 #[test]
 fn an_idempotency_key_too_long_for_a_record_is_rejected() {
-    for level in Level::OUTCOMES.get()..=Level::NEWEST.get() {
+    for level in Level::STORED_RESPONSES.get()..=Level::NEWEST.get() {
         let mut harness = at_level(level);
         let named =
             |bytes| Command { request: Some(RequestId { key: "k".repeat(bytes), fingerprint: 1 }), ..put("k", "v") };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{ADMIN_ROLE, Denial, Token, UserTables, unknown, valid_name};
 use crate::state::internal::{InternalChanges, InternalKey};
-use crate::state::rights::Grant;
+use crate::state::permissions::Grant;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{UserName, WallTime};
 
@@ -119,7 +119,7 @@ impl UserTables {
         at: WallTime,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
-        self.drop_tokens(changes, |_, token| !token.is_good(at));
+        self.drop_tokens(changes, |_, token| !token.is_valid_at(at));
         let id = valid_name("token", id)?;
         if !self.users.contains_key(&token.user) {
             return Err(unknown("user", &token.user));

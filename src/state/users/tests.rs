@@ -60,9 +60,9 @@ impl Machine {
         self.change(UserChange::TurnOn { id: "t0".into(), token: token("root") }).unwrap();
     }
 
-    fn user(&mut self, name: &str, grants: &[(Right, &str)]) {
+    fn user(&mut self, name: &str, grants: &[(Permission, &str)]) {
         let grant =
-            |(right, prefix): &(Right, &str)| Grant { right: *right, prefix: prefix.as_bytes().to_vec().into() };
+            |(right, prefix): &(Permission, &str)| Grant { right: *right, prefix: prefix.as_bytes().to_vec().into() };
         self.change(UserChange::SetRole { name: name.into(), grants: grants.iter().map(grant).collect() }).unwrap();
         let (name, roles) = (name.to_owned(), Some(vec![name.to_owned()]));
         self.change(UserChange::SetUser { name, roles, password: None }).unwrap();
@@ -89,7 +89,7 @@ fn everybody_is_served_until_users_are_asked_for_and_then_users_as_their_roles_s
     assert_eq!(machine.tries("", put("a", 0)), Err(Denial::NotSignedIn));
     assert_eq!(machine.tries("ada", put("a", 0)), Err(Denial::NotSignedIn), "there is no such user");
     machine.tries("root", put("a", 0)).unwrap();
-    machine.user("ada", &[(Right::Write, "ada/"), (Right::Read, "a")]);
+    machine.user("ada", &[(Permission::Write, "ada/"), (Permission::Read, "a")]);
     machine.tries("ada", put("ada/x", 0)).unwrap();
     let denied = machine.tries("ada", put("b", 0)).unwrap_err();
     assert_eq!(denied.to_string(), "ada may not write the key 'b'; grant the user a role with this permission");
@@ -154,15 +154,15 @@ fn a_lease_is_of_whoever_has_made_it() {
     let grant = |lease| TxnOp::Grant { lease: LeaseId::new(lease), ttl_ms: 1_000 };
     machine.tries("", grant(1)).unwrap();
     machine.turn_on();
-    machine.user("ada", &[(Right::Write, "")]);
-    machine.user("bob", &[(Right::Write, "")]);
+    machine.user("ada", &[(Permission::Write, "")]);
+    machine.user("bob", &[(Permission::Write, "")]);
     machine.tries("ada", grant(2)).unwrap();
     machine.tries("ada", put("a", 2)).unwrap();
     let other = Err(Denial::LeaseOfOther { lease: LeaseId::new(2) });
     assert_eq!(machine.tries("bob", put("b", 2)), other);
     assert_eq!(machine.tries("bob", TxnOp::Revoke { lease: LeaseId::new(2) }), other);
     machine.tries("bob", put("b", 1)).expect("one from before belongs to nobody");
-    machine.user("eve", &[(Right::Write, "e")]);
+    machine.user("eve", &[(Permission::Write, "e")]);
     let denied = machine.tries("eve", TxnOp::Revoke { lease: LeaseId::new(1) });
     assert_eq!(denied, Err(Denial::LeaseOfOther { lease: LeaseId::new(1) }), "it ends with a key that is not hers");
     machine.tries("bob", TxnOp::Revoke { lease: LeaseId::new(1) }).unwrap();
@@ -173,7 +173,7 @@ fn a_lease_is_of_whoever_has_made_it() {
 fn the_right_to_locks_is_that_to_claims_alone() {
     let mut machine = Machine::new();
     machine.turn_on();
-    machine.user("ada", &[(Right::Lock, "locks/")]);
+    machine.user("ada", &[(Permission::Lock, "locks/")]);
     let claim = TxnOp::PutFor {
         key: Key::new("locks/a/1f").unwrap(),
         value: Bytes::new(),
@@ -213,7 +213,7 @@ fn tokens_that_have_expired_are_forgotten_and_go_with_their_user() {
 fn users_come_back_from_checkpoints_and_copies() {
     let mut machine = Machine::new();
     machine.turn_on();
-    machine.user("ada", &[(Right::Read, "a"), (Right::Write, "b")]);
+    machine.user("ada", &[(Permission::Read, "a"), (Permission::Write, "b")]);
     let after = machine.machine.applied().clone();
     let (pinned, copy) = (machine.machine.pin(), Arc::new(MemoryEngine::new()));
     load(&*copy, pinned.applied(), pinned.records()).unwrap();
@@ -248,7 +248,7 @@ fn what_is_none_or_too_much_is_refused() {
 /// What looks like a claim to a lock is a key like others here.
 struct NoClaims;
 
-impl Holdings for NoClaims {
+impl LeaseLookup for NoClaims {
     fn owner(&self, _lease: LeaseId) -> Result<Option<String>, Error> {
         Ok(None)
     }
@@ -288,12 +288,12 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         (0..random.random_range(least..4)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]).collect()
     };
     // What each user was granted, as plainly as it can be told.
-    let mut granted: Vec<Vec<(Right, String)>> = Vec::new();
+    let mut granted: Vec<Vec<(Permission, String)>> = Vec::new();
     let mut tables = UserTables { is_on: true, ..UserTables::default() };
     for user in 0..USERS {
         let grants = (0..random.random_range(0..4))
-            .map(|_| (Right::ALL[random.random_range(0..Right::ALL.len())], text(&mut random, 0)));
-        let grants: Vec<(Right, String)> = grants.collect();
+            .map(|_| (Permission::ALL[random.random_range(0..Permission::ALL.len())], text(&mut random, 0)));
+        let grants: Vec<(Permission, String)> = grants.collect();
         let roles = grants.iter().enumerate().map(|(at, (right, prefix))| {
             let name = format!("{user}-{at}");
             let grant = Grant { right: *right, prefix: prefix.clone().into() };
@@ -307,15 +307,15 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         granted.push(grants);
     }
     let users = Users(Arc::new(tables));
-    let may = |granted: &[&(Right, String)], right: Right, key: &str| {
+    let may = |granted: &[&(Permission, String)], right: Permission, key: &str| {
         granted.iter().any(|(has, prefix)| {
-            let takes_in = match has {
-                Right::Admin => true,
-                Right::Read => right == Right::Read || right == Right::Watch,
-                Right::Write => right == Right::Write || right == Right::Lock,
-                Right::Watch | Right::Lock => right == *has,
+            let implies = match has {
+                Permission::Admin => true,
+                Permission::Read => right == Permission::Read || right == Permission::Watch,
+                Permission::Write => right == Permission::Write || right == Permission::Lock,
+                Permission::Watch | Permission::Lock => right == *has,
             };
-            takes_in && key.starts_with(prefix.as_str())
+            implies && key.starts_with(prefix.as_str())
         })
     };
     let (mut allowed, mut refused) = (0, 0);
@@ -338,12 +338,13 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         } else {
             target = CompareTarget::Every { end, target: Box::new(target) };
         }
-        for right in [Right::Watch, Right::Lock] {
+        for right in [Permission::Watch, Permission::Lock] {
             let is_allowed = users.check(&principal, right, (&about).into()).is_ok();
             assert!(!is_allowed || keys.iter().all(|key| may(&granted, right, key)), "{right} {about:?} {granted:?}");
         }
         let of = |op| Txn { success: vec![op], ..Txn::default() };
-        let (read, write, both) = (&[Right::Read][..], &[Right::Write][..], &[Right::Read, Right::Write][..]);
+        let (read, write, both) =
+            (&[Permission::Read][..], &[Permission::Write][..], &[Permission::Read, Permission::Write][..]);
         let (mut txn, rights) = match kind {
             0 => (of(put(&one, 0)), write),
             1 => (of(TxnOp::Update { key, value: Some("v".into()), lease: None, previous: true }), both),
@@ -375,7 +376,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
 /// Every variant and field, none of them zero.
 fn changes() -> Vec<UserChange> {
     let token = || Token { expires: Some(WallTime::new(300)), note: "job".into(), ..token("ada") };
-    let grants = Right::ALL.map(|right| Grant { right, prefix: "p/".into() }).to_vec();
+    let grants = Permission::ALL.map(|right| Grant { right, prefix: "p/".into() }).to_vec();
     let name = || "n".to_owned();
     vec![
         UserChange::TurnOn { id: name(), token: token() },
@@ -403,7 +404,7 @@ fn the_bytes_of_changes_of_users_and_of_refusals_stay_readable() {
     let text = || "t".to_owned();
     let refusals: Vec<Rejection> = [
         Denial::NotSignedIn,
-        Denial::NotAllowed { user: text(), right: Right::Lock, what: text() },
+        Denial::NotAllowed { user: text(), right: Permission::Lock, what: text() },
         Denial::LeaseOfOther { lease: LeaseId::new(7) },
         Denial::Unknown { kind: text(), name: text() },
         Denial::Conflict(text()),

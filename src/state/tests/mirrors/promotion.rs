@@ -47,10 +47,10 @@ fn a_switchover_restores_leases_and_tokens_in_bounded_commands_and_survives_rest
     harness.done(take(at(5_000), vec![step(5_001, &[("m/overwritten", Some("lasts"))])]));
     assert_eq!(ttl_ms(&harness, "m/lock/ff"), None, "nothing expires in a mirror");
     let complete = || change(MirrorChange::CompleteSwitch { name: "m".to_owned() });
-    assert!(matches!(refusal(harness.run(complete())), MirrorRefusal::Moved { .. }));
+    assert!(matches!(refusal(harness.run(complete())), MirrorRejection::Moved { .. }));
     harness.done(change(MirrorChange::Switch { name: "m".to_owned() }));
     harness.done(complete());
-    assert!(matches!(refusal(harness.run(put("m/a", "x"))), MirrorRefusal::ReadOnly { .. }));
+    assert!(matches!(refusal(harness.run(put("m/a", "x"))), MirrorRejection::ReadOnly { .. }));
     harness.restore();
     harness.done(complete());
     assert_eq!(harness.machine.applied().mirrors.get("m"), None);
@@ -117,7 +117,7 @@ fn a_claim_keeps_its_ttl_although_an_unrelated_shorter_lease_has_the_same_id() {
 fn an_unfinished_promotion_pauses_the_mirror_and_only_a_paused_one_is_rolled_back() {
     let mut harness = leased(&["m/1", "m/2", "m/3", "m/4"].map(|name| (name, source_lease(7, 9_000, 20))));
     let remove_paused = || change(MirrorChange::RemovePaused { name: "m".to_owned() });
-    assert!(matches!(refusal(harness.run(remove_paused())), MirrorRefusal::Moved { .. }));
+    assert!(matches!(refusal(harness.run(remove_paused())), MirrorRejection::Moved { .. }));
     harness.done(remove());
     let mirrors = harness.machine.applied().mirrors.clone();
     assert!(mirrors.get("m").unwrap().is_paused && !mirrors.has_source_leases("m"));

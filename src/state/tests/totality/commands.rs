@@ -262,7 +262,7 @@ impl Generator {
             0 => UserChange::TurnOn { id: name, token: self.token() },
             1 => UserChange::TurnOff,
             2 | 3 => {
-                let grants = self.several(3, |this| Grant { right: this.pick(&Right::ALL), prefix: this.bytes() });
+                let grants = self.several(3, |this| Grant { right: this.pick(&Permission::ALL), prefix: this.bytes() });
                 UserChange::SetRole { name, grants }
             }
             4 => UserChange::RemoveRole { name },
@@ -276,14 +276,14 @@ impl Generator {
         }
     }
 
-    fn progress(&mut self) -> Progress {
-        let comparing = self.maybe(|this| Comparing {
+    fn progress(&mut self) -> MirrorProgress {
+        let comparing = self.maybe(|this| ComparisonProgress {
             part: this.pick(&[0, 1, u32::MAX]),
             behind: this.maybe(Self::bytes),
             equal: this.number(),
             repaired: this.number(),
         });
-        Progress { source: self.maybe(Self::number).map(ClusterId::new), revision: self.revision(), comparing }
+        MirrorProgress { source: self.maybe(Self::number).map(ClusterId::new), revision: self.revision(), comparing }
     }
 
     fn mirror_change(&mut self, state: &Applied) -> MirrorChange {

@@ -178,7 +178,7 @@ async fn a_chunk_that_is_mostly_given_up_or_filled_with_something_else_is_cleare
         scene.purge().await;
         // The writer removes chunks behind one sync, and before the next.
         scene.pair.log.sync().await.unwrap();
-        reader.look_for_purged_chunks();
+        reader.check_for_purged_chunks();
         drop(reader);
         scene.pair.state.settle();
         assert_eq!(scene.bytes(), [8 + live, 0]);

@@ -8,7 +8,7 @@ use crate::types::{LeaseId, Revision, Selector};
 
 fn wide() -> Harness {
     let mut harness = Harness::new();
-    harness.done(operation(Operation::Raise(Level::WIDE_TXNS)));
+    harness.done(operation(Operation::Raise(Level::EXTENDED_TXNS)));
     harness
 }
 
@@ -33,7 +33,7 @@ fn every_value_from(name: &str) -> Compare {
 fn below_its_level_a_wider_transaction_is_refused_and_changes_nothing() {
     let mut harness = Harness::new();
     harness.done(put("a", "1"));
-    let refused = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::WIDE_TXNS };
+    let refused = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::EXTENDED_TXNS };
     assert_eq!(done(&mut harness, vec![put_op("a", "2"), keep("a")]), Err(refused.clone()));
     let compares = vec![every_value_from("a")];
     assert_eq!(harness.run(command(Txn { compares, ..Txn::default() })), Err(refused));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::compaction::Removed;
+use super::compaction::RemovedRecords;
 use super::internal::InternalMark;
 use super::level::Level;
 use super::mirrors::Mirrors;
@@ -89,19 +89,19 @@ pub struct Targets {
     /// Stands here for the sake of programs that make an [`Applied`](super::Applied) or a header of a snapshot: these go on having
     /// the fields that they know.
     #[serde(skip)]
-    pub(super) later: Later,
+    pub(super) extended: ExtendedState,
 }
 
 /// What the state has got since beside keys, members and declarations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Later {
+pub struct ExtendedState {
     /// What may be written.
     pub level: Level,
     /// When which revision was. Empty below level 2.
     pub timeline: Timeline,
     /// Of a copy that is read: what it lacks, because it can't be read any more. Each has a share of its own, so it is none of
     /// the state that members compare.
-    pub removed: Removed,
+    pub removed: RemovedRecords,
     /// How far internal records have come. Zero below level 3.
     #[serde(skip)]
     pub internal: InternalMark,
@@ -116,7 +116,7 @@ pub struct Later {
     pub mirrors: Mirrors,
 }
 
-impl Later {
+impl ExtendedState {
     /// The sum of the hashes of what a copy lacks.
     pub(super) fn removed_hash(&self) -> u128 {
         self.removed.hash.wrapping_add(self.internal.removed.hash)
@@ -125,19 +125,19 @@ impl Later {
 
 impl FromIterator<(String, Bytes)> for Targets {
     fn from_iter<I: IntoIterator<Item = (String, Bytes)>>(declared: I) -> Self {
-        Self { declared: Arc::new(declared.into_iter().collect()), later: Later::default() }
+        Self { declared: Arc::new(declared.into_iter().collect()), extended: ExtendedState::default() }
     }
 }
 
 impl Targets {
-    pub(super) fn with(self, later: Later) -> Self {
-        Self { later, ..self }
+    pub(super) fn with(self, extended: ExtendedState) -> Self {
+        Self { extended, ..self }
     }
 
     /// The same without what else stands here.
     #[must_use]
-    pub fn alone(&self) -> Self {
-        Self { declared: Arc::clone(&self.declared), later: Later::default() }
+    pub fn declarations_only(&self) -> Self {
+        Self { declared: Arc::clone(&self.declared), extended: ExtendedState::default() }
     }
 
     /// Whether the same is declared.
@@ -148,10 +148,10 @@ impl Targets {
 
     /// What is written of them: nothing where they stand among the internal records, as users and mirrors always do.
     pub(super) fn written(&self) -> Self {
-        let is_elsewhere = self.later.level >= Level::INTERNAL_RECORDS;
+        let is_elsewhere = self.extended.level >= Level::INTERNAL_RECORDS;
         let declared = if is_elsewhere { Arc::default() } else { Arc::clone(&self.declared) };
-        let later = Later { users: Users::default(), mirrors: Mirrors::default(), ..self.later.clone() };
-        Self { declared, later }
+        let extended = ExtendedState { users: Users::default(), mirrors: Mirrors::default(), ..self.extended.clone() };
+        Self { declared, extended }
     }
 
     /// Whether nothing is declared.

@@ -22,7 +22,7 @@ use crate::types::{KeyRange, LeaseId, Selector};
 
 /// What can be allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Right {
+pub enum Permission {
     /// Read keys.
     Read,
     /// Write and delete keys.
@@ -35,7 +35,7 @@ pub enum Right {
     Admin,
 }
 
-impl Right {
+impl Permission {
     /// Every right, in the order of their numbers.
     pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Watch, Self::Lock, Self::Admin];
 
@@ -52,7 +52,7 @@ impl Right {
     }
 
     /// Whether whoever has it has the other one as well.
-    const fn takes_in(self, other: Self) -> bool {
+    const fn implies(self, other: Self) -> bool {
         matches!(
             (self, other),
             (Self::Admin, _)
@@ -64,7 +64,7 @@ impl Right {
     }
 }
 
-impl fmt::Display for Right {
+impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -74,7 +74,7 @@ impl fmt::Display for Right {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
     /// Which.
-    pub right: Right,
+    pub right: Permission,
     /// What the keys begin with; empty for all.
     pub prefix: Bytes,
 }
@@ -84,26 +84,26 @@ impl Grant {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, prefix) = text.split_once(':')?;
-        let right = Right::ALL.into_iter().find(|right| right.name() == name)?;
+        let right = Permission::ALL.into_iter().find(|right| right.name() == name)?;
         Some(Self { right, prefix: Bytes::copy_from_slice(prefix.as_bytes()) })
     }
 
     /// Whether something that takes this right, done with these keys, may be done with some of those that it is about.
     #[must_use]
-    pub fn meets(&self, right: Right, keys: Keys<'_>) -> bool {
+    pub fn meets(&self, right: Permission, keys: KeySpan<'_>) -> bool {
         let (prefix, start) = (&self.prefix[..], keys.start);
         let meets = match keys.end {
             End::Single => start.starts_with(prefix),
             End::Open => start < prefix || start.starts_with(prefix),
             End::Before(end) => (start < prefix || start.starts_with(prefix)) && prefix < end,
         };
-        meets && self.right.takes_in(right)
+        meets && self.right.implies(right)
     }
 }
 
 /// Keys that a request is about: from one on, to before another; to the end of all without that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keys<'a> {
+pub struct KeySpan<'a> {
     start: &'a [u8],
     end: End<'a>,
 }
@@ -116,7 +116,7 @@ enum End<'a> {
     Open,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeySpan<'a> {
     /// Every key.
     pub const ALL: Self = Self { start: b"", end: End::Open };
 
@@ -149,7 +149,7 @@ impl<'a> Keys<'a> {
 
     /// For a message: what the keys are.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         let start = self.start.escape_ascii();
         match self.end {
             End::Single => format!("the key '{start}'"),
@@ -160,7 +160,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-impl<'a> From<&'a Selector> for Keys<'a> {
+impl<'a> From<&'a Selector> for KeySpan<'a> {
     fn from(selector: &'a Selector) -> Self {
         match selector {
             Selector::Key(key) => Self::one(key.as_ref()),
@@ -169,7 +169,7 @@ impl<'a> From<&'a Selector> for Keys<'a> {
     }
 }
 
-impl<'a> From<&'a KeyRange> for Keys<'a> {
+impl<'a> From<&'a KeyRange> for KeySpan<'a> {
     fn from(range: &'a KeyRange) -> Self {
         Self::between(range.start(), range.end().map(|end| &end[..]))
     }
@@ -177,34 +177,34 @@ impl<'a> From<&'a KeyRange> for Keys<'a> {
 
 /// The keys that grants are about, by right: where each range begins, and where it ends; they don't touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Reach([BTreeMap<Bytes, Option<Bytes>>; Right::ALL.len()]);
+pub(super) struct Coverage([BTreeMap<Bytes, Option<Bytes>>; Permission::ALL.len()]);
 
-impl Reach {
+impl Coverage {
     pub(super) fn of(grants: &[Grant]) -> Self {
-        Self(Right::ALL.map(|right| {
-            let ranges = grants.iter().filter(|grant| grant.right.takes_in(right));
+        Self(Permission::ALL.map(|right| {
+            let ranges = grants.iter().filter(|grant| grant.right.implies(right));
             // A prefix is shorter than a key may be, which is seen to where it is granted.
             let mut ranges: Vec<KeyRange> =
                 ranges.filter_map(|grant| KeyRange::prefix(grant.prefix.clone()).ok()).collect();
             ranges.sort_by(|one, other| one.start().cmp(other.start()));
-            let mut reach: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
+            let mut coverage: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
             for range in ranges {
-                match reach.last_entry() {
+                match coverage.last_entry() {
                     Some(mut last) if last.get().as_ref().is_none_or(|end| end >= range.start()) => {
                         let end = last.get_mut();
                         if end.is_some() && (range.end().is_none() || range.end() > end.as_ref()) {
                             *end = range.end().cloned();
                         }
                     }
-                    _ => drop(reach.insert(range.start().clone(), range.end().cloned())),
+                    _ => drop(coverage.insert(range.start().clone(), range.end().cloned())),
                 }
             }
-            reach
+            coverage
         }))
     }
 
     /// Up to where everything from a key on is within reach; `None` if the key itself is not, `Some(None)` if all that follows is.
-    fn end(&self, right: Right, start: &[u8]) -> Option<Option<&[u8]>> {
+    fn end(&self, right: Permission, start: &[u8]) -> Option<Option<&[u8]>> {
         let bounds = (std::ops::Bound::Unbounded, std::ops::Bound::Included(start));
         let (_, end) = self.0[right as usize].range::<[u8], _>(bounds).next_back()?;
         match end {
@@ -215,13 +215,13 @@ impl Reach {
 }
 
 /// Whether these reaches together hold all of the keys.
-pub(super) fn covers(reaches: &[&Reach], right: Right, keys: Keys<'_>) -> bool {
+pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'_>) -> bool {
     let mut from = keys.start;
     loop {
         // The furthest end of those that hold the key where the last one has ended.
         let mut furthest: Option<&[u8]> = None;
-        for reach in reaches {
-            match reach.end(right, from) {
+        for coverage in coverages {
+            match coverage.end(right, from) {
                 Some(None) => return true,
                 Some(Some(end)) => furthest = furthest.max(Some(end)),
                 None => {}
@@ -237,65 +237,71 @@ pub(super) fn covers(reaches: &[&Reach], right: Right, keys: Keys<'_>) -> bool {
 }
 
 /// The lease in the key of somebody who wants a lock: `<name>/<lease in hexadecimal>`, as etcd's clients have it.
-pub(super) fn claimed(key: &[u8]) -> Option<LeaseId> {
+pub(super) fn claim_lease(key: &[u8]) -> Option<LeaseId> {
     let text = str::from_utf8(&key[key.iter().rposition(|byte| *byte == b'/')? + 1..]).ok()?;
     let lease = u64::from_str_radix(text, 16).ok().filter(|id| *id != 0 && format!("{id:x}") == text)?;
     Some(LeaseId::new(lease))
 }
 
-fn claimed_by(selector: &Selector) -> Option<LeaseId> {
-    if let Selector::Key(key) = selector { claimed(key.as_ref()) } else { None }
+fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
+    if let Selector::Key(key) = selector { claim_lease(key.as_ref()) } else { None }
 }
 
 /// Decides on one use of keys: the right that it takes, and the lease if the key looks like a claim to a lock.
-pub(super) type Ask<'a, E> = &'a mut dyn FnMut(Right, Keys<'_>, Option<LeaseId>) -> Result<(), E>;
+pub(super) type AccessCheck<'a, E> = &'a mut dyn FnMut(Permission, KeySpan<'_>, Option<LeaseId>) -> Result<(), E>;
 
 impl Txn {
     /// Tells each thing that the transaction may do with keys. Which ones end with a lease is not known: it may be any.
-    pub fn each_use(&self, tell: &mut dyn FnMut(Right, Keys<'_>)) {
-        let told: Result<(), std::convert::Infallible> = self.uses(&mut |right, keys, _| {
-            tell(right, keys);
+    pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
+        let told: Result<(), std::convert::Infallible> = self.try_for_each_access(&mut |right, keys, _| {
+            visit(right, keys);
             Ok(())
         });
         let mut leases = Vec::new();
         self.leases_used(&mut leases);
         if told.is_ok() && leases.iter().any(|(_, ends)| *ends) {
-            tell(Right::Write, Keys::ALL);
+            visit(Permission::Write, KeySpan::ALL);
         }
     }
 
     /// Asks for each thing that the transaction may do with keys whether it is allowed: the right that it takes, and the lease if the
     /// key looks like a claim to a lock. The first refusal ends it.
-    pub(super) fn uses<E>(&self, ask: Ask<'_, E>) -> Result<(), E> {
+    pub(super) fn try_for_each_access<E>(&self, check: AccessCheck<'_, E>) -> Result<(), E> {
         for compare in &self.compares {
             let key = &compare.key.as_bytes()[..];
             match &compare.target {
-                CompareTarget::Every { end, .. } => ask(Right::Read, Keys::between(key, end.as_deref()), None)?,
-                _ => ask(Right::Read, Keys::one(key), claimed(key))?,
+                CompareTarget::Every { end, .. } => {
+                    check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?
+                }
+                _ => check(Permission::Read, KeySpan::one(key), claim_lease(key))?,
             }
         }
         for op in self.success.iter().chain(&self.failure) {
             match op {
                 TxnOp::Put { key, lease, .. } | TxnOp::PutFor { key, lease, .. } => {
                     let key = &key.as_bytes()[..];
-                    ask(Right::Write, Keys::one(key), claimed(key).filter(|claimed| claimed == lease))?;
+                    check(
+                        Permission::Write,
+                        KeySpan::one(key),
+                        claim_lease(key).filter(|claim_lease| claim_lease == lease),
+                    )?;
                 }
                 TxnOp::Update { key, value, previous, .. } => {
-                    let key = Keys::one(key.as_ref());
-                    ask(Right::Write, key, None)?;
+                    let key = KeySpan::one(key.as_ref());
+                    check(Permission::Write, key, None)?;
                     // Whoever keeps what is there learns by the refusal whether anything is.
                     if *previous || value.is_none() {
-                        ask(Right::Read, key, None)?;
+                        check(Permission::Read, key, None)?;
                     }
                 }
-                TxnOp::Get { selector, .. } => ask(Right::Read, selector.into(), claimed_by(selector))?,
-                TxnOp::Query(query) => ask(Right::Read, (&query.selector).into(), None)?,
-                TxnOp::Delete { selector } => ask(Right::Write, selector.into(), claimed_by(selector))?,
+                TxnOp::Get { selector, .. } => check(Permission::Read, selector.into(), claim_lease_of(selector))?,
+                TxnOp::Query(query) => check(Permission::Read, (&query.selector).into(), None)?,
+                TxnOp::Delete { selector } => check(Permission::Write, selector.into(), claim_lease_of(selector))?,
                 TxnOp::Take { selector } => {
-                    ask(Right::Write, selector.into(), None)?;
-                    ask(Right::Read, selector.into(), None)?;
+                    check(Permission::Write, selector.into(), None)?;
+                    check(Permission::Read, selector.into(), None)?;
                 }
-                TxnOp::Txn(inner) => inner.uses(ask)?,
+                TxnOp::Txn(inner) => inner.try_for_each_access(check)?,
                 // Whose leases they are is asked where they are looked up.
                 TxnOp::Grant { .. } | TxnOp::Revoke { .. } => {}
             }
@@ -329,14 +335,16 @@ mod tests {
     use super::*;
     use crate::types::Key;
 
-    fn grant(right: Right, prefix: &str) -> Grant {
+    fn grant(right: Permission, prefix: &str) -> Grant {
         Grant { right, prefix: Bytes::copy_from_slice(prefix.as_bytes()) }
     }
 
     #[test]
     fn a_right_takes_in_what_it_makes_possible_anyway() {
-        let reach = Reach::of(&[grant(Right::Read, "a"), grant(Right::Write, "b"), grant(Right::Admin, "c")]);
-        let allowed = |key: &str| Right::ALL.map(|right| covers(&[&reach], right, Keys::one(key.as_bytes())));
+        let coverage =
+            Coverage::of(&[grant(Permission::Read, "a"), grant(Permission::Write, "b"), grant(Permission::Admin, "c")]);
+        let allowed =
+            |key: &str| Permission::ALL.map(|right| covers(&[&coverage], right, KeySpan::one(key.as_bytes())));
         assert_eq!(allowed("a1"), [true, false, true, false, false]);
         assert_eq!(allowed("b1"), [false, true, false, true, false]);
         assert_eq!(allowed("c1"), [true; 5]);
@@ -345,30 +353,33 @@ mod tests {
 
     #[test]
     fn a_range_is_allowed_by_several_roles_only_where_nothing_lies_between() {
-        let (one, other) = (Reach::of(&[grant(Right::Read, "a")]), Reach::of(&[grant(Right::Read, "b")]));
-        let range = |start, end| Keys::between(start, Some(end));
-        assert!(covers(&[&one, &other], Right::Read, range(b"a", b"c")));
-        assert!(!covers(&[&one], Right::Read, range(b"a", b"b\0")));
-        assert!(!covers(&[&one, &other], Right::Read, range(b"a", b"c\0")));
-        assert!(!covers(&[&one, &other], Right::Read, Keys::between(b"a", None)));
-        assert!(covers(&[&Reach::of(&[grant(Right::Read, "")])], Right::Read, Keys::ALL));
+        let (one, other) =
+            (Coverage::of(&[grant(Permission::Read, "a")]), Coverage::of(&[grant(Permission::Read, "b")]));
+        let range = |start, end| KeySpan::between(start, Some(end));
+        assert!(covers(&[&one, &other], Permission::Read, range(b"a", b"c")));
+        assert!(!covers(&[&one], Permission::Read, range(b"a", b"b\0")));
+        assert!(!covers(&[&one, &other], Permission::Read, range(b"a", b"c\0")));
+        assert!(!covers(&[&one, &other], Permission::Read, KeySpan::between(b"a", None)));
+        assert!(covers(&[&Coverage::of(&[grant(Permission::Read, "")])], Permission::Read, KeySpan::ALL));
     }
 
     #[test]
     fn a_grant_meets_whatever_could_be_done_with_one_of_its_keys() {
-        let write = grant(Right::Write, "b/");
-        let meets = |start: &'static str, end| write.meets(Right::Lock, Keys::between(start.as_bytes(), end));
-        assert!(write.meets(Right::Write, Keys::one(b"b/1")) && !write.meets(Right::Write, Keys::one(b"b")));
-        assert!(!write.meets(Right::Read, Keys::one(b"b/1")));
+        let write = grant(Permission::Write, "b/");
+        let meets = |start: &'static str, end| write.meets(Permission::Lock, KeySpan::between(start.as_bytes(), end));
+        assert!(
+            write.meets(Permission::Write, KeySpan::one(b"b/1")) && !write.meets(Permission::Write, KeySpan::one(b"b"))
+        );
+        assert!(!write.meets(Permission::Read, KeySpan::one(b"b/1")));
         assert!(meets("a", None) && meets("b/5", None) && meets("a", Some(b"b/\0")) && meets("", Some(b"c")));
         assert!(!meets("a", Some(b"b/")) && !meets("b0", None) && !meets("c", Some(b"d")));
     }
 
     #[test]
     fn a_claim_to_a_lock_is_known_by_its_lease() {
-        assert_eq!(claimed(b"locks/a/1f"), Some(LeaseId::new(31)));
+        assert_eq!(claim_lease(b"locks/a/1f"), Some(LeaseId::new(31)));
         for no in [&b"1f"[..], b"a/", b"a/01f", b"a/1F", b"a/0", b"a/x", b"a/1f/", b"a/+1f"] {
-            assert_eq!(claimed(no), None, "{}", no.escape_ascii());
+            assert_eq!(claim_lease(no), None, "{}", no.escape_ascii());
         }
     }
 
@@ -380,12 +391,12 @@ mod tests {
             start in "[ab]{1,4}",
             end in "[ab]{1,4}",
         ) {
-            let reaches: Vec<Reach> = roles.iter().map(|prefixes| {
-                Reach::of(&prefixes.iter().map(|prefix| grant(Right::Read, prefix)).collect::<Vec<_>>())
+            let coverages: Vec<Coverage> = roles.iter().map(|prefixes| {
+                Coverage::of(&prefixes.iter().map(|prefix| grant(Permission::Read, prefix)).collect::<Vec<_>>())
             }).collect();
-            let reaches: Vec<&Reach> = reaches.iter().collect();
+            let coverages: Vec<&Coverage> = coverages.iter().collect();
             let is_allowed = |key: &[u8]| roles.iter().flatten().any(|prefix| key.starts_with(prefix.as_bytes()));
-            prop_assert_eq!(covers(&reaches, Right::Read, Keys::one(start.as_bytes())), is_allowed(start.as_bytes()));
+            prop_assert_eq!(covers(&coverages, Permission::Read, KeySpan::one(start.as_bytes())), is_allowed(start.as_bytes()));
             prop_assume!(start < end);
             // All keys of up to five of the letters 0, a, b and c: enough to meet every gap between prefixes of three.
             let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
@@ -396,7 +407,7 @@ mod tests {
             }
             let mut inside = keys.iter().filter(|key| key[..] >= *start.as_bytes() && key[..] < *end.as_bytes());
             let every = inside.all(|key| is_allowed(key));
-            prop_assert_eq!(covers(&reaches, Right::Read, Keys::between(start.as_bytes(), Some(end.as_bytes()))), every);
+            prop_assert_eq!(covers(&coverages, Permission::Read, KeySpan::between(start.as_bytes(), Some(end.as_bytes()))), every);
         }
     }
 
@@ -412,8 +423,8 @@ mod tests {
         let txn =
             Txn { success: vec![put("a")], failure: vec![put("b"), TxnOp::Txn(Box::new(inner))], ..Txn::default() };
         let mut asked = Vec::new();
-        let all: Result<(), ()> = txn.uses(&mut |right, keys, _| {
-            asked.push(format!("{right} {}", keys.shown()));
+        let all: Result<(), ()> = txn.try_for_each_access(&mut |right, keys, _| {
+            asked.push(format!("{right} {}", keys.describe()));
             Ok(())
         });
         all.unwrap();

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::codec::shared::LocatedBytes;
-use crate::storage::Origin;
+use crate::storage::LogOrigin;
 
 /// By address and length. The values are held, so that no others come to lie there.
 #[derive(Debug, Default)]
-pub(crate) struct ValueOrigins(BTreeMap<(usize, usize), (Bytes, Origin)>);
+pub(crate) struct ValueOrigins(BTreeMap<(usize, usize), (Bytes, LogOrigin)>);
 
 fn memory(value: &[u8]) -> (usize, usize) {
     (value.as_ptr().addr(), value.len())
@@ -20,8 +20,8 @@ fn memory(value: &[u8]) -> (usize, usize) {
 
 impl ValueOrigins {
     /// Of what was found in the batch that stands there.
-    pub(super) fn new(batch: &Origin, found: Vec<LocatedBytes>) -> Self {
-        let origin = |at| Origin { offset: batch.offset + at as u64, ..batch.clone() };
+    pub(super) fn new(batch: &LogOrigin, found: Vec<LocatedBytes>) -> Self {
+        let origin = |at| LogOrigin { offset: batch.offset + at as u64, ..batch.clone() };
         Self(found.into_iter().map(|(value, at)| (memory(&value), (value, origin(at)))).collect())
     }
 
@@ -29,7 +29,7 @@ impl ValueOrigins {
         self.0.is_empty()
     }
 
-    pub(super) fn take(&mut self, value: &[u8]) -> Option<Origin> {
+    pub(super) fn take(&mut self, value: &[u8]) -> Option<LogOrigin> {
         self.0.remove(&memory(value)).map(|(_, origin)| origin)
     }
 }

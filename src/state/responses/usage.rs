@@ -1,4 +1,4 @@
-//! Each user's share of the stored responses below [`Level::CHECKED_APPLY`](super::Level::CHECKED_APPLY).
+//! Each user's share of the stored responses below [`Level::CHECKED_APPLY`](crate::state::Level::CHECKED_APPLY).
 //!
 //! At those levels `apply` has one limit for all users and does not count per user. A node therefore counts from the index
 //! of responses, and checks before it proposes. Counting starts only when the store is nearly full.
@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::answers::{ANSWERS_BYTES_MAX, ANSWERS_MAX, KEPT_MS, Numbered, Numbers, Share};
-use super::internal::{self, InternalKey};
-use super::rejection::Rejection;
-use super::view::StateView;
+use super::{IndexEntry, RESPONSES_BYTES_MAX, RESPONSES_MAX, RETENTION_MS, ResponseIndex, ResponseShare};
+use crate::state::internal::{self, InternalKey};
+use crate::state::rejection::Rejection;
+use crate::state::view::StateView;
 use crate::storage::Error;
 use crate::types::WallTime;
 
@@ -33,8 +33,8 @@ pub(crate) struct ResponseUsage {
     next: u64,
     /// The responses just before `next`, oldest first.
     responses: VecDeque<CountedResponse>,
-    all: Share,
-    by_user: BTreeMap<Arc<str>, Share>,
+    all: ResponseShare,
+    by_user: BTreeMap<Arc<str>, ResponseShare>,
 }
 
 impl ResponseUsage {
@@ -53,20 +53,26 @@ impl ResponseUsage {
         self.drop_expired(numbers.oldest, now);
         let is_over = |own: u64, all: u64, limit: u64| own >= HELD_PER_FREE * limit.saturating_sub(all);
         let is_used_up = self.by_user.get(user).is_some_and(|own| {
-            is_over(own.count, self.all.count, ANSWERS_MAX) || is_over(own.bytes, self.all.bytes, ANSWERS_BYTES_MAX)
+            is_over(own.count, self.all.count, RESPONSES_MAX) || is_over(own.bytes, self.all.bytes, RESPONSES_BYTES_MAX)
         });
-        Ok(if is_used_up { Err(Rejection::TooManyAnswers { limit: ANSWERS_MAX }) } else { Ok(()) })
+        Ok(if is_used_up { Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX }) } else { Ok(()) })
     }
 
     fn read_up_to(&mut self, view: &StateView, end: u64) -> Result<(), Error> {
         while self.next < end {
             let after = self.next.checked_sub(1).map(InternalKey::AnswerNumber);
-            let page = internal::page(&view.store.internal, &[internal::ANSWER_NUMBER], after, view.turn, PAGE)?;
+            let page = internal::page(
+                &view.store.internal,
+                &[internal::RESPONSE_NUMBER],
+                after,
+                view.internal_revision,
+                PAGE,
+            )?;
             if page.is_empty() {
                 return Err(Error::Damaged(format!("the stored response {} is missing", self.next)));
             }
             for (_, value) in page {
-                let (Numbered { at, name, bytes, .. }, _) = Numbered::decode(&value)?;
+                let (IndexEntry { at, name, bytes, .. }, _) = IndexEntry::decode(&value)?;
                 let user = name.rsplit_once('\n').map_or("", |(_, user)| user);
                 let user = self.by_user.get_key_value(user).map_or_else(|| user.into(), |(known, _)| Arc::clone(known));
                 self.by_user.entry(Arc::clone(&user)).or_default().add(bytes);
@@ -82,7 +88,7 @@ impl ResponseUsage {
     fn drop_expired(&mut self, oldest: u64, now: WallTime) {
         while let Some(first) = self.responses.front() {
             let is_removed = self.next - (self.responses.len() as u64) < oldest;
-            if !is_removed && now.get().saturating_sub(first.at.get()) < KEPT_MS {
+            if !is_removed && now.get().saturating_sub(first.at.get()) < RETENTION_MS {
                 break;
             }
             self.all.remove(first.bytes);
@@ -96,14 +102,14 @@ impl ResponseUsage {
 }
 
 impl StateView {
-    fn response_numbers(&self) -> Result<Numbers, Error> {
-        Ok(internal::get_as(&self.store.internal, InternalKey::Answers, self.turn)?.unwrap_or_default())
+    fn response_numbers(&self) -> Result<ResponseIndex, Error> {
+        Ok(internal::get_as(&self.store.internal, InternalKey::Answers, self.internal_revision)?.unwrap_or_default())
     }
 
     /// Whether so many responses are stored that a user may have used up their share.
     pub(crate) fn are_responses_nearly_full(&self) -> Result<bool, Error> {
         let numbers = self.response_numbers()?;
         let is_near = |all: u64, limit: u64| all * (HELD_PER_FREE + 1) >= limit * HELD_PER_FREE;
-        Ok(is_near(numbers.next - numbers.oldest, ANSWERS_MAX) || is_near(numbers.bytes, ANSWERS_BYTES_MAX))
+        Ok(is_near(numbers.next - numbers.oldest, RESPONSES_MAX) || is_near(numbers.bytes, RESPONSES_BYTES_MAX))
     }
 }

@@ -4,42 +4,42 @@
 //! or disabling authentication thus changes the name of a request between two attempts, so the lookup also tries the other
 //! form. It never returns one user's response to another user.
 
-use super::answers::{Kept, NAME_BYTES_MAX};
-use super::command::{OpReply, Principal, RequestId, TxnReply};
-use super::internal::{self, InternalKey};
-use super::level::Level;
-use super::rejection::Rejection;
-use super::rights::{Keys, Right};
-use super::schema::Applied;
-use super::store::Space;
-use super::users::{Denial, Users};
-use super::view::StateView;
+use super::{NAME_BYTES_MAX, StoredResponse};
+use crate::state::command::{OpReply, Principal, RequestId, TxnReply};
+use crate::state::internal::{self, InternalKey};
+use crate::state::level::Level;
+use crate::state::permissions::{KeySpan, Permission};
+use crate::state::rejection::Rejection;
+use crate::state::schema::Applied;
+use crate::state::store::RecordSpace;
+use crate::state::users::{Denial, Users};
+use crate::state::view::StateView;
 use crate::storage::Error;
 use crate::types::{Turn, WallTime};
 
 /// How many responses with the same idempotency key are examined for an anonymous request.
-const NAMESAKES_MAX: usize = 128;
+const SAME_KEY_RESPONSES_MAX: usize = 128;
 
 /// The stored responses at one turn, as one caller finds them.
-struct Lookup<'a> {
-    space: &'a Space,
-    turn: Turn,
+struct ResponseLookup<'a> {
+    space: &'a RecordSpace,
+    internal_revision: Turn,
     users: &'a Users,
     principal: &'a Principal,
 }
 
-impl Lookup<'_> {
-    fn exact(&self, name: &str) -> Result<Option<Kept>, Error> {
-        stored(self.space, name, self.turn)
+impl ResponseLookup<'_> {
+    fn exact(&self, name: &str) -> Result<Option<StoredResponse>, Error> {
+        stored(self.space, name, self.internal_revision)
     }
 
     /// The responses, with their names, that this request would have had before authentication was enabled or disabled.
-    fn across_auth_change(&self, name: &str) -> Result<Vec<(String, Kept)>, Error> {
+    fn across_auth_change(&self, name: &str) -> Result<Vec<(String, StoredResponse)>, Error> {
         if let Some(user) = self.principal.user() {
             let Some(key) = name.strip_suffix(user).and_then(|rest| rest.strip_suffix('\n')) else {
                 return Ok(Vec::new());
             };
-            return Ok(self.exact(key)?.map(|kept| (key.to_owned(), kept)).into_iter().collect());
+            return Ok(self.exact(key)?.map(|response| (key.to_owned(), response)).into_iter().collect());
         }
         // Without authentication the client may read everything. A cluster without users is spared the scan.
         let has_users = self.users.users().next().is_some();
@@ -49,7 +49,7 @@ impl Lookup<'_> {
         }
         let prefix = InternalKey::Answer(&format!("{name}\n")).encode();
         let mut found = Vec::new();
-        for (key, value) in internal::page(self.space, &prefix, None, self.turn, NAMESAKES_MAX)? {
+        for (key, value) in internal::page(self.space, &prefix, None, self.internal_revision, SAME_KEY_RESPONSES_MAX)? {
             // Further parts of a request have a number after the idempotency key.
             let user = String::from_utf8_lossy(&key[prefix.len()..]);
             if !user.contains('\n') {
@@ -60,10 +60,10 @@ impl Lookup<'_> {
     }
 
     /// The response to this very request from before authentication was enabled or disabled.
-    fn earlier_attempt(&self, request: &RequestId) -> Result<Option<(String, Kept)>, Error> {
+    fn earlier_attempt(&self, request: &RequestId) -> Result<Option<(String, StoredResponse)>, Error> {
         // A fingerprint is no cryptographic hash, so it does not prove that the caller may read the response.
-        let is_same = |(_, kept): &(String, Kept)| {
-            kept.fingerprint == request.fingerprint && self.check_readable(&kept.reply.responses).is_ok()
+        let is_same = |(_, response): &(String, StoredResponse)| {
+            response.fingerprint == request.fingerprint && self.check_readable(&response.reply.responses).is_ok()
         };
         Ok(self.across_auth_change(&request.key)?.into_iter().find(is_same))
     }
@@ -71,8 +71,8 @@ impl Lookup<'_> {
     /// Checks that the caller may read every record in a response, and may read or write every key that it names.
     fn check_readable(&self, responses: &[OpReply]) -> Result<(), Denial> {
         // The refusal must not name the key either.
-        let check = |rights: &[Right], key: &[u8]| {
-            self.users.check_any(self.principal, rights, Keys::one(key)).map_err(|denial| match denial {
+        let check = |rights: &[Permission], key: &[u8]| {
+            self.users.check_any(self.principal, rights, KeySpan::one(key)).map_err(|denial| match denial {
                 Denial::NotAllowed { user, right, .. } => {
                     Denial::NotAllowed { user, right, what: "the keys in this response".to_owned() }
                 }
@@ -81,10 +81,10 @@ impl Lookup<'_> {
         };
         responses.iter().try_for_each(|response| match response {
             OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
-                records.iter().try_for_each(|record| check(&[Right::Read], record.key.as_ref()))
+                records.iter().try_for_each(|record| check(&[Permission::Read], record.key.as_ref()))
             }
-            OpReply::Updated { key, .. } => check(&[Right::Read], key.as_ref()),
-            OpReply::Put { key, .. } => check(&[Right::Read, Right::Lock], key.as_ref()),
+            OpReply::Updated { key, .. } => check(&[Permission::Read], key.as_ref()),
+            OpReply::Put { key, .. } => check(&[Permission::Read, Permission::Lock], key.as_ref()),
             OpReply::Txn { responses, .. } => self.check_readable(responses),
             OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => Ok(()),
         })
@@ -95,31 +95,31 @@ impl Lookup<'_> {
         // Counts and comparisons do not say which keys they are about.
         let names_its_keys =
             !reply.responses.is_empty() && reply.responses.iter().all(|op| matches!(op, OpReply::Put { .. }));
-        self.users.check(self.principal, Right::Read, Keys::ALL).is_ok()
+        self.users.check(self.principal, Permission::Read, KeySpan::ALL).is_ok()
             || names_its_keys && self.check_readable(&reply.responses).is_ok()
     }
 }
 
-fn stored(space: &Space, name: &str, at: Turn) -> Result<Option<Kept>, Error> {
+fn stored(space: &RecordSpace, name: &str, at: Turn) -> Result<Option<StoredResponse>, Error> {
     if name.len() > NAME_BYTES_MAX { Ok(None) } else { internal::get_as(space, InternalKey::Answer(name), at) }
 }
 
 /// The outcome of a request that was applied before; a rejection if its idempotency key was used for another request.
-pub(super) fn recall(
-    space: &Space,
+pub(in crate::state) fn find_outcome(
+    space: &RecordSpace,
     applied: &Applied,
     principal: &Principal,
     request: &RequestId,
 ) -> Result<Option<Result<TxnReply, Rejection>>, Error> {
-    if applied.level < Level::OUTCOMES {
+    if applied.level < Level::STORED_RESPONSES {
         return Ok(None);
     }
-    let lookup = Lookup { space, turn: applied.internal.turn, users: &applied.users, principal };
+    let lookup = ResponseLookup { space, internal_revision: applied.internal.turn, users: &applied.users, principal };
     Ok(match lookup.exact(&request.key)? {
-        Some(kept) if kept.fingerprint == request.fingerprint => Some(Ok(kept.reply)),
+        Some(response) if response.fingerprint == request.fingerprint => Some(Ok(response.reply)),
         Some(_) => Some(Err(Rejection::RequestReused { key: request.key.clone() })),
         None if applied.level < Level::CHECKED_APPLY => None,
-        None => lookup.earlier_attempt(request)?.map(|(_, kept)| Ok(kept.reply)),
+        None => lookup.earlier_attempt(request)?.map(|(_, response)| Ok(response.reply)),
     })
 }
 
@@ -128,12 +128,12 @@ impl StateView {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn answer(&self, name: &str) -> Result<Option<(WallTime, TxnReply)>, Error> {
-        Ok(stored(&self.store.internal, name, self.turn)?.map(|kept| (kept.at, kept.reply)))
+    pub fn stored_response(&self, name: &str) -> Result<Option<(WallTime, TxnReply)>, Error> {
+        Ok(stored(&self.store.internal, name, self.internal_revision)?.map(|response| (response.at, response.reply)))
     }
 
-    fn lookup<'a>(&'a self, users: &'a Users, principal: &'a Principal) -> Lookup<'a> {
-        Lookup { space: &self.store.internal, turn: self.turn, users, principal }
+    fn lookup<'a>(&'a self, users: &'a Users, principal: &'a Principal) -> ResponseLookup<'a> {
+        ResponseLookup { space: &self.store.internal, internal_revision: self.internal_revision, users, principal }
     }
 
     /// The name under which a response is stored that `apply` at [`Level::CHECKED_APPLY`] would find for this request.
@@ -150,7 +150,7 @@ impl StateView {
         Ok(lookup.earlier_attempt(request)?.map(|(name, _)| name))
     }
 
-    /// Like [`Self::answer`], for a caller: also across a change of authentication, and only if the caller may still read it.
+    /// Like [`Self::stored_response`], for a caller: also across a change of authentication, and only if the caller may still read it.
     pub(crate) fn answer_for(
         &self,
         users: &Users,
@@ -158,13 +158,13 @@ impl StateView {
         name: &str,
     ) -> Result<Result<Option<(WallTime, TxnReply)>, Denial>, Error> {
         let lookup = self.lookup(users, principal);
-        if let Some(kept) = lookup.exact(name)? {
-            let readable = lookup.check_readable(&kept.reply.responses);
-            return Ok(readable.map(|()| Some((kept.at, kept.reply))));
+        if let Some(response) = lookup.exact(name)? {
+            let readable = lookup.check_readable(&response.reply.responses);
+            return Ok(readable.map(|()| Some((response.at, response.reply))));
         }
         // If several users chose the same key, nothing says which request is meant.
         let mut earlier = lookup.across_auth_change(name)?;
-        let only = earlier.pop().filter(|(_, kept)| earlier.is_empty() && lookup.may_adopt(&kept.reply));
-        Ok(Ok(only.map(|(_, kept)| (kept.at, kept.reply))))
+        let only = earlier.pop().filter(|(_, response)| earlier.is_empty() && lookup.may_adopt(&response.reply));
+        Ok(Ok(only.map(|(_, response)| (response.at, response.reply))))
     }
 }

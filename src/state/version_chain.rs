@@ -1,7 +1,7 @@
 //! Links between the versions of one key, which find an older version in a logarithmic number of steps.
 //!
-//! Records are stored by revision and are immutable. Each has [`Links`] to older ones: the previous version, and a jump
-//! further back. The key's pointer holds the [`Chain`], from which the next version's links are built. Versions form
+//! Records are stored by revision and are immutable. Each has [`VersionLinks`] to older ones: the previous version, and a jump
+//! further back. The key's pointer holds the [`VersionChain`], from which the next version's links are built. Versions form
 //! skew-binary trees (Myers, "An applicative random-access stack", 1983): a tree is a single version, or a version
 //! preceded by two trees of equal height. A root jumps over its whole tree. The chain holds the roots, at most one more
 //! than there are heights.
@@ -15,14 +15,14 @@ use crate::types::Revision;
 
 /// Where a record stands: no two records share a place, whatever their keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct RecordId {
     /// The revision that made it.
     pub(super) revision: Revision,
     /// Its place among the records of that revision, from 0.
     pub(super) sub: u32,
 }
 
-impl Place {
+impl RecordId {
     /// Before every record of a revision but its first, which it names.
     pub(super) fn first_of(revision: Revision) -> Self {
         Self { revision, sub: 0 }
@@ -39,48 +39,48 @@ impl Place {
 
 /// What a record knows of older versions of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Links {
+pub(super) struct VersionLinks {
     /// The version before it; `None` for the first.
-    pub(super) previous: Option<Place>,
+    pub(super) previous: Option<RecordId>,
     /// A version further back, or the one before; `None` if no version is left out by going on with `previous`.
-    pub(super) jump: Option<Place>,
+    pub(super) jump: Option<RecordId>,
 }
 
-impl Links {
+impl VersionLinks {
     /// Where to look next for the newest version at or below a revision, coming from one above it.
-    pub(super) fn towards(&self, at: Revision) -> Option<Place> {
+    pub(super) fn towards(&self, at: Revision) -> Option<RecordId> {
         self.jump.filter(|jump| jump.revision > at).or(self.previous)
     }
 }
 
 /// The root of a tree of versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Root {
-    place: Place,
+struct TreeRoot {
+    record_id: RecordId,
     /// 1 for a version alone. The tree has `2^height - 1` versions.
     height: u8,
 }
 
 /// The versions that the newest one of a key leads to by jumps. Empty for a key without a version.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Chain {
+pub(super) struct VersionChain {
     /// Oldest first; the last one is the newest version. Heights fall strictly, but that the last two may be equal.
-    roots: Vec<Root>,
+    roots: Vec<TreeRoot>,
 }
 
-impl Chain {
+impl VersionChain {
     /// The chain of a key whose newest version is known, but not how it hangs together with older ones.
-    pub(super) fn begun_at(newest: Place) -> Self {
-        Self { roots: vec![Root { place: newest, height: 1 }] }
+    pub(super) fn starting_at(newest: RecordId) -> Self {
+        Self { roots: vec![TreeRoot { record_id: newest, height: 1 }] }
     }
 
     /// The newest version.
-    pub(super) fn newest(&self) -> Option<Place> {
-        self.roots.last().map(|root| root.place)
+    pub(super) fn newest(&self) -> Option<RecordId> {
+        self.roots.last().map(|root| root.record_id)
     }
 
     /// Adds a version, newer than all there are; returns its links.
-    pub(super) fn append(&mut self, place: Place) -> Links {
+    pub(super) fn append(&mut self, record_id: RecordId) -> VersionLinks {
         let previous = self.newest();
         let height = match self.roots[..] {
             // Two equal trees become one under the new version.
@@ -91,15 +91,15 @@ impl Chain {
             _ => 1,
         };
         let jump = self.newest();
-        self.roots.push(Root { place, height });
-        Links { previous, jump }
+        self.roots.push(TreeRoot { record_id, height });
+        VersionLinks { previous, jump }
     }
 
     /// Where the search for the newest version at or below a revision begins: the oldest root above it, or the
     /// newest one if that is not above. `None` without a version.
-    pub(super) fn towards(&self, at: Revision) -> Option<Place> {
-        let above = self.roots.partition_point(|root| root.place.revision <= at);
-        self.roots.get(above).map(|root| root.place).or_else(|| self.newest())
+    pub(super) fn towards(&self, at: Revision) -> Option<RecordId> {
+        let above = self.roots.partition_point(|root| root.record_id.revision <= at);
+        self.roots.get(above).map(|root| root.record_id).or_else(|| self.newest())
     }
 }
 
@@ -109,32 +109,32 @@ mod tests {
 
     use super::*;
 
-    fn place(revision: u64) -> Place {
-        Place { revision: Revision::new(revision), sub: 7 }
+    fn record_id(revision: u64) -> RecordId {
+        RecordId { revision: Revision::new(revision), sub: 7 }
     }
 
     /// Finds by links alone; tells how many records it looked at.
-    fn find(chain: &Chain, links: &BTreeMap<Place, Links>, at: u64) -> (Option<u64>, usize) {
+    fn find(chain: &VersionChain, links: &BTreeMap<RecordId, VersionLinks>, at: u64) -> (Option<u64>, usize) {
         let (at, mut steps) = (Revision::new(at), 0);
         let mut next = chain.towards(at);
-        while let Some(place) = next {
+        while let Some(record_id) = next {
             steps += 1;
-            if place.revision <= at {
-                return (Some(place.revision.get()), steps);
+            if record_id.revision <= at {
+                return (Some(record_id.revision.get()), steps);
             }
-            next = links[&place].towards(at);
+            next = links[&record_id].towards(at);
         }
         (None, steps)
     }
 
     /// Versions at the even revisions from 2 on.
-    fn history(versions: u64, begun_anew_behind: Option<u64>) -> (Chain, BTreeMap<Place, Links>) {
-        let (mut chain, mut links) = (Chain::default(), BTreeMap::new());
+    fn history(versions: u64, begun_anew_behind: Option<u64>) -> (VersionChain, BTreeMap<RecordId, VersionLinks>) {
+        let (mut chain, mut links) = (VersionChain::default(), BTreeMap::new());
         for version in 1..=versions {
-            let place = place(2 * version);
-            links.insert(place, chain.append(place));
+            let record_id = record_id(2 * version);
+            links.insert(record_id, chain.append(record_id));
             if begun_anew_behind == Some(version) {
-                chain = Chain::begun_at(place);
+                chain = VersionChain::starting_at(record_id);
             }
         }
         (chain, links)

@@ -1,42 +1,47 @@
 //! Stored responses: a request that is repeated with the same idempotency key gets its first response and changes nothing.
 //!
-//! A response is kept for at least [`KEPT_MS`], across failover, restart and restore. A rejection changes nothing and is not
+//! A response is kept for at least [`RETENTION_MS`], across failover, restart and restore. A rejection changes nothing and is not
 //! stored. Responses are bounded in number and size, and expired ones are removed as new ones arrive. From
-//! [`Level::CHECKED_APPLY`] on, each user has a share of that capacity. Finding a response is in `answer_lookup`.
+//! [`Level::CHECKED_APPLY`] on, each user has a share of that capacity. Finding a response is in `lookup`.
+
+mod lookup;
+mod usage;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::lookup::find_outcome;
+pub(crate) use self::usage::ResponseUsage;
 use super::command::{Command, RequestId, TxnReply};
-use super::internal::{self, AnswerShareKey, InternalChanges, InternalKey};
+use super::internal::{self, InternalChanges, InternalKey, ResponseShareKey};
 use super::level::Level;
 use super::rejection::Rejection;
 use super::schema::Applied;
-use super::store::Space;
+use super::store::RecordSpace;
 use crate::storage::Error;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Turn, WallTime};
 
 /// How long a response is kept at least, in milliseconds.
-pub(super) const KEPT_MS: u64 = 10 * 60 * 1_000;
+pub(super) const RETENTION_MS: u64 = 10 * 60 * 1_000;
 
 /// The most that counts of the time between two commands, in milliseconds: a clock that jumps, or that of the next leader, must not
 /// expire responses.
 const PASSED_MS_MAX: u64 = 10_000;
 
 /// The most responses of one user; below [`Level::CHECKED_APPLY`], of all users together. Tests meet the bound with few.
-pub(super) const ANSWERS_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
+pub(super) const RESPONSES_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
 
 /// The largest response that is stored, in bytes.
-const ANSWER_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1024 };
+const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1024 };
 
-/// Like [`ANSWERS_MAX`], in bytes.
-pub(super) const ANSWERS_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };
+/// Like [`RESPONSES_MAX`], in bytes.
+const RESPONSES_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };
 
 /// The longest name of a response: it must fit into the key of a record, after the byte for its kind.
-pub(super) const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - 1;
+const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - 1;
 
 /// How many expired responses one command removes: more than one, so that they become fewer.
 const REMOVED_AT_ONCE: usize = 2;
@@ -46,19 +51,19 @@ const REMOVED_WHEN_FULL: usize = 256;
 
 /// The record of a stored response.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Kept {
-    pub(super) fingerprint: u128,
-    pub(super) at: WallTime,
-    pub(super) reply: TxnReply,
+struct StoredResponse {
+    fingerprint: u128,
+    at: WallTime,
+    reply: TxnReply,
 }
 
 /// Responses are numbered as they arrive.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Numbers {
-    pub(super) oldest: u64,
-    pub(super) next: u64,
+struct ResponseIndex {
+    oldest: u64,
+    next: u64,
     /// The size of all stored responses.
-    pub(super) bytes: u64,
+    bytes: u64,
     /// The time that has passed for them, in milliseconds, and the stamp of the newest.
     passed: u64,
     newest_at: WallTime,
@@ -66,16 +71,16 @@ pub(super) struct Numbers {
 
 /// The index entry of a response. From [`Level::CHECKED_APPLY`] on, the name of the user whose share it uses follows it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Numbered {
-    pub(super) at: WallTime,
+struct IndexEntry {
+    at: WallTime,
     /// The time that had passed when it arrived.
     passed: u64,
-    pub(super) name: String,
-    pub(super) bytes: u64,
+    name: String,
+    bytes: u64,
 }
 
-impl Numbered {
-    pub(super) fn decode(value: &[u8]) -> Result<(Self, Option<String>), Error> {
+impl IndexEntry {
+    fn decode(value: &[u8]) -> Result<(Self, Option<String>), Error> {
         let corrupt = |error| Error::Damaged(format!("the index entry of a stored response: {error}"));
         let (numbered, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
         let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
@@ -85,18 +90,18 @@ impl Numbered {
 
 /// The number and size of some responses.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Share {
-    pub(super) count: u64,
-    pub(super) bytes: u64,
+struct ResponseShare {
+    count: u64,
+    bytes: u64,
 }
 
-impl Share {
-    pub(super) fn add(&mut self, bytes: u64) {
+impl ResponseShare {
+    fn add(&mut self, bytes: u64) {
         self.count += 1;
         self.bytes += bytes;
     }
 
-    pub(super) fn remove(&mut self, bytes: u64) {
+    fn remove(&mut self, bytes: u64) {
         self.count = self.count.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
     }
@@ -104,21 +109,22 @@ impl Share {
 
 /// The changes that one command makes to the index of responses.
 struct IndexUpdate<'a> {
-    space: &'a Space,
-    turn: Turn,
-    numbers: Numbers,
+    space: &'a RecordSpace,
+    internal_revision: Turn,
+    numbers: ResponseIndex,
     /// The user whose share the new response uses; empty without a user. `None` at levels without shares.
     owner: Option<&'a str>,
     /// The shares that were read, by user.
-    shares: BTreeMap<String, Share>,
+    shares: BTreeMap<String, ResponseShare>,
     /// The numbers and names of expired responses.
     removed: Vec<(u64, String)>,
 }
 
 impl IndexUpdate<'_> {
-    fn share(&mut self, user: &str) -> Result<&mut Share, Error> {
+    fn share(&mut self, user: &str) -> Result<&mut ResponseShare, Error> {
         if !self.shares.contains_key(user) {
-            let stored: Option<Share> = internal::get_as(self.space, AnswerShareKey(user), self.turn)?;
+            let stored: Option<ResponseShare> =
+                internal::get_as(self.space, ResponseShareKey(user), self.internal_revision)?;
             self.shares.insert(user.to_owned(), stored.unwrap_or_default());
         }
         Ok(self.shares.entry(user.to_owned()).or_default())
@@ -129,12 +135,12 @@ impl IndexUpdate<'_> {
     /// With shares the capacity is twice the limit, and a user may hold as much as remains free. A single user thus reaches
     /// the limit, and leaves half of it to the next user.
     fn is_full(&mut self, bytes: u64) -> Result<bool, Error> {
-        let all = Share { count: self.numbers.next - self.numbers.oldest, bytes: self.numbers.bytes };
+        let all = ResponseShare { count: self.numbers.next - self.numbers.oldest, bytes: self.numbers.bytes };
         let own = match self.owner {
             Some(owner) => *self.share(owner)?,
             None => all,
         };
-        Ok(all.count + own.count >= 2 * ANSWERS_MAX || all.bytes + own.bytes + 2 * bytes > 2 * ANSWERS_BYTES_MAX)
+        Ok(all.count + own.count >= 2 * RESPONSES_MAX || all.bytes + own.bytes + 2 * bytes > 2 * RESPONSES_BYTES_MAX)
     }
 
     /// Removes expired responses, oldest first, to make space for one of this size.
@@ -145,12 +151,13 @@ impl IndexUpdate<'_> {
             if self.removed.len() >= limit {
                 break;
             }
-            let oldest = internal::get(self.space, InternalKey::AnswerNumber(self.numbers.oldest), self.turn)?;
+            let oldest =
+                internal::get(self.space, InternalKey::AnswerNumber(self.numbers.oldest), self.internal_revision)?;
             let oldest = oldest.ok_or_else(|| Error::Damaged("the oldest stored response is missing".to_owned()))?;
-            let (oldest, owner) = Numbered::decode(&oldest)?;
+            let (oldest, owner) = IndexEntry::decode(&oldest)?;
             // While nothing is stored no time passes, so then the stamps decide.
-            let is_expired = self.numbers.passed - oldest.passed >= KEPT_MS
-                || is_full && at.get().abs_diff(oldest.at.get()) >= KEPT_MS;
+            let is_expired = self.numbers.passed - oldest.passed >= RETENTION_MS
+                || is_full && at.get().abs_diff(oldest.at.get()) >= RETENTION_MS;
             if !is_expired {
                 break;
             }
@@ -164,9 +171,9 @@ impl IndexUpdate<'_> {
         Ok(())
     }
 
-    fn add(&mut self, name: &str, at: WallTime, kept: Bytes, changes: &mut InternalChanges) -> Result<(), Error> {
-        let bytes = kept.len() as u64;
-        let numbered = Numbered { at, passed: self.numbers.passed, name: name.to_owned(), bytes };
+    fn add(&mut self, name: &str, at: WallTime, response: Bytes, changes: &mut InternalChanges) -> Result<(), Error> {
+        let bytes = response.len() as u64;
+        let numbered = IndexEntry { at, passed: self.numbers.passed, name: name.to_owned(), bytes };
         let number = InternalKey::AnswerNumber(self.numbers.next);
         match self.owner {
             Some(owner) => {
@@ -175,7 +182,7 @@ impl IndexUpdate<'_> {
             }
             None => changes.put(number, &numbered),
         }
-        changes.set(InternalKey::Answer(name), Some(kept));
+        changes.set(InternalKey::Answer(name), Some(response));
         self.numbers.next += 1;
         self.numbers.bytes += bytes;
         Ok(())
@@ -188,8 +195,8 @@ impl IndexUpdate<'_> {
         }
         for (user, share) in &self.shares {
             match share.count {
-                0 => changes.set(AnswerShareKey(user), None),
-                _ => changes.put(AnswerShareKey(user), share),
+                0 => changes.set(ResponseShareKey(user), None),
+                _ => changes.put(ResponseShareKey(user), share),
             }
         }
         changes.put(InternalKey::Answers, &self.numbers);
@@ -197,44 +204,46 @@ impl IndexUpdate<'_> {
 }
 
 /// Adds the records that store a response to the `changes` of its command, or rejects the command.
-pub(super) fn keep(
-    space: &Space,
+pub(super) fn store(
+    space: &RecordSpace,
     applied: &mut Applied,
     command: &Command,
     request: &RequestId,
     reply: &TxnReply,
     changes: &mut InternalChanges,
 ) -> Result<Result<(), Rejection>, Error> {
-    if applied.level < Level::OUTCOMES {
+    if applied.level < Level::STORED_RESPONSES {
         return Ok(Ok(()));
     }
-    let (at, turn) = (command.proposed_at, applied.internal.turn);
-    let kept = Kept { fingerprint: request.fingerprint, at, reply: reply.clone() };
-    let kept = postcard::to_stdvec(&kept).expect("plain data is always serialized");
-    if kept.len() > ANSWER_BYTES_MAX {
-        return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: ANSWER_BYTES_MAX as u64 }));
+    let (at, internal_revision) = (command.proposed_at, applied.internal.turn);
+    let response = StoredResponse { fingerprint: request.fingerprint, at, reply: reply.clone() };
+    let response = postcard::to_stdvec(&response).expect("plain data is always serialized");
+    if response.len() > RESPONSE_BYTES_MAX {
+        return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 }));
     }
-    let mut numbers: Numbers = internal::get_as(space, InternalKey::Answers, turn)?.unwrap_or_default();
+    let mut numbers: ResponseIndex =
+        internal::get_as(space, InternalKey::Answers, internal_revision)?.unwrap_or_default();
     numbers.passed += at.get().saturating_sub(numbers.newest_at.get()).min(PASSED_MS_MAX);
     numbers.newest_at = at;
     let user = command.principal.user().filter(|_| applied.users.knows(&command.principal));
     let owner = (applied.level >= Level::CHECKED_APPLY).then(|| user.unwrap_or_default());
-    let mut update = IndexUpdate { space, turn, numbers, owner, shares: BTreeMap::new(), removed: Vec::new() };
-    update.remove_expired(at, kept.len() as u64)?;
-    if update.is_full(kept.len() as u64)? {
+    let mut update =
+        IndexUpdate { space, internal_revision, numbers, owner, shares: BTreeMap::new(), removed: Vec::new() };
+    update.remove_expired(at, response.len() as u64)?;
+    if update.is_full(response.len() as u64)? {
         if owner.is_some() && !update.removed.is_empty() {
             // Otherwise every retry would find the same expired responses and be rejected again.
             let mut removal = InternalChanges::default();
             update.finish(&mut removal);
             internal::change(space, applied, removal)?;
         }
-        return Ok(Err(Rejection::TooManyAnswers { limit: ANSWERS_MAX }));
+        return Ok(Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX }));
     }
     if request.key.len() > NAME_BYTES_MAX {
         let why = format!("an idempotency key of {} bytes; at most {NAME_BYTES_MAX} are stored", request.key.len());
         return Ok(Err(Rejection::Malformed(why)));
     }
-    update.add(&request.key, at, kept.into(), changes)?;
+    update.add(&request.key, at, response.into(), changes)?;
     update.finish(changes);
     Ok(Ok(()))
 }

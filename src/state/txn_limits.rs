@@ -20,7 +20,7 @@ use crate::types::{KeyRange, Selector};
 const DECODED_DEPTH_MAX: usize = 4 * TXN_DEPTH_MAX;
 
 /// Decodes what may hold more of its kind.
-pub(super) fn inner<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+pub(super) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
     let depth = DEPTH.get();
     if depth >= DECODED_DEPTH_MAX {
@@ -89,16 +89,16 @@ pub struct TxnSize {
 
 /// What stands in a branch, that of the transactions inside included.
 #[derive(Default)]
-struct Tally {
+struct BranchCounts {
     operations: usize,
     compares: usize,
 }
 
 impl Txn {
-    /// Whether it takes [`Level::WIDE_TXNS`](super::Level::WIDE_TXNS). Never for what the first version can do.
+    /// Whether it takes [`Level::EXTENDED_TXNS`](super::Level::EXTENDED_TXNS). Never for what the first version can do.
     #[must_use]
-    pub fn is_wide(&self) -> bool {
-        let is_wide = |op: &TxnOp| match op {
+    pub fn is_extended(&self) -> bool {
+        let is_extended = |op: &TxnOp| match op {
             TxnOp::Put { .. } | TxnOp::Get { .. } | TxnOp::Delete { .. } => false,
             TxnOp::Update { .. }
             | TxnOp::Query(_)
@@ -109,7 +109,7 @@ impl Txn {
             | TxnOp::PutFor { .. } => true,
         };
         self.compares.iter().any(|compare| matches!(compare.target, CompareTarget::Every { .. }))
-            || self.success.iter().chain(&self.failure).any(is_wide)
+            || self.success.iter().chain(&self.failure).any(is_extended)
     }
 
     /// Refuses what the types allow but the contract does not.
@@ -120,9 +120,9 @@ impl Txn {
         let mut compares = 0;
         let mut branches = [0; 2];
         for (operations, branch) in branches.iter_mut().zip([&self.success, &self.failure]) {
-            let tally = tally(branch, 1)?;
-            *operations = tally.operations;
-            compares += tally.compares;
+            let counts = count_branch(branch, 1)?;
+            *operations = counts.operations;
+            compares += counts.compares;
         }
         compares += self.compares.len();
         for (what, len) in [("comparisons", compares), ("operations", branches[0]), ("operations", branches[1])] {
@@ -185,11 +185,11 @@ fn compare_bytes(compare: &Compare) -> usize {
 }
 
 /// Counts a branch that stands so deep, and checks what is in it.
-fn tally(branch: &[TxnOp], depth: usize) -> Result<Tally, String> {
+fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> {
     if depth > TXN_DEPTH_MAX {
         return Err(format!("transactions stand inside each other more than {TXN_DEPTH_MAX} deep"));
     }
-    let mut all = Tally { operations: branch.len(), compares: 0 };
+    let mut all = BranchCounts { operations: branch.len(), compares: 0 };
     for operation in branch {
         let (limit, least) = match operation {
             TxnOp::Get { limit, .. } => (*limit, 1),
@@ -205,7 +205,7 @@ fn tally(branch: &[TxnOp], depth: usize) -> Result<Tally, String> {
                 check_compares(txn)?;
                 all.compares += txn.compares.len();
                 for branch in [&txn.success, &txn.failure] {
-                    let inner = tally(branch, depth + 1)?;
+                    let inner = count_branch(branch, depth + 1)?;
                     all.operations += inner.operations;
                     all.compares += inner.compares;
                 }

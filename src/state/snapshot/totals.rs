@@ -4,7 +4,7 @@
 //! Internal records come last, and count only for order and hash.
 
 use super::SnapshotMeta;
-use crate::state::targets::Later;
+use crate::state::backup_targets::ExtendedState;
 use crate::state::{Change, VersionedRecord};
 use crate::types::{Key, Revision};
 
@@ -19,7 +19,7 @@ pub(super) enum RecordOrder {
 
 /// The record that was counted last.
 #[derive(Debug, Clone)]
-pub(super) struct Last {
+pub(super) struct LastRecord {
     pub(super) key: Key,
     pub(super) revision: Revision,
     sub: u32,
@@ -28,34 +28,34 @@ pub(super) struct Last {
 
 /// Counts over the records so far.
 #[derive(Debug, Clone)]
-pub(super) struct Tally {
+pub(super) struct RecordTotals {
     order: RecordOrder,
     pub(super) records: u64,
     hash: u128,
-    pub(super) last: Option<Last>,
+    pub(super) last: Option<LastRecord>,
     /// Live keys before that of `last`.
     keys_before: u64,
     greatest: Revision,
-    internal: Internal,
+    internal: InternalTotals,
 }
 
 /// The same of internal records.
 #[derive(Debug, Clone, Default)]
-struct Internal {
+struct InternalTotals {
     hash: u128,
-    last: Option<Last>,
+    last: Option<LastRecord>,
 }
 
-impl Tally {
+impl RecordTotals {
     /// Of no records.
     pub(super) fn new(order: RecordOrder) -> Self {
-        let (last, greatest, internal) = (None, Revision::ZERO, Internal::default());
+        let (last, greatest, internal) = (None, Revision::ZERO, InternalTotals::default());
         Self { order, records: 0, hash: 0, last, keys_before: 0, greatest, internal }
     }
 
     /// As it was before the first internal record.
     pub(super) fn without_internal(self) -> Self {
-        Self { internal: Internal::default(), ..self }
+        Self { internal: InternalTotals::default(), ..self }
     }
 
     /// The sum over all records.
@@ -69,7 +69,7 @@ impl Tally {
     }
 
     /// Counts a record, or gives back the one before if the two are not in order.
-    pub(super) fn add(&mut self, record: &VersionedRecord) -> Result<(), Last> {
+    pub(super) fn add(&mut self, record: &VersionedRecord) -> Result<(), LastRecord> {
         if let Some(last) = self.internal.last.as_ref().or(self.last.as_ref()) {
             let rises = match self.order {
                 RecordOrder::Key => (&last.key, last.revision) < (&record.key, record.revision),
@@ -80,7 +80,7 @@ impl Tally {
             }
         }
         let is_put = matches!(record.change, Change::Put { .. });
-        let this = Last { key: record.key.clone(), revision: record.revision, sub: record.sub, is_put };
+        let this = LastRecord { key: record.key.clone(), revision: record.revision, sub: record.sub, is_put };
         if record.is_internal() {
             self.internal.hash = self.internal.hash.wrapping_add(record.hash());
             self.internal.last = Some(this);
@@ -114,14 +114,14 @@ impl Tally {
         if greatest > revision || (greatest < revision && compacted < revision) {
             return Err(format!("its revision is {revision}, but the newest record has revision {greatest}"));
         }
-        let Later { internal, .. } = &meta.targets.later;
+        let ExtendedState { internal, .. } = &meta.targets.extended;
         if let Some(last) = self.internal.last.as_ref().filter(|last| last.revision > internal.revision()) {
             return Err(format!(
                 "its internal revision is {}, but an internal record has the later revision {}",
                 internal.turn, last.revision
             ));
         }
-        let found = self.hash().wrapping_add(meta.targets.later.removed_hash());
+        let found = self.hash().wrapping_add(meta.targets.extended.removed_hash());
         if found != meta.hash {
             return Err(format!("its state hash is {:032x}, but the records give {found:032x}", meta.hash));
         }

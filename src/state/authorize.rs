@@ -230,7 +230,7 @@ impl Users {
             |prefix: &Bytes| KeyRange::prefix(prefix.clone()).is_ok_and(|range| may_read((&range).into()));
         match rejection {
             Rejection::LeaseOfKey { lease, key } if !may_read(KeySpan::one(key.as_ref())) => Denial::Conflict(format!(
-                "the lease {lease} was made for one other key alone; grant one to attach several keys to it"
+                "the lease {lease} belongs to the TTL of another key; grant a separate lease to attach several keys"
             ))
             .into(),
             // The prefix is the beginning of a key that the caller sent. The usage is a count over other keys.

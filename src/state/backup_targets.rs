@@ -20,7 +20,7 @@ use super::rejection::Rejection;
 use super::timeline::Timeline;
 use super::users::Users;
 
-/// The most places that can be declared.
+/// The most backup targets that can be declared.
 pub const TARGETS_MAX: usize = 16;
 
 /// The longest declaration, in bytes.
@@ -32,30 +32,30 @@ const TARGET_NAME_BYTES_MAX: usize = 256;
 /// The longest form of a length, in bytes.
 const LENGTH_BYTES_MAX: usize = 5;
 
-/// What all that can be declared takes in a header, in bytes.
+/// The most bytes that all backup targets take in a header.
 pub(super) const ENCODED_BYTES_MAX: usize =
     LENGTH_BYTES_MAX + TARGETS_MAX * (2 * LENGTH_BYTES_MAX + TARGET_NAME_BYTES_MAX + TARGET_BYTES_MAX);
 
-/// A change of what is declared.
+/// A command that changes the backup targets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TargetChange {
-    /// Declares a place. Where the same stands already, nothing is to be done.
+    /// Declares a target. Does nothing if the same one exists.
     Add {
         /// Its name.
         name: String,
-        /// What is declared.
+        /// The encoded settings.
         declaration: Bytes,
     },
-    /// Declares a place anew, if nobody else did so meanwhile.
+    /// Replaces a target's settings, unless they were changed concurrently.
     Replace {
         /// Its name.
         name: String,
-        /// What stands there, as whoever asks has seen it.
+        /// The settings that the caller saw.
         was: Bytes,
-        /// What shall stand there.
+        /// The new settings.
         declaration: Bytes,
     },
-    /// Forgets a place.
+    /// Removes a target.
     Remove {
         /// Its name.
         name: String,
@@ -63,7 +63,7 @@ pub enum TargetChange {
 }
 
 impl TargetChange {
-    /// The place it is about.
+    /// The name of the target.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -82,42 +82,42 @@ impl TargetChange {
     }
 }
 
-/// What is declared, by name. Cheap to clone.
+/// The declared backup targets, by name. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Targets {
     declared: Arc<BTreeMap<String, Bytes>>,
-    /// Stands here for the sake of programs that make an [`Applied`](super::Applied) or a header of a snapshot: these go on having
-    /// the fields that they know.
+    /// Stored here for compatibility: programs that construct an [`Applied`](super::Applied) or a snapshot header would
+    /// break if those types got new fields.
     #[serde(skip)]
     pub(super) extended: ExtendedState,
 }
 
-/// What the state has got since beside keys, members and declarations.
+/// The parts of the state that were added after the first release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtendedState {
-    /// What may be written.
+    /// The format level.
     pub level: Level,
-    /// When which revision was. Empty below level 2.
+    /// Maps times to revisions. Empty below level 2.
     pub timeline: Timeline,
-    /// Of a copy that is read: what it lacks, because it can't be read any more. Each has a share of its own, so it is none of
-    /// the state that members compare.
+    /// In a copy of the state, the records that compaction has removed. Each replica compacts at its own pace, so
+    /// members do not compare this.
     pub removed: RemovedRecords,
-    /// How far internal records have come. Zero below level 3.
+    /// The revision and compaction progress of internal records. Zero below level 3.
     #[serde(skip)]
     pub internal: InternalMark,
-    /// How much may stand where. Empty below level 3.
+    /// The quotas. Empty below level 3.
     #[serde(skip)]
     pub quotas: Quotas,
-    /// Who there is and what they may: a copy at hand of what stands among the internal records. Empty below level 5.
+    /// Users, roles and tokens: an in-memory copy of internal records. Empty below level 5.
     #[serde(skip)]
     pub users: Users,
-    /// What is kept as it is in other clusters: a copy at hand as well. Empty below level 6.
+    /// Mirrors and feeds: an in-memory copy of internal records. Empty below level 6.
     #[serde(skip)]
     pub mirrors: Mirrors,
 }
 
 impl ExtendedState {
-    /// The sum of the hashes of what a copy lacks.
+    /// The sum of the hashes of all removed records.
     pub(super) fn removed_hash(&self) -> u128 {
         self.removed.hash.wrapping_add(self.internal.removed.hash)
     }
@@ -134,19 +134,20 @@ impl Targets {
         Self { extended, ..self }
     }
 
-    /// The same without what else stands here.
+    /// The targets without the [`ExtendedState`].
     #[must_use]
     pub fn declarations_only(&self) -> Self {
         Self { declared: Arc::clone(&self.declared), extended: ExtendedState::default() }
     }
 
-    /// Whether the same is declared.
+    /// Whether both have the same targets.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.declared == other.declared
     }
 
-    /// What is written of them: nothing where they stand among the internal records, as users and mirrors always do.
+    /// The part that is stored in markers and headers. It omits what internal records hold: always users and mirrors,
+    /// and the targets from level 3 on.
     pub(super) fn written(&self) -> Self {
         let is_elsewhere = self.extended.level >= Level::INTERNAL_RECORDS;
         let declared = if is_elsewhere { Arc::default() } else { Arc::clone(&self.declared) };
@@ -154,32 +155,32 @@ impl Targets {
         Self { declared, extended }
     }
 
-    /// Whether nothing is declared.
+    /// Whether there are no targets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.declared.is_empty()
     }
 
-    /// What is declared under a name.
+    /// The encoded settings of a target.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.declared.get(name)
     }
 
-    /// All names with what is declared, in order.
+    /// All targets with their encoded settings, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.declared.iter().map(|(name, declaration)| (name.as_str(), declaration))
     }
 
-    /// Whether a change would be carried out, as things stand.
+    /// Checks whether a change would be accepted now.
     ///
     /// # Errors
-    /// Why it would be refused.
+    /// The rejection that it would get.
     pub fn check(&self, change: &TargetChange) -> Result<(), Rejection> {
         self.clone().apply(change)
     }
 
-    /// Carries out a change, or refuses it and changes nothing.
+    /// Applies a change, or rejects it and changes nothing.
     pub(super) fn apply(&mut self, change: &TargetChange) -> Result<(), Rejection> {
         let name = change.name();
         let known = self.declared.get(name);

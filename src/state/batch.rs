@@ -26,7 +26,7 @@ impl Command {
 }
 
 impl Operation {
-    /// The oldest format of a batch that has it.
+    /// The oldest batch format that can hold this operation.
     fn oldest_format(&self) -> u8 {
         match self {
             Self::Txn(txn) if txn.is_extended() => BATCH_OF_KINDS,
@@ -38,7 +38,8 @@ impl Operation {
         }
     }
 
-    /// What a program must know to read it, in batches from format 5 on. Whatever is added anywhere in a command takes the next.
+    /// The command kind that a decoder must know, in batch format 5 and later. Any addition to a command needs a new
+    /// kind.
     fn kind(&self) -> u32 {
         match self {
             Self::Txn(txn) if txn.is_extended() => 5,
@@ -55,13 +56,14 @@ impl Operation {
     }
 }
 
-/// The formats of a batch. Each may hold more operations than the one before, and is written only where one of them stands in
-/// it, so that older programs read whatever they can apply. The first four are postcard of `Vec<Command>`.
+/// Batch formats. A batch uses the oldest one that can hold its operations, so that older binaries can read everything
+/// they can apply. The first four are postcard of `Vec<Command>`.
 const BATCH_OF_TXNS: u8 = 1;
 const BATCH_WITH_TARGETS: u8 = 2;
 const BATCH_WITH_COMPACTION: u8 = 3;
 const BATCH_WITH_QUOTAS: u8 = 4;
-/// The number of commands, and before each its kind and its length: what is unknown is told from what is damaged.
+/// The number of commands, then each command with its kind and length. This distinguishes an unknown kind from
+/// corruption.
 const BATCH_OF_KINDS: u8 = 5;
 const BATCH_VERSION: u8 = BATCH_OF_KINDS;
 
@@ -71,7 +73,7 @@ const KIND_OF_LEVEL_NINE: u32 = 9;
 /// How many kinds of commands this program knows.
 const KINDS: u32 = 10;
 
-/// Commands that travel and are logged together, encoded once: a version byte, then postcard.
+/// Commands that are sent and logged together, encoded once: a version byte, then postcard.
 ///
 /// Kept encoded so that replication, log and network only ever copy bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +85,7 @@ pub enum BatchError {
     /// Written by a newer program.
     #[error("command format {0} is newer than the newest this binary supports ({BATCH_VERSION}); upgrade it")]
     Newer(u8),
-    /// One of the commands is of a newer program.
+    /// One of the commands was written by a newer program.
     #[error("a command is of kind {0}, but this binary supports only kinds below {KINDS}; upgrade it")]
     NewerKind(u32),
     /// It raises the format level beyond what this program knows.
@@ -109,7 +111,7 @@ impl Batch {
         Self::encode_sized(commands, 0)
     }
 
-    /// As [`Self::encode`], into as many bytes as are expected: more are made room for, at the cost of copies.
+    /// Like [`Self::encode`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
     #[must_use]
     pub fn encode_sized(commands: &[Command], expected_bytes: usize) -> Self {
         let mut out = Vec::with_capacity(expected_bytes + 64);
@@ -130,7 +132,7 @@ impl Batch {
         shared::from(&self.0, || self.commands())
     }
 
-    /// As [`Self::decode`], and tells where their long values stand, if it is known where the batch does.
+    /// Like [`Self::decode`], and returns the locations of long values in the log if the batch's `origin` is known.
     pub(crate) fn decode_logged(&self, origin: Option<LogOrigin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
         let Some(origin) = origin else { return Ok((self.decode()?, ValueOrigins::default())) };
         let (commands, found) = shared::finding(&self.0, LINKED_BYTES_MIN, || self.commands());
@@ -154,7 +156,8 @@ impl Batch {
         Ok(commands)
     }
 
-    /// When the first command was proposed, without decoding them; `None` without any. A leader stamps all of a batch alike.
+    /// When the first command was proposed, without decoding the batch; `None` if it is empty. A leader gives all
+    /// commands of a batch the same time.
     #[must_use]
     pub fn proposed_at(&self) -> Option<WallTime> {
         let (version, body) = self.0.split_first()?;
@@ -191,13 +194,13 @@ impl Batch {
         false
     }
 
-    /// Bytes taken.
+    /// The encoded size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is nothing at all, not even a version.
+    /// Whether the batch has no bytes, not even a version.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

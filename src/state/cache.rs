@@ -27,7 +27,7 @@ use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use super::command::RecordMeta;
 use crate::storage::Spill;
 
-/// The file may be so many times as large as the memory.
+/// The size limit of the file, as a multiple of the memory limit.
 const SPILL_FACTOR: u64 = 4;
 
 /// The most that the four numbers of a [`RecordMeta`] take in the file, in bytes.
@@ -36,7 +36,7 @@ const META_BYTES_MAX: usize = 40;
 /// What an entry costs beside key and value, in bytes: the table's slot, the entry, reference counts.
 const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
-/// The size of an entry that the table is laid out for at first, in bytes; only its first allocation depends on it.
+/// The entry size for which the table is first allocated, in bytes.
 const ENTRY_EXPECTED_BYTES: usize = 1024;
 
 /// The newest version of a key.
@@ -55,12 +55,12 @@ impl Weighter<Bytes, CachedRecord> for ByteWeighter {
     }
 }
 
-/// Where entries go that are evicted.
+/// Moves evicted entries to the file.
 #[derive(Debug, Clone)]
 struct SpillOnEviction(Option<Arc<Spill>>);
 
 impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
-    /// What is freed behind the lock.
+    /// An evicted entry, which is freed after the lock is released.
     type RequestState = Option<(Bytes, CachedRecord)>;
 
     fn begin_request(&self) -> Self::RequestState {
@@ -82,7 +82,7 @@ impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
     }
 }
 
-/// See the module.
+/// The newest versions of recently used keys.
 #[derive(Debug)]
 pub(super) struct LatestCache {
     // The table's hashing is random; nothing ever iterates over it, so no order can leak.
@@ -91,7 +91,7 @@ pub(super) struct LatestCache {
 }
 
 impl LatestCache {
-    /// A cache of at most so many bytes; `spill` is asked for its file, by size.
+    /// A cache of at most `bytes`. `spill` creates its file with the given size.
     pub(super) fn new(bytes: usize, spill: impl FnOnce(u64) -> Option<Spill>) -> Self {
         let items = (bytes / ENTRY_EXPECTED_BYTES).max(1);
         let spill = spill(SPILL_FACTOR.saturating_mul(bytes as u64)).map(Arc::new);
@@ -115,7 +115,7 @@ impl LatestCache {
         })
     }
 
-    /// Sets the entry of a key. Whatever stood there is gone afterwards, also if the new one is too large to be kept.
+    /// Sets the entry of a key. The previous entry is removed even if the new one is too large to cache.
     pub(super) fn set(&self, key: Bytes, record: CachedRecord) {
         self.cache.insert(key.clone(), record);
         self.with_spill(|spill| spill.remove(&key));
@@ -127,7 +127,7 @@ impl LatestCache {
         self.with_spill(|spill| spill.remove(key));
     }
 
-    /// Writes what [`Self::set`] has evicted. May block on the disk: not under a lock.
+    /// Writes the entries that [`Self::set`] has evicted. May block on the disk, so do not call it under a lock.
     pub(super) fn write_out(&self) {
         self.with_spill(Spill::write);
     }

@@ -24,20 +24,20 @@ use super::version_chain::{RecordId, VersionChain, VersionLinks};
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Write};
 use crate::types::Revision;
 
-/// The most writes in a batch. Tests write tiny ones, so as to be interrupted between any two of many.
+/// The most writes in a batch. Tests use tiny batches, so that they can interrupt a checkpoint at many points.
 const BATCH_WRITES_MAX: usize = if cfg!(test) { 3 } else { BATCH_OPERATIONS_MAX };
 
-/// A batch is committed once it holds this many bytes, in bytes of keys and values, though it could take more writes: an
-/// engine may hold locks for as long as a batch takes.
+/// A batch is committed once its keys and values reach this size, because an engine may hold locks for the duration of
+/// a batch.
 const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Runs checkpoints. Cheap to clone; all clones are one.
+/// Runs checkpoints. Cheap to clone; all clones share one state.
 #[derive(Clone)]
 pub struct Checkpointer {
     pub(super) store: Arc<Store>,
 }
 
-/// What there is to do for a [`Checkpointer`].
+/// The next job of a [`Checkpointer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointWork {
     /// [`Checkpointer::run`].
@@ -75,7 +75,7 @@ impl Checkpointer {
         self.wait_until(|signal| self.is_wanted(signal).then_some(())).is_some()
     }
 
-    /// Blocks until there is something to do, a checkpoint first unless compaction is late; `None` once closed.
+    /// Blocks until there is work; `None` once closed. A checkpoint comes first, unless compaction lags too far.
     #[must_use]
     pub fn next_work(&self) -> Option<CheckpointWork> {
         self.wait_until(|signal| self.work(signal))
@@ -86,7 +86,7 @@ impl Checkpointer {
         self.wait_until(|signal| self.work(signal).map(Some).or_else(|| self.store.is_sweep_due().then_some(None)))
     }
 
-    /// What there is to do now, as for [`Self::next_work`], but without waiting; `None` once closed.
+    /// Like [`Self::next_work`], but does not wait; `None` once closed.
     #[must_use]
     pub fn poll_work(&self) -> Option<Option<CheckpointWork>> {
         let signal = self.store.signal.lock();
@@ -115,29 +115,29 @@ impl Checkpointer {
         (signal.is_link_check_due || self.store.compaction.lock().has_work()).then_some(CheckpointWork::Compaction)
     }
 
-    /// How far compaction is behind what is written, in percent: at 0 it has time, from 100 on it must neither rest nor wait for the
-    /// next checkpoint.
+    /// How far compaction lags behind writes, in percent of the allowed lag. From 100 on, it must neither pause nor
+    /// wait for the next checkpoint.
     #[must_use]
     pub fn compaction_lag_percent(&self) -> u32 {
         self.store.compaction.lock().compaction_lag_percent()
     }
 
-    /// Asks for a checkpoint of what is applied by now. From any thread.
+    /// Requests a checkpoint of everything applied so far. Any thread may call it.
     pub fn request(&self) {
         self.store.signal.lock().requested = true;
         self.store.signalled.notify_all();
     }
 
-    /// Ends every [`Self::wait`], now and later. From any thread.
+    /// Makes every current and future [`Self::wait`] return. Any thread may call it.
     pub fn close(&self) {
         self.store.signal.lock().closed = true;
         self.store.signalled.notify_all();
     }
 
-    /// Brings to disk what the engine has, without moving anything to it.
+    /// Flushes the engine without writing the overlay to it.
     ///
     /// # Errors
-    /// The local disk failed, and can't be believed any more.
+    /// The local disk failed, and its contents can no longer be trusted.
     pub fn flush(&self) -> Result<(), Error> {
         let _durable = self.store.durable.lock();
         self.store.flush()
@@ -147,7 +147,7 @@ impl Checkpointer {
     /// second caller waits for the first. If nothing was applied since the last one, nothing is written.
     ///
     /// # Errors
-    /// The local disk failed. Nothing is lost from memory, but after a failed flush the disk can't be believed.
+    /// The local disk failed. Nothing is lost from memory, but after a failed flush the disk can't be trusted.
     pub fn run(&self) -> Result<CheckpointReport, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
@@ -179,7 +179,8 @@ impl Checkpointer {
     }
 }
 
-/// Writes a layer to an engine whose marker is at the revision `newest`; returns the bytes, and what went into files.
+/// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to
+/// value files.
 fn write_layer(engine: &dyn Engine, frozen: &FrozenLayer, newest: Revision) -> Result<(usize, UsageDeltas), Error> {
     let level = frozen.applied.level;
     let (mut writer, mut value_writer) =
@@ -192,13 +193,13 @@ fn write_layer(engine: &dyn Engine, frozen: &FrozenLayer, newest: Revision) -> R
     Ok((writer.bytes + value_writer.changes.added() as usize, value_writer.changes))
 }
 
-/// Why a layer was not written whole.
+/// Why a layer was not written completely.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LayerError {
-    /// The disk failed, or holds what it should not.
+    /// The disk failed, or holds corrupt data.
     #[error(transparent)]
     Engine(#[from] Error),
-    /// A record has the place of another, or comes behind a later one of its key.
+    /// A record has the id of another, or follows a newer version of its key.
     #[error("revision {revision} of {} is not newer than what came before", key.escape_ascii())]
     NotNewer { key: Bytes, revision: Revision },
 }
@@ -212,9 +213,9 @@ impl From<LayerError> for Error {
     }
 }
 
-/// Writes the records of a layer whose long values are `filed`. `chain` tells how the versions of a key hang together that
-/// stand before them; it is asked once for each key. Gives the pointers that lead to them, by key, to be written behind them: who
-/// sees a pointer sees what it leads to.
+/// Writes the records of a layer whose long values are in `filed`. `chain` returns the existing version chain of a key,
+/// and is called once per key. Returns the new pointers by key. Write them after the records, so that a visible pointer
+/// never refers to a missing record.
 pub(super) fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,
@@ -256,7 +257,7 @@ pub(super) fn write_records<'a>(
     Ok(pointers)
 }
 
-/// Writes pointers, in batches of their own. They must come in the order of their keys.
+/// Writes pointers in separate batches. They must be sorted by key.
 pub(super) fn write_pointers(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     pointers: impl IntoIterator<Item = (impl AsRef<[u8]>, Vec<u8>)>,
@@ -281,7 +282,7 @@ impl<C: FnMut(Batch) -> Result<(), Error>> BatchWriter<C> {
         Self { commit, batch: Batch::new(), batch_bytes: 0, bytes: 0 }
     }
 
-    /// Adds a write; commits what is full.
+    /// Adds a put, and commits the batch if it is full.
     pub(super) fn put(&mut self, key: StorageKey<'_>, value: Bytes) -> Result<(), Error> {
         self.write(Write::Put(Bytes::from(key.encode()), value))
     }
@@ -295,7 +296,7 @@ impl<C: FnMut(Batch) -> Result<(), Error>> BatchWriter<C> {
         if self.batch.len() >= BATCH_WRITES_MAX || self.batch_bytes >= BATCH_BYTES_MAX { self.commit() } else { Ok(()) }
     }
 
-    /// Commits what is left.
+    /// Commits the remaining writes.
     pub(super) fn commit(&mut self) -> Result<(), Error> {
         self.bytes += std::mem::take(&mut self.batch_bytes);
         let room = self.batch.len();
@@ -305,7 +306,7 @@ impl<C: FnMut(Batch) -> Result<(), Error>> BatchWriter<C> {
         }
     }
 
-    /// Commits what is left, and then the marker, alone but for what must never part from it; returns the bytes of all.
+    /// Commits the remaining writes, then the marker in one batch with `beside`. Returns the total bytes written.
     pub(super) fn put_marker(mut self, applied: &Applied, beside: impl Iterator<Item = Write>) -> Result<usize, Error> {
         self.commit()?;
         self.batch.extend(beside);

@@ -19,23 +19,23 @@ use super::users::UserChange;
 use crate::codec::shared;
 use crate::types::{Key, LeaseId, Revision, Selector, Term, Turn, WallTime};
 
-/// One command of a client, as it stands in the log.
+/// One client command, as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     /// When the leader proposed it, on the leader's clock: the only time the state machine knows. Zero until stamped.
     pub proposed_at: WallTime,
-    /// On whose behalf; authorization is decided at apply.
+    /// The caller. Authorization is decided when the command is applied.
     pub principal: Principal,
-    /// Makes a repeated request recognizable, where the client named one.
+    /// The idempotency key, if the client sent one.
     pub request: Option<RequestId>,
     /// What to do.
     pub operation: Operation,
 }
 
-/// Who asks.
+/// The caller of a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Principal {
-    /// Nobody in particular: the cluster does not ask for names.
+    /// An unauthenticated client, while authentication is disabled.
     #[default]
     Anonymous,
     /// The cluster itself.
@@ -46,12 +46,12 @@ pub enum Principal {
     Caller(Box<Identity>),
 }
 
-/// A client's name for one request.
+/// The idempotency key of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId {
     /// 1 to 128 characters, chosen by the client.
     pub key: String,
-    /// A digest of the request, so that the same key with another request is told apart.
+    /// A digest of the request, which detects reuse of the key for a different request.
     pub fingerprint: u128,
 }
 
@@ -60,49 +60,48 @@ pub struct RequestId {
 pub enum Operation {
     /// Reads and writes of keys, all or nothing; a put or delete is a transaction of one.
     Txn(Txn),
-    /// Changes which places for backups are declared. Stands in batches of format 2 and later only.
+    /// Changes the declared backup targets. Needs batch format 2.
     Target(TargetChange),
-    /// Raises the format level. Stands in batches of format 3 and later only.
+    /// Raises the format level. Needs batch format 3.
     Raise(Level),
-    /// Gives up history below a revision. Stands in batches of format 3 and later only.
+    /// Compacts history below a revision. Needs batch format 3.
     Compact(Revision),
-    /// Changes quotas. Stands in batches of format 4 and later only.
+    /// Changes quotas. Needs batch format 4.
     Quota(QuotaChange),
-    /// Ends leases that nobody kept alive, as many of them as one command may end; the rest stays. Stands in batches of format 5
-    /// and later only.
+    /// Removes expired leases, up to the limit for one command. The others stay. Needs batch format 5.
     Expire {
-        /// Which.
+        /// The expired leases.
         leases: Vec<LeaseId>,
-        /// In which term this was found. A later leader has given them all of their time again.
+        /// The term in which the leader saw them expire. A later leader has restarted their TTLs.
         term: Term,
-        /// As of which turn. One that was renewed since stays.
+        /// The internal revision at which they had expired. A lease that was renewed since then stays.
         turn: Turn,
     },
-    /// Changes users, roles and tokens. Stands in batches of format 5 and later only.
+    /// Changes users, roles and tokens. Needs batch format 5.
     Users(UserChange),
-    /// Changes what is kept as it is in another cluster. Stands in batches of format 5 and later only.
+    /// Changes a mirror or a feed. Needs batch format 5.
     Mirror(MirrorChange),
 }
 
-/// Comparisons, and what is done if all of them hold or not. All operations share one revision.
+/// A transaction: comparisons, and the operations to run if all of them hold or not. All operations share one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     /// All must hold for `success`.
     pub compares: Vec<Compare>,
-    /// Done in order if all comparisons hold (as they do if there are none).
+    /// Run in order if all comparisons hold, or if there are none.
     pub success: Vec<TxnOp>,
-    /// Done in order otherwise.
+    /// Run in order otherwise.
     pub failure: Vec<TxnOp>,
 }
 
-/// One comparison: the key's current property stands left of the operator, the operand right of it.
+/// One comparison. The key's current field is on the left of the operator, and the operand on the right.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    /// Whose property.
+    /// The key to compare.
     pub key: Key,
-    /// Which property, with the operand.
+    /// The field to compare, with the operand.
     pub target: CompareTarget,
-    /// How.
+    /// The operator.
     pub operator: CompareOperator,
 }
 
@@ -120,12 +119,12 @@ pub enum CompareTarget {
     ModRevision(Revision),
     /// The lease the key is attached to.
     Lease(LeaseId),
-    /// Any of these, of every key from that of the comparison on: all must meet it. Where there are no keys it is compared as
-    /// of an absent one. From [`Level::EXTENDED_TXNS`] on.
+    /// A comparison that must hold for every key in a range, which starts at the comparison's key. An empty range is
+    /// compared like an absent key. From [`Level::EXTENDED_TXNS`] on.
     Every {
-        /// The first key that it is not about any more; `None` if it is about all that follow.
+        /// The exclusive end of the range; `None` for no end.
         end: Option<Bytes>,
-        /// Which property, with the operand; none of a range again.
+        /// The field to compare, with the operand. It must not be another range.
         #[serde(deserialize_with = "txn_limits::nested")]
         target: Box<CompareTarget>,
     },
@@ -175,49 +174,51 @@ pub enum TxnOp {
         /// One key or a range.
         selector: Selector,
     },
-    /// Set a value, or a part of what the key has. From [`Level::EXTENDED_TXNS`] on, as all that follow.
+    /// A put that can keep the key's value or lease, and return the previous record. From [`Level::EXTENDED_TXNS`] on,
+    /// like all variants that follow.
     Update {
-        /// The key. It must be there if something is kept.
+        /// The key. It must exist if its value or lease is kept.
         key: Key,
         /// Its new value; `None` keeps the one that it has.
         #[serde(default, deserialize_with = "shared::optional")]
         value: Option<Bytes>,
         /// The lease it is attached to, zero for none; `None` keeps the one that it has.
         lease: Option<LeaseId>,
-        /// Whether the answer tells what was there.
+        /// Whether the response includes the previous record.
         previous: bool,
     },
-    /// Read, with all that etcd knows to ask for.
+    /// A read with etcd's filters, sorting and past revisions.
     Query(Box<Query>),
-    /// Remove, and answer what was there.
+    /// A delete that returns the deleted records.
     Take {
         /// One key or a range.
         selector: Selector,
     },
-    /// A transaction inside. Its comparisons, too, see the state before all of them; its operations what was done before.
+    /// A nested transaction. Its comparisons see the state before the outermost transaction. Its operations see the
+    /// effects of earlier ones.
     Txn(#[serde(deserialize_with = "txn_limits::nested")] Box<Txn>),
-    /// Make a lease. From [`Level::LEASES`] on, as all that follow.
+    /// Grants a lease. From [`Level::LEASES`] on, like all variants that follow.
     Grant {
-        /// Its id, which nobody has yet.
+        /// The id, which must be unused.
         lease: LeaseId,
-        /// How long it lasts unless it is kept alive, in milliseconds.
+        /// The TTL in milliseconds.
         ttl_ms: u64,
     },
-    /// End a lease, and delete its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke {
-        /// Which.
+        /// The lease.
         lease: LeaseId,
     },
-    /// Set a value that goes away by itself: with a lease that is made for this key alone.
+    /// A put with a TTL. It grants a single-key lease.
     PutFor {
         /// The key.
         key: Key,
         /// Its new value.
         #[serde(deserialize_with = "shared::bytes")]
         value: Bytes,
-        /// The id of its lease, which nobody has yet. A key that has a lease of its own keeps that, renewed.
+        /// An unused id for the lease. A key that already has a single-key lease renews that one instead.
         lease: LeaseId,
-        /// How long it lasts unless it is kept alive or put again, in milliseconds.
+        /// The TTL in milliseconds. A keep-alive or another put restarts it.
         ttl_ms: u64,
     },
 }
@@ -231,19 +232,19 @@ pub struct Query {
     pub limit: u32,
     /// Whether values are left out: they come back empty.
     pub keys_only: bool,
-    /// As of which revision, without what the transaction has done; zero for now, with it.
+    /// The revision to read, without this transaction's changes. Zero reads the current state, with them.
     pub revision: Revision,
-    /// The revisions that the last change of a key must be from.
+    /// Filters by the revision that last changed the key.
     pub modified: Span,
-    /// The revisions that must have created the key.
+    /// Filters by the revision that created the key.
     pub created: Span,
-    /// What the records are sorted by; equal ones by key.
+    /// The sort field. Ties are ordered by key.
     pub sort: SortBy,
     /// Whether the greatest comes first.
     pub descending: bool,
 }
 
-/// Revisions from one to another, both included; zero is no bound.
+/// An inclusive range of revisions. Zero means no bound.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// The first.
@@ -253,7 +254,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Whether a revision is one of them.
+    /// Whether the range contains a revision.
     #[must_use]
     pub fn contains(self, revision: Revision) -> bool {
         revision >= self.min && (self.max == Revision::ZERO || revision <= self.max)
@@ -276,18 +277,18 @@ pub enum SortBy {
     Value,
 }
 
-/// A key with everything that is known of its current value.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The key.
     pub key: Key,
     /// Its value.
     pub value: Bytes,
-    /// Where it comes from.
+    /// Its revisions, version and lease.
     pub meta: RecordMeta,
 }
 
-/// Where a value comes from, in etcd's terms.
+/// The metadata of a value, in etcd's terms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordMeta {
     /// The revision that created the key (the last time, if it was deleted in between).
@@ -300,15 +301,15 @@ pub struct RecordMeta {
     pub lease: LeaseId,
 }
 
-/// What applying a command answers: replicated and deterministic. A disk failure is not an outcome.
+/// The replicated, deterministic result of applying a command. A disk failure is not an outcome.
 pub type Outcome = Result<Reply, Rejection>;
 
-/// A command was carried out.
+/// The response to a command that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Answer to [`Operation::Txn`].
+    /// The response to [`Operation::Txn`].
     Txn(TxnReply),
-    /// Answer to everything else: it is so now.
+    /// The empty response to every other operation.
     Target,
 }
 
@@ -317,23 +318,23 @@ pub enum Reply {
 pub struct TxnReply {
     /// Whether all comparisons held.
     pub succeeded: bool,
-    /// The revision of the store behind the transaction: its own, if it changed anything.
+    /// The revision of the store after the transaction: its own, if it changed anything.
     pub revision: Revision,
-    /// One answer per operation of the branch that was taken.
+    /// One response per operation of the branch that was taken.
     pub responses: Vec<OpReply>,
 }
 
-/// Answer to one operation.
+/// The response to one operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpReply {
-    /// Answer to a put.
+    /// The response to a put.
     Put {
         /// The key that was written.
         key: Key,
-        /// What it now carries.
+        /// Its new metadata.
         meta: RecordMeta,
     },
-    /// Answer to a get.
+    /// The response to a get.
     Get {
         /// The records in key order, at most as many as asked for.
         records: Vec<Record>,
@@ -342,54 +343,54 @@ pub enum OpReply {
         /// Whether values were left out, as asked for.
         keys_only: bool,
     },
-    /// Answer to a delete: how many keys there were.
+    /// The response to a delete.
     Delete {
         /// Keys removed.
         deleted: u64,
     },
-    /// Answer to an update that asked for what was there, and there was something.
+    /// The response to an update that requested the previous record, if the key existed.
     Updated {
         /// The key that was written.
         key: Key,
-        /// What it now carries.
+        /// Its new metadata.
         meta: RecordMeta,
-        /// What it was.
+        /// The previous record.
         previous: Record,
     },
-    /// Answer to a query.
+    /// The response to a query.
     Found {
         /// The records in the order asked for, at most as many as asked for.
         records: Vec<Record>,
-        /// How many keys the selector matches, whatever they are filtered by.
+        /// How many keys the selector matches, before filters.
         count: u64,
         /// Whether there are more than the limit.
         more: bool,
         /// Whether values were left out, as asked for.
         keys_only: bool,
     },
-    /// Answer to [`TxnOp::Take`].
+    /// The response to [`TxnOp::Take`].
     Taken {
-        /// What was removed, in key order.
+        /// The deleted records, in key order.
         records: Vec<Record>,
     },
-    /// Answer to a transaction inside.
+    /// The response to a nested transaction.
     Txn {
         /// Whether all of its comparisons held.
         succeeded: bool,
-        /// One answer per operation of the branch that was taken.
+        /// One response per operation of the branch that was taken.
         #[serde(deserialize_with = "txn_limits::nested")]
         responses: Vec<OpReply>,
     },
-    /// Answer to [`TxnOp::Grant`].
+    /// The response to [`TxnOp::Grant`].
     Granted {
         /// The lease.
         lease: LeaseId,
     },
-    /// Answer to [`TxnOp::Revoke`].
+    /// The response to [`TxnOp::Revoke`].
     Revoked {
         /// How many keys were deleted.
         deleted: u64,
-        /// Whether it has more, and so is still there: revoke it again.
+        /// Whether the lease still exists because it has more keys. If so, revoke it again.
         more: bool,
     },
 }

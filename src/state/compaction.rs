@@ -35,67 +35,69 @@ use crate::types::Revision;
 /// The format byte of the progress.
 const PROGRESS_FORMAT: u8 = 1;
 
-/// The most writes in a batch, and records looked at for one. Tests write tiny ones, so as to be interrupted between any two.
+/// The most writes in a batch, and the most records examined for one. Tests use tiny limits, so that they can interrupt
+/// compaction at many points.
 const BATCH_WRITES_MAX: usize = if cfg!(test) { 6 } else { BATCH_OPERATIONS_MAX };
 const RECORDS_MAX: usize = if cfg!(test) { 3 } else { 256 };
 
-/// The most bytes of records that are looked at for one batch; a few more by the last.
+/// The most bytes of records examined for one batch. The last record may exceed it.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
 
-/// The engine is flushed once what was removed stood on so many pages: they are written anew before the old ones are free, and the
-/// disk may be nearly full. No sooner, since a flush keeps it busy that puts wait for as well.
+/// The engine is flushed after removals from this many pages. Pages are rewritten before the old ones are freed, and
+/// the disk may be nearly full. Flushing more often would delay puts, which use the same disk.
 const FLUSH_PAGES: usize = if cfg!(test) { 2 } else { 2_048 };
 
-/// Or once it was so many bytes: long values stand on pages of their own.
+/// The engine is also flushed after removing this many bytes, because long values fill whole pages.
 const FLUSH_BYTES: usize = 64 * 1024 * 1024;
 
-/// About so many revisions stand on a page.
+/// The approximate number of revisions on a page.
 const PAGE_REVISIONS: u64 = 64;
 
-/// And so often behind the last removal: an engine first learns what is free, then moves what lies behind it, and then makes its files
-/// shorter. sled does each only in a flush that has something to write.
+/// Flushes after the last removal. An engine first learns what is free, then moves the data after it, then truncates
+/// its files. sled does each step only in a flush that has something to write.
 const FLUSHES_AFTER_REMOVAL: usize = 6;
 
-/// So often where much was removed, and behind each flush that gave much room back: what sled has moved leaves its old place free only
-/// once two of its epochs have ended, of 16 flushes each.
+/// Flushes after a large removal, and after each flush that freed much space. sled frees the old location of moved data
+/// only after two of its epochs, of 16 flushes each.
 const FLUSHES_TO_SHRINK: usize = 34;
 
-/// Much is this part of the store, as a divisor.
+/// A removal is large if it exceeds the size of the store divided by this.
 const LARGE_REMOVAL_DIVISOR: u64 = 16;
 
-/// For each record that a checkpoint writes while there is something to remove, so many are owed a look: a store that is written as
-/// fast as it can be must not grow for that.
+/// While there is something to remove, each record that a checkpoint writes adds this many to the backlog of records to
+/// examine. This keeps a store from growing under maximum write load.
 const RECORDS_OWED: usize = 2;
 
-/// The more are owed, the less removal rests; from so many on it comes before checkpoints, and writes wait for both.
+/// The larger the backlog, the less compaction pauses. From this size on it runs before checkpoints, and writes wait
+/// for both.
 const RECORDS_LATE: usize = if cfg!(test) { 8 } else { 250_000 };
 
-/// What one copy of a state lacks, because it can't be read any more.
+/// Summarizes the records that compaction has removed from one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedRecords {
-    /// The first record that was not looked at yet.
+    /// The first record that was not examined yet.
     pub(super) next: RecordId,
-    /// The wrapping sum of the hashes of what was removed.
+    /// The wrapping sum of the hashes of the removed records.
     pub(super) hash: u128,
 }
 
 impl RemovedRecords {
-    /// Whether nothing was.
+    /// Whether nothing was removed.
     pub(super) fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The row that an engine has which is filled with such a copy.
+    /// The progress row for an engine that is loaded from such a replica.
     pub(super) fn row(self) -> Bytes {
         RemovalProgress { removed: self, rest: None }.encode()
     }
 }
 
-/// How far compaction has come, as it stands in the engine.
+/// The progress of compaction, as stored in the engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RemovalProgress {
     removed: RemovedRecords,
-    /// A version that was removed, but for parts of its value.
+    /// A removed version whose value still has parts in the engine.
     rest: Option<RecordId>,
 }
 
@@ -115,8 +117,8 @@ impl RemovalProgress {
     }
 }
 
-/// Whoever reads holds the era in which it began; the next one begins with each compaction. So once an era has ended and all have
-/// let go of it, nobody reads what was given up at its end.
+/// Each reader holds the epoch in which it started, and each compaction starts a new one. Once an ended epoch has no
+/// holders, no reader needs the history that was compacted at its end.
 pub(super) struct ReadEpoch(pub(super) Weak<Store>);
 
 impl Drop for ReadEpoch {
@@ -127,10 +129,10 @@ impl Drop for ReadEpoch {
     }
 }
 
-/// The removal from one space.
+/// The compaction state of one record space.
 struct SpaceCompaction {
     progress: RemovalProgress,
-    /// Where history begins by what readers see, and by the engine's marker: a replay begins there.
+    /// The compacted revision that readers see, and the one in the engine's marker, where a replay starts.
     published: Revision,
     durable: Revision,
 }
@@ -142,7 +144,7 @@ impl SpaceCompaction {
         Ok(Self { progress, published: begins, durable: begins })
     }
 
-    /// Up to which revision there is something to remove, while everything from `held` on must stay.
+    /// The revision up to which records can be removed, given that everything from `held` on must stay.
     fn due(&self, held: Revision) -> Option<Revision> {
         let to = self.published.min(self.durable).min(Revision::new(held.get().checked_sub(1)?));
         let RemovalProgress { removed, rest } = self.progress;
@@ -151,25 +153,25 @@ impl SpaceCompaction {
     }
 }
 
-/// What is known of the removal, shared by writer, readers and checkpointer.
+/// The compaction state that the writer, readers and the checkpointer share.
 pub(super) struct CompactionState {
     /// In the order of [`Store::spaces`].
     removals: [SpaceCompaction; 2],
-    /// Copies of the state that are being made.
+    /// Copies of the state that are in progress.
     copies: Vec<Arc<CopyProgress>>,
-    /// Eras that have ended, as long as somebody may hold them.
+    /// Ended epochs that readers may still hold.
     ended: Vec<Weak<ReadEpoch>>,
     /// The pages on which something was removed since the last flush.
     unflushed: BTreeSet<u64>,
     unflushed_bytes: usize,
-    /// Flushes that are still to come.
+    /// The number of flushes that are still due.
     flushes: usize,
-    /// Bytes that were removed since there were none to come, and what the store took when that was last looked at.
+    /// Bytes removed since `flushes` was last zero, and the size of the store at the last check.
     removed_bytes: u64,
     disk_bytes: u64,
-    /// Records that are to be looked at for those that checkpoints wrote since.
+    /// The backlog of records to examine, which checkpoints add to.
     owed: usize,
-    /// Where long values stand.
+    /// The usage of value files.
     pub(super) files: FileTable,
 }
 
@@ -192,7 +194,7 @@ impl CompactionState {
         })
     }
 
-    /// Readers see from now on that history begins there.
+    /// Records that readers now see a new compacted revision.
     pub(super) fn publish(&mut self, removable_revision: Revision, ended: &Arc<ReadEpoch>) {
         self.removals[0].published = removable_revision;
         self.ended.push(Arc::downgrade(ended));
@@ -203,13 +205,13 @@ impl CompactionState {
         self.due().is_some() || self.flushes > 0 || self.files.has_work()
     }
 
-    /// A checkpoint wrote so many records.
+    /// Adds to the backlog for the records that a checkpoint wrote.
     pub(super) fn note_written(&mut self, records: usize) {
         let owed = self.owed.saturating_add(records.saturating_mul(RECORDS_OWED));
         self.owed = if self.is_behind() { owed } else { 0 };
     }
 
-    /// How far removal is behind, in percent of what it may be; from 100 on it must not wait any longer.
+    /// The backlog in percent of its limit. From 100 on, compaction must not wait.
     pub(super) fn compaction_lag_percent(&mut self) -> u32 {
         let percent = if self.due().is_some() { self.owed.saturating_mul(100) / RECORDS_LATE } else { 0 };
         u32::try_from(percent).unwrap_or(u32::MAX)
@@ -220,7 +222,7 @@ impl CompactionState {
         self.removals[0].due(Revision::new(u64::MAX)).is_some()
     }
 
-    /// Whether there is something to remove, now or once nobody needs it.
+    /// Whether there is something to remove, now or once no reader needs it.
     fn is_behind(&self) -> bool {
         self.removals.iter().any(|removal| removal.due(Revision::new(u64::MAX)).is_some())
     }
@@ -235,7 +237,7 @@ impl CompactionState {
         removals.filter_map(|(space, removal)| Some((space, removal.due(self.lease_state(space))?))).next()
     }
 
-    /// From which revision on a copy may still want everything of a space.
+    /// The oldest revision of a space that a copy in progress may still need.
     fn lease_state(&self, space: usize) -> Revision {
         let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
         Revision::new(copied.min().unwrap_or(u64::MAX))
@@ -243,7 +245,7 @@ impl CompactionState {
 }
 
 impl Store {
-    /// The engine's marker is at this state from now on. Only the checkpointer calls it.
+    /// Records the engine's new durable marker. Only the checkpointer calls it.
     pub(super) fn mark_durable(self: &Arc<Self>, durable: &Applied) {
         let mut compaction = self.compaction.lock();
         compaction.removals[0].durable = durable.removable_revision();
@@ -252,7 +254,8 @@ impl Store {
         self.release_internal_history();
     }
 
-    /// Lets old versions of internal records go, as far as newer ones are both durable and published. Either can come first.
+    /// Allows old versions of internal records to be removed, once newer ones are both durable and published. Either
+    /// can happen first.
     pub(super) fn release_internal_history(self: &Arc<Self>) {
         // A reader that begins after this sees no older turn.
         let published = self.published.load().internal.revision();
@@ -269,18 +272,18 @@ impl Store {
     }
 }
 
-/// The revision from which on a copy may still want everything, of each space.
+/// For each space, the oldest revision that a copy may still need.
 #[derive(Debug, Default)]
 struct CopyProgress([AtomicU64; 2]);
 
-/// Keeps everything in the engine that is there, for a copy of it, until that has it.
+/// Prevents compaction from removing records until a copy of the state has read them.
 pub(super) struct CompactionHold {
     store: Arc<Store>,
     copied: Arc<CopyProgress>,
 }
 
 impl CompactionHold {
-    /// Also gives what the copy lacks of each space.
+    /// Also returns what compaction has already removed from each space.
     pub(super) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
         let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
         let mut compaction = store.compaction.lock();
@@ -290,7 +293,7 @@ impl CompactionHold {
         (Self { store, copied }, removed)
     }
 
-    /// The copy has all of a space from below a revision, and reads none of it again.
+    /// Records that the copy has read all records of a space below `revision`, and will not read them again.
     pub(super) fn pass(&self, space: usize, revision: Revision) {
         self.copied.0[space].store(revision.get(), Ordering::Release);
         self.store.wake();
@@ -318,7 +321,7 @@ impl Checkpointer {
     /// checkpoint that is running.
     ///
     /// # Errors
-    /// The local disk failed, or holds what it should not.
+    /// The local disk failed, or holds corrupt data.
     pub fn compact(&self) -> Result<CompactionReport, Error> {
         // A checkpoint relies on the pointers that it finds.
         let durable = self.store.durable.lock();
@@ -391,22 +394,22 @@ impl Checkpointer {
     }
 }
 
-/// One batch in the making.
+/// Builds one batch of removals.
 struct CompactionStep<'a> {
     engine: &'a dyn Engine,
     progress: RemovalProgress,
     batch: Batch,
     report: CompactionReport,
-    /// How many were looked at.
+    /// The number of records examined.
     records: usize,
-    /// Where the removed versions stood.
+    /// The pages that held the removed versions.
     pages: Vec<u64>,
-    /// The files from which long values go with them.
+    /// The bytes that the removals free in value files.
     files: UsageDeltas,
 }
 
 impl CompactionStep<'_> {
-    /// Goes on from where the last step ended, to the end of a revision at most.
+    /// Continues from where the last step ended, at most to the end of revision `to`.
     fn take(&mut self, to: Revision) -> Result<(), Error> {
         if let Some(record_id) = self.progress.rest {
             return self.remove_rest(record_id);
@@ -429,7 +432,7 @@ impl CompactionStep<'_> {
         Ok(())
     }
 
-    /// Takes out what a record makes superfluous; whether there is room for more in this batch.
+    /// Removes the versions that a record makes obsolete. Returns whether the batch can take more.
     fn pass(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
         let (key, links) = decode_links(body)?;
         let is_delete = decode_meta(record_id, body)?.1.is_none();

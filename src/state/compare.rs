@@ -46,7 +46,7 @@ impl TxnContext<'_> {
     }
 }
 
-/// Whether what is known of a key without its value meets a target; `None` if it is absent.
+/// Whether a key's metadata satisfies a comparison. `meta` is `None` if the key is absent.
 fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOperator) -> bool {
     let meta = meta.unwrap_or_default();
     operator.allows(match target {
@@ -60,7 +60,7 @@ fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOper
 }
 
 impl CompareOperator {
-    /// Whether it holds for what stands left of it and so to what stands right.
+    /// Whether the operator holds, given the ordering of its left and right side.
     fn allows(self, ordering: Ordering) -> bool {
         match self {
             CompareOperator::Equal => ordering == Ordering::Equal,

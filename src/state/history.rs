@@ -3,8 +3,6 @@
 //! A search reads a number of records that is logarithmic in the length of the history (`version_chain`). A missing record, a
 //! record of another key, or a cycle of links is [`Error::Damaged`].
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 
 use super::command::RecordMeta;
@@ -13,12 +11,12 @@ use super::rows::{
     ExternalValue, FileRef, Pointer, StoredRecord, decode_file_ref, decode_links, decode_meta, decode_record,
     decode_value_len,
 };
-use super::schema::{StorageKey, owner};
+use super::schema::{StorageKey, owner, rows_between};
 use super::version_chain::{RecordId, VersionChain};
-use crate::storage::{Engine, Error, Location, Order, Scan};
+use crate::storage::{Engine, Error, Location};
 use crate::types::Revision;
 
-/// A record that the engine must have.
+/// Reads a record that must exist in the engine.
 pub(super) fn record(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<VersionedRecord, Error> {
     record_of(engine, key, record_id, &body(engine, key, record_id)?)
 }
@@ -30,13 +28,13 @@ fn record_of(engine: &dyn Engine, key: &[u8], record_id: RecordId, body: &Bytes)
     Ok(record)
 }
 
-/// A version that is to go: where its value stands in a file, or all of it.
+/// A version that compaction is about to remove: a reference to its value in a file, or the whole record.
 pub(super) enum VersionToRemove {
     FileRef(FileRef),
     Record(VersionedRecord),
 }
 
-/// What must be known of a version before it is removed. A value in a file is not read.
+/// Reads what compaction needs to remove a version. A value in a file is not read.
 pub(super) fn version_to_remove(
     engine: &dyn Engine,
     key: &[u8],
@@ -50,7 +48,7 @@ pub(super) fn version_to_remove(
     Ok(VersionToRemove::FileRef(filed))
 }
 
-/// Where the value of a version that the engine must have comes from; `None` for a delete. The value is not read.
+/// The metadata of a version that must exist in the engine; `None` for a delete. The value is not read.
 pub(super) fn meta(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<Option<RecordMeta>, Error> {
     let body = body(engine, key, record_id)?;
     let (found, meta) = decode_meta(record_id, &body)?;
@@ -58,7 +56,7 @@ pub(super) fn meta(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Resu
     Ok(meta)
 }
 
-/// How long the value of a version is that the engine must have. The value is not read.
+/// The value length of a version that must exist in the engine. The value is not read.
 pub(super) fn value_len(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<u64, Error> {
     let body = body(engine, key, record_id)?;
     let (found, len) = decode_value_len(&body, engine.values().map_or(0, |values| values.overhead_bytes()))?;
@@ -90,7 +88,7 @@ pub(super) fn search(
     Ok(None)
 }
 
-/// The value of a version whose record says that it stands apart.
+/// Reads a value that is stored outside its record.
 pub(super) fn external_value(
     engine: &dyn Engine,
     record_id: RecordId,
@@ -117,15 +115,8 @@ fn value_in_file(engine: &dyn Engine, record_id: RecordId, mut location: Locatio
 }
 
 fn value_in_parts(engine: &dyn Engine, record_id: RecordId, len: u64) -> Result<Bytes, Error> {
-    let (start, end) =
-        (StorageKey::Part { record_id, part: 0 }.encode(), StorageKey::Part { record_id, part: u32::MAX }.encode());
-    let pairs = engine.scan(Scan {
-        start: Bound::Included(&start),
-        end: Bound::Included(&end),
-        order: Order::Ascending,
-        limit: usize::MAX,
-        bytes_max: usize::MAX,
-    })?;
+    let pairs =
+        rows_between(engine, StorageKey::Part { record_id, part: 0 }, StorageKey::Part { record_id, part: u32::MAX })?;
     let found: usize = pairs.iter().map(|(_, part)| part.len()).sum();
     if found as u64 != len {
         let revision = record_id.revision;
@@ -151,7 +142,7 @@ fn check_key(key: &[u8], found: &[u8], record_id: RecordId) -> Result<(), Error>
     Err(Error::Damaged(format!("revision {revision} should be of {key}, but is of {found}")))
 }
 
-/// The chain of a key's versions up to a revision, for the next one to be appended.
+/// The chain of a key's versions up to a revision, to which the next version can be appended.
 pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<VersionChain, Error> {
     let Some(pointer) = engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(VersionChain::default()) };
     let Pointer { chain, .. } = Pointer::decode(&pointer)?;

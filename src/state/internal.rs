@@ -1,9 +1,9 @@
 //! Internal records: replicated data that is not a client's key.
 //!
-//! They are versioned like clients' keys, in a separate [`RecordSpace`] with its own overlay and cache. Its section of the
-//! engine precedes the clients' records. They have their own revision counter (*turns*), because clients expect
-//! revisions to advance only when data changes. Only a record's value matters, so a write does not read the previous
-//! version.
+//! They are versioned like clients' keys, in a separate [`RecordSpace`] with its own overlay and cache. Its section of
+//! the engine precedes the clients' records. They have their own counter, the *internal revision* (`turn` in public
+//! fields), because clients expect revisions to advance only when data changes. Only a record's value matters, so a
+//! write does not read the previous version.
 //!
 //! A client cannot address an [`InternalKey`]. One applied marker covers both spaces, so a replay never sees a record
 //! from its future. Old versions are removed as soon as they have no reader (`compaction`).
@@ -24,14 +24,14 @@ use crate::storage::{Error, Order};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{InvalidRange, KeyRange, LeaseId, Revision, Turn};
 
-/// Where internal records stand in the engine.
+/// The key prefix of internal records in the engine.
 pub(super) const SECTION: &[u8] = &[0, 0];
 
-/// Turns are counted on from the last revision that there can be: so a record tells, and its hash, of which kind it is, and internal
-/// ones sort behind the users'.
+/// Internal revisions are stored as offsets from the highest possible revision. A record and its hash thus show whether
+/// it is internal, and internal records sort after user records.
 const REVISION_OFFSET: u64 = JSON_INTEGER_MAX;
 
-/// The kinds of internal records: the first byte of their keys. It stands on disk.
+/// The kinds of internal records: the first byte of their keys on disk.
 const TARGET: u8 = 1;
 pub(super) const LEASE: u8 = 2;
 const ATTACHED: u8 = 3;
@@ -45,24 +45,24 @@ pub(super) const TOKEN: u8 = 10;
 pub(super) const MIRROR: u8 = 11;
 const RESPONSE_SHARE: u8 = 12;
 
-/// What an internal record is of.
+/// The key of an internal record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InternalKey<'a> {
-    /// The place for backups that is declared under a name.
+    /// The backup target with this name.
     Target(&'a str),
     /// A lease.
     Lease(LeaseId),
-    /// That a key is attached to a lease, by the digest of the key: with the kind before it, it may be too long for one.
+    /// The attachment of a key to a lease. It holds the key's digest, because the key itself may be too long.
     Attached(LeaseId, u128),
-    /// The answer to a request that a client has named.
+    /// The stored response for an idempotency key.
     Answer(&'a str),
-    /// Which answer came as the so manyth.
+    /// The index entry of the stored response with this sequence number.
     AnswerNumber(u64),
-    /// Which numbers there are.
+    /// The head of the index of stored responses.
     Answers,
-    /// That only users are served.
+    /// Whether authentication is enabled.
     UsersAsked,
-    /// What a role allows.
+    /// The permissions of a role.
     Role(&'a str),
     /// A user.
     User(&'a str),
@@ -113,7 +113,7 @@ impl RecordKey for ResponseShareKey<'_> {
     }
 }
 
-/// What internal records are to say; `None` for one that goes.
+/// New values of internal records. `None` deletes a record.
 #[derive(Debug, Default)]
 pub(super) struct InternalChanges(BTreeMap<Bytes, Option<Bytes>>);
 
@@ -129,17 +129,17 @@ impl InternalChanges {
     }
 }
 
-/// How far the internal records of a state have come.
+/// The revision and compaction progress of a state's internal records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InternalMark {
-    /// The turn of the last change.
+    /// The internal revision of the last change.
     pub turn: Turn,
-    /// As that of the users' records.
+    /// The internal records that compaction has removed.
     pub(super) removed: RemovedRecords,
 }
 
 impl InternalMark {
-    /// The turn as the revision that a [`RecordSpace`] knows it by.
+    /// The revision under which a [`RecordSpace`] stores this internal revision.
     pub(super) fn revision(&self) -> Revision {
         revision_of(self.turn)
     }
@@ -150,14 +150,15 @@ fn revision_of(turn: Turn) -> Revision {
 }
 
 impl VersionedRecord {
-    /// Whether it is no user's: its revision tells a turn then, and its key is one that no client can name.
+    /// Whether this is an internal record. If so, its revision encodes an internal revision, and no client can address
+    /// its key.
     #[must_use]
     pub fn is_internal(&self) -> bool {
         self.revision.get() > REVISION_OFFSET
     }
 }
 
-/// Changes internal records, all in one turn.
+/// Applies changes to internal records, all at one internal revision.
 pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: InternalChanges) -> Result<(), Error> {
     let turn = applied.internal.turn.next();
     let revision = revision_of(turn);
@@ -174,14 +175,14 @@ pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: Intern
     Ok(())
 }
 
-/// The value of a record at a turn.
+/// The value of a record at an internal revision.
 pub(super) fn get(space: &RecordSpace, key: impl RecordKey, at: Turn) -> Result<Option<Bytes>, Error> {
     let key = key.into_bytes();
     let live = space.find(&key, revision_of(at))?;
     live.map(|live| space.value(&key, live)).transpose()
 }
 
-/// Whether a record was written anew behind a turn, up to another.
+/// Whether a record was written after the internal revision `after`, up to and including `to`.
 pub(super) fn changed_after(space: &RecordSpace, key: InternalKey<'_>, after: Turn, to: Turn) -> Result<bool, Error> {
     let live = space.find(&key.encode(), revision_of(to))?;
     Ok(live.is_some_and(|live| live.meta.mod_revision > revision_of(after)))
@@ -201,7 +202,7 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Error> {
     postcard::from_bytes(value).map_err(|error| Error::Damaged(format!("an internal record: {error}")))
 }
 
-/// All places for backups that are declared at a turn.
+/// All backup targets at an internal revision.
 pub(super) fn targets(space: &RecordSpace, at: Turn) -> Result<Targets, Error> {
     let mut declared = Vec::new();
     for (key, declaration) in page(space, &[TARGET], None, at, usize::MAX)? {
@@ -211,7 +212,7 @@ pub(super) fn targets(space: &RecordSpace, at: Turn) -> Result<Targets, Error> {
     Ok(declared.into_iter().collect())
 }
 
-/// The records at a turn whose keys begin so, in order, behind one of them: as many as asked for.
+/// Up to `limit` records with a key prefix at an internal revision, in key order, starting after the key `after`.
 pub(super) fn page(
     space: &RecordSpace,
     prefix: &[u8],
@@ -236,7 +237,8 @@ pub(super) fn page(
     Ok(found)
 }
 
-/// The changes of one kind behind a turn, up to another: the newest of each record at least.
+/// The changes to records of one kind after `after`, up to and including `to`. The newest change of each record is
+/// always included.
 pub(super) fn changes(space: &RecordSpace, kind: u8, after: Turn, to: Turn) -> Result<Vec<VersionedRecord>, Error> {
     ChangeScan::new(space, revision_of(after.next()), revision_of(to)).only(kind).collect()
 }

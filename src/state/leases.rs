@@ -23,27 +23,28 @@ use super::view::StateView;
 use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision, Turn};
 
-/// The most keys that one command takes from a lease; with more it stays until the next. Tests meet the bound with few keys.
+/// The most keys of a lease that one command deletes. A lease with more keys stays until the next command. Tests use a
+/// small limit.
 pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
 
-/// A command that ends leases takes no more of them once so many keys have gone.
+/// An expiry command takes no further leases once it has deleted this many keys.
 const EXPIRED_KEYS: usize = if cfg!(test) { 3 } else { 1_000 };
 
-/// A lease, as the state knows it.
+/// A lease in the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// How long it lasts unless it is kept alive, in milliseconds; 0 for one that ends, and had too many keys for one command.
+    /// The TTL in milliseconds. 0 marks a lease that has ended but had too many keys for one command.
     pub ttl_ms: u64,
-    /// The key that it was made for, if it takes no other.
+    /// The key of a single-key lease.
     pub key: Option<Key>,
-    /// The user who has made it, if users were asked for then: nobody else may use it. Stands behind the rest, and only from
-    /// [`Level::USERS`] on.
+    /// The user who granted it, if authentication was enabled. No other user may use it. Encoded after the other
+    /// fields, and only from [`Level::USERS`] on.
     #[serde(skip)]
     pub owner: Option<String>,
 }
 
 impl Lease {
-    /// Whether it has ended, but for keys that are still to go.
+    /// Whether the lease has ended, and only remains until its keys are deleted.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.ttl_ms == 0
@@ -65,12 +66,12 @@ impl Lease {
     }
 }
 
-/// A lease at a turn.
+/// Reads a lease at an internal revision.
 fn stored(internal: &RecordSpace, lease: LeaseId, at: Turn) -> Result<Option<Lease>, Error> {
     internal::get(internal, InternalKey::Lease(lease), at)?.map(|value| Lease::decode(&value)).transpose()
 }
 
-/// The state as of what is applied, for those who judge a transaction.
+/// The leases and their keys at one revision, for authorizing a transaction.
 pub(super) struct LeaseState<'a> {
     pub(super) store: &'a Store,
     pub(super) revision: Revision,
@@ -100,19 +101,19 @@ impl LeaseLookup for LeaseState<'_> {
     }
 }
 
-/// What a transaction does to leases, while it is worked out.
+/// Collects a transaction's changes to leases while it is executed.
 pub(super) struct LeaseChanges<'a> {
     internal: &'a RecordSpace,
     internal_revision: Turn,
-    /// Below it, a lease is a number like any other.
+    /// False below [`Level::LEASES`], where a lease id is only a number.
     has_leases: bool,
-    /// Whose those are that it grants.
+    /// The owner of the leases that the transaction grants.
     owner: Option<String>,
     /// Whether a put with a TTL renews the key's lease even if another user owns it, as below [`Level::CHECKED_APPLY`].
     renews_any_owner: bool,
-    /// Those that it grants, renews or ends.
+    /// The leases that the transaction grants, renews or revokes.
     changed: BTreeMap<LeaseId, Option<Lease>>,
-    /// The leases of the keys that it changes, as they were before.
+    /// The previous leases of the keys that the transaction changes.
     before: BTreeMap<Bytes, LeaseId>,
 }
 
@@ -129,7 +130,7 @@ impl<'a> LeaseChanges<'a> {
         }
     }
 
-    /// From now on what is granted is theirs, if users are asked for.
+    /// Makes the caller the owner of leases granted from now on, if authentication is enabled.
     pub(super) fn set_owner(&mut self, principal: &Principal, applied: &Applied) {
         if let Some(name) = principal.user()
             && applied.users.are_asked()
@@ -138,14 +139,14 @@ impl<'a> LeaseChanges<'a> {
         }
     }
 
-    /// Takes note of the lease that a key has which the transaction changes: once, before it does.
+    /// Records the current lease of a key. Call it once, before the transaction changes the key.
     pub(super) fn replaces(&mut self, key: &Bytes, lease: LeaseId) {
         if lease != LeaseId::ZERO {
             self.before.insert(key.clone(), lease);
         }
     }
 
-    /// Refuses to attach a key to what is no lease for it.
+    /// Rejects attaching a key to a lease that is missing or belongs to another key.
     pub(super) fn check(&self, key: &Key, lease: LeaseId) -> Result<(), TxnAbort> {
         if !self.has_leases || lease == LeaseId::ZERO {
             return Ok(());
@@ -159,7 +160,7 @@ impl<'a> LeaseChanges<'a> {
 
     pub(super) fn grant(&mut self, lease: LeaseId, ttl_ms: u64, key: Option<Key>) -> Result<(), TxnAbort> {
         if lease == LeaseId::ZERO || ttl_ms == 0 {
-            return Err(Rejection::Malformed("a lease needs an id and some time".to_owned()).into());
+            return Err(Rejection::Malformed("the id and the TTL of a lease must not be zero".to_owned()).into());
         }
         // Nor is an id given again that the same transaction has taken back: its keys could belong to either.
         if self.changed.contains_key(&lease) || self.stored(lease)?.is_some() {
@@ -169,7 +170,8 @@ impl<'a> LeaseChanges<'a> {
         Ok(())
     }
 
-    /// The lease of a key that is to go by itself: its own, if it `has` one, renewed; or a new one of this id.
+    /// The lease for a put with a TTL. Renews the lease that the key `has` if that is its single-key lease, and
+    /// otherwise grants one with `id`.
     pub(super) fn renew(&mut self, key: &Key, has: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, TxnAbort> {
         let own = if has == LeaseId::ZERO { None } else { self.find(has)? };
         let own = own.filter(|own| self.renews_any_owner || own.owner == self.owner);
@@ -197,7 +199,7 @@ impl<'a> LeaseChanges<'a> {
         stored(self.internal, lease, self.internal_revision)
     }
 
-    /// What internal records have to say behind the transaction, which makes these changes.
+    /// The changes to internal records that follow from the transaction's `changes`.
     pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<InternalChanges, Error> {
         let mut internal = InternalChanges::default();
         if !self.has_leases {
@@ -238,7 +240,7 @@ fn attached(lease: LeaseId, key: &[u8]) -> InternalKey<'static> {
     InternalKey::Attached(lease, xxh3_128(key))
 }
 
-/// The keys that are attached to a lease at a turn: as many as asked for.
+/// Up to `limit` keys that are attached to a lease at an internal revision.
 fn keys_of(space: &RecordSpace, id: LeaseId, lease: &Lease, at: Turn, limit: usize) -> Result<Vec<Bytes>, Error> {
     if let Some(key) = &lease.key {
         return Ok(vec![key.as_bytes().clone()]);
@@ -258,7 +260,8 @@ impl TxnContext<'_> {
         Ok(OpReply::Revoked { deleted, more })
     }
 
-    /// Deletes the keys of a lease, and with the last of them the lease; tells how many, and whether there are more.
+    /// Deletes the keys of a lease, and the lease with the last of them. Returns the number deleted, and whether more
+    /// remain.
     fn end(&mut self, id: LeaseId) -> Result<(u64, bool), TxnAbort> {
         let Some(lease) = self.leases.find(id)? else { return Ok((0, false)) };
         let stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, KEYS_AT_ONCE + 1)?;
@@ -297,8 +300,8 @@ impl TxnContext<'_> {
     }
 }
 
-/// Works out the end of leases that had run out at a turn; what was renewed since, and what would be too much for one command,
-/// stays. Changes nothing.
+/// Computes the removal of leases that had expired at `found_at`. Leases that were renewed since, or that exceed the
+/// limit for one command, stay. Changes nothing.
 pub(super) fn expire(
     store: &Store,
     applied: &Applied,
@@ -309,7 +312,7 @@ pub(super) fn expire(
 }
 
 impl Txn {
-    /// Whether a key is attached to a lease by it.
+    /// Whether the transaction attaches a key to a lease.
     #[must_use]
     pub fn uses_lease(&self) -> bool {
         self.has(&|op| {
@@ -327,7 +330,7 @@ impl StateView {
         stored(&self.store.internal, id, self.internal_revision)
     }
 
-    /// The keys of a lease, in order: as many as asked for, whichever they are if there are more. Blocks on the disk.
+    /// Up to `limit` keys of a lease, sorted. If it has more, the selection is arbitrary. Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
@@ -337,7 +340,7 @@ impl StateView {
         keys.into_iter().map(stored_key).collect()
     }
 
-    /// The leases behind an id, in their order: as many as asked for. Blocks on the disk.
+    /// Up to `limit` leases with ids above `after`, in order. Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
@@ -348,7 +351,8 @@ impl StateView {
     }
 }
 
-/// The leases that were granted, renewed or ended behind a turn, up to another: the newest state of each at least.
+/// The leases that were granted, renewed or ended after `after`, up to and including `to`. The newest state of each is
+/// always included.
 pub(super) fn changes(store: &Store, after: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
     let changed = internal::changes(&store.internal, internal::LEASE, after, to)?;
     let lease = |change| match change {

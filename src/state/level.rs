@@ -25,21 +25,21 @@ use serde::{Deserialize, Serialize};
 pub struct Level(u8);
 
 impl Level {
-    /// That of the first version.
+    /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The first with compaction.
     pub const COMPACTION: Self = Self(2);
     /// The first with quotas.
     pub const QUOTAS: Self = Self(3);
-    /// The first with long values in files of their own.
+    /// The first with value files.
     pub const VALUE_FILES: Self = Self(3);
     /// The first with internal records.
     pub const INTERNAL_RECORDS: Self = Self(3);
-    /// The first with all that etcd's transactions can do.
+    /// The first with range comparisons, nested transactions, queries and previous values.
     pub const EXTENDED_TXNS: Self = Self(4);
     /// The first with leases.
     pub const LEASES: Self = Self(4);
-    /// The first that keeps the answers to requests which have a name.
+    /// The first with stored responses for idempotency keys.
     pub const STORED_RESPONSES: Self = Self(4);
     /// The first with users.
     pub const USERS: Self = Self(5);
@@ -47,7 +47,7 @@ impl Level {
     pub const MIRRORS: Self = Self(6);
     /// The first with feeds.
     pub const FEEDS: Self = Self(7);
-    /// The first whose files of values may be chunks of the log.
+    /// The first whose value files may be chunks of the log.
     pub const LINKED_VALUES: Self = Self(8);
     /// The first whose commands carry their caller, and are checked more strictly when they are applied.
     pub const CHECKED_APPLY: Self = Self(9);

@@ -25,35 +25,35 @@ use super::version_chain::{RecordId, VersionChain};
 use crate::storage::{Batch, Engine, Error, Order, Scan, Section, Write};
 use crate::types::Revision;
 
-/// So much of what came is sorted and written at a time, in bytes of memory by estimate: little, so that it is still in the
-/// processor's cache when it is written, and all threads have work from the start.
+/// The estimated memory of the records that are sorted and written together. It is small, so that they stay in the CPU
+/// cache and all threads have work from the start.
 const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
 
-/// Chunks that wait for the next thread, twice.
+/// The capacity of each of the two queues of chunks between threads.
 const CHUNKS_WAITING: usize = 8;
 
-/// Batches of rows that wait to be written: enough to go on during a flush, and half a megabyte each unless keys are long.
+/// The capacity of the queue of batches: enough to continue during a flush. A batch has half a megabyte unless keys are
+/// long.
 const BATCHES_WAITING: usize = 128;
 
-/// Pointers are held back until they take so much memory, in bytes by estimate, and then written in the order of their keys.
-/// Records come in an order in which pages are written once; the pages of pointers would be written again with each chunk.
+/// Pointers are buffered up to this estimated size, then written in key order. Records arrive in an order that writes
+/// each page once, but the pages of pointers would be rewritten for each chunk.
 const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 64 * 1024 * 1024 };
 
-/// What a pointer that is held back takes beside its bytes.
+/// The memory of a buffered pointer in addition to its bytes.
 const POINTER_EXTRA_BYTES: usize = 112;
 
-/// Words of the filter that tells new keys from those that may have come before: 4 MiB, which err for one in ten of five million keys.
+/// The size of the Bloom filter of keys in words: 4 MiB, with 10 % false positives at five million keys.
 const FILTER_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
 
-/// The engine keeps what was not flushed in memory, so it is flushed behind so many chunks, the fewest and the most: often while
-/// there is little, so that the other threads need not wait for long; and less often the more there is, since each flush looks
-/// at all of it.
+/// The least and the most chunks between two flushes. The engine keeps unflushed data in memory. Flushes are frequent
+/// at first, so that the other threads wait little, and rarer later, because each flush examines the whole store.
 const CHUNKS_PER_FLUSH: (usize, usize) = if cfg!(test) { (2, 16) } else { (32, 256) };
 
-/// Such a part of the chunks so far is flushed at a time, within these bounds.
+/// Within those bounds, the interval is the number of chunks so far divided by this.
 const FLUSH_DIVISOR: usize = 8;
 
-/// Why an engine was not filled. It has no marker then: throw it away.
+/// Why loading failed. The engine has no marker then, and must be discarded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError<E> {
     /// The records can't be read.
@@ -62,21 +62,21 @@ pub enum LoadError<E> {
     /// The disk failed.
     #[error(transparent)]
     Engine(#[from] Error),
-    /// There is something in the engine.
+    /// The engine is not empty.
     #[error("the engine is not empty; load into a new one")]
     NotEmpty,
     /// Records are not in order.
     #[error("the records are out of order: {0}")]
     OutOfOrder(String),
-    /// The records are not those of the state they should be.
+    /// The records do not match the expected state.
     #[error(
         "the records do not match the state: hash {found:032x} at revision {found_revision}, \
          but {expected:032x} at revision {expected_revision} was expected"
     )]
     Mismatch {
-        /// The hash of what came.
+        /// The hash of the records received.
         found: u128,
-        /// The newest revision that came.
+        /// The newest revision received.
         found_revision: Revision,
         /// The hash that was announced.
         expected: u128,
@@ -97,7 +97,7 @@ impl<E> From<LayerError> for LoadError<E> {
 /// As [`fill`], and makes it durable.
 ///
 /// # Errors
-/// [`LoadError`]; the engine is of no use then.
+/// [`LoadError`]; the engine must be discarded then.
 pub fn load<E>(
     engine: &dyn Engine,
     applied: &Applied,
@@ -107,13 +107,13 @@ pub fn load<E>(
     Ok(engine.flush()?)
 }
 
-/// Fills an empty engine with the records of a state, which it has then, but may not have on disk: a checkpoint with nothing new
-/// in it does not flush them, [`Checkpointer::flush`](super::Checkpointer::flush) does. Of each key an older version
-/// must come before a newer one, as in the orders of [`PinnedState::records`](super::PinnedState::records) and of older
-/// snapshots. Blocks, on four threads: this one reads, one files long values, one makes rows of the records, one writes them.
+/// Fills an empty engine with the records of a state, without making them durable. A checkpoint without new entries
+/// does not flush them; [`Checkpointer::flush`](super::Checkpointer::flush) does. The versions of each key must arrive
+/// oldest first, as in [`PinnedState::records`](super::PinnedState::records) and in older snapshots. Blocks, and uses
+/// four threads: this one reads, one writes long values to files, one encodes rows, and one writes them.
 ///
 /// # Errors
-/// [`LoadError`]; the engine is of no use then.
+/// [`LoadError`]; the engine must be discarded then.
 pub fn fill<E>(
     engine: &dyn Engine,
     applied: &Applied,
@@ -164,14 +164,14 @@ pub fn fill<E>(
     Ok(())
 }
 
-/// What the records of a space amount to.
+/// The hash and the newest revision of the records of one space.
 #[derive(Default)]
 struct SpaceTotals {
     hash: u128,
     newest: Revision,
 }
 
-/// Fills the part of an engine that one kind of records has. Also gives what went into files.
+/// Fills the engine's section for one record space. Also returns the usage added to value files.
 fn fill_space<E>(
     engine: &dyn Engine,
     level: Level,
@@ -198,7 +198,7 @@ fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Sorts what comes into chunks and hands them on, until all came or nobody takes them any more.
+/// Sorts records into chunks and sends them on, until the records end or the receiver is gone.
 fn read<E>(
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
     ready: &SyncSender<Layer>,
@@ -219,11 +219,10 @@ fn read<E>(
     Ok(sum)
 }
 
-/// A chunk, and where its long values stand.
+/// A chunk with the locations of its long values.
 type ChunkWithRefs = (Layer, BTreeMap<RecordId, FileRef>);
 
-/// Puts the long values of chunks into files, which is mostly waiting for the disk, until nobody takes them any more. Tells what it
-/// has put there.
+/// Writes the long values of chunks to files, until the receiver is gone. Returns the usage added.
 fn file(
     mut value_writer: ValueWriter<'_>,
     chunks: &Receiver<Layer>,
@@ -238,16 +237,16 @@ fn file(
     Ok(value_writer.changes)
 }
 
-/// What is to be written.
+/// A message to the thread that writes rows.
 enum WriterMessage {
     Batch(Batch),
-    /// All records of a chunk have come.
+    /// All records of a chunk were sent.
     Chunk,
-    /// Somebody waits until all that came is written.
+    /// The sender waits until everything before this message is written.
     Drain(SyncSender<()>),
 }
 
-/// Makes rows of chunks as they come, and hands them on in batches, until nobody takes them any more.
+/// Encodes chunks as rows and sends them on in batches, until the receiver is gone.
 fn make_rows(
     engine: &dyn Engine,
     level: Level,
@@ -280,14 +279,15 @@ fn make_rows(
 /// The pointers that are not written yet.
 #[derive(Default)]
 struct PendingPointers<'a> {
-    /// Has those of other keys, if there are any; whatever is in there came from these records.
+    /// The engine, once pointers were written to it. They all come from this load.
     others: Option<&'a dyn Engine>,
-    /// Copies: a key of a record keeps all in memory that it was read with.
+    /// The keys are copies, because a record's key keeps its whole block in memory.
     held: BTreeMap<Box<[u8]>, Vec<u8>>,
     bytes: usize,
 }
 
-/// A Bloom filter of the keys so far: most keys come once, and to look for one in vain may cost a page of the engine.
+/// A Bloom filter of the keys so far. Most keys occur once, and a lookup of a missing key may read a page of the
+/// engine.
 struct KeyFilter(Vec<u64>);
 
 impl Default for KeyFilter {
@@ -297,7 +297,7 @@ impl Default for KeyFilter {
 }
 
 impl KeyFilter {
-    /// Notes a key by its hash; `true` if it surely is new.
+    /// Adds a key by its hash. Returns `true` if the key is certainly new.
     fn insert(&mut self, hash: u64) -> bool {
         let (word, bits) =
             (&mut self.0[(hash >> 12) as usize % FILTER_WORDS], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
@@ -308,7 +308,7 @@ impl KeyFilter {
 }
 
 impl PendingPointers<'_> {
-    /// How the versions of a key hang together so far.
+    /// The version chain of a key so far.
     fn chain(&self, key: &Bytes) -> Result<VersionChain, Error> {
         match (self.held.get(&key[..]), self.others) {
             (Some(row), _) => Ok(Pointer::decode(row)?.chain),

@@ -11,18 +11,18 @@ use crate::types::LogPosition;
 /// One committed entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its place in the log, and the leadership that made it.
+    /// Its index, and the leader that created it.
     pub position: LogPosition,
     /// What it does.
     pub content: LogContent,
 }
 
-/// What an entry does. The order of the variants stands in files: new ones come last.
+/// The content of an entry. The order of the variants is stored in files, so add new ones at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogContent {
     /// Nothing: a new leader begins its term with it.
     Blank,
-    /// Sets the members, in the encoding of whoever replicates.
+    /// Sets the membership, in the encoding of `raft`.
     Membership(Bytes),
     /// Commands of clients.
     Commands(Batch),

@@ -14,7 +14,6 @@
 //! that still has live bytes after all its values were moved is corrupt.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,32 +21,32 @@ use serde::{Deserialize, Serialize};
 use super::level::Level;
 use super::overlay::LongValue;
 use super::rows::{FileRef, decode_file_ref, relocate};
-use super::schema::{StorageKey, decode_file_key, decode_owner, owner};
+use super::schema::{StorageKey, decode_file_key, decode_owner, owner, rows_between};
 use super::store::Store;
 use super::version_chain::RecordId;
 use crate::storage::{
-    BATCH_OPERATIONS_MAX, Engine, Error, LinkedFile, Location, LoggedValue, Order, Scan, ValueOwner, Values, Write,
+    BATCH_OPERATIONS_MAX, Engine, Error, LinkedFile, Location, LoggedValue, ValueOwner, Values, Write,
 };
 use crate::types::Revision;
 
 /// The most chunks that one checkpoint links: each file takes a write in the batch of the marker.
 const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
 
-/// The format byte of what is known of a file.
+/// The format byte of a file's usage record.
 const USE_FORMAT: u8 = 1;
 
-/// A file is cleared out only if that frees so many bytes: it takes a flush.
+/// Garbage is collected from a file only if that frees this many bytes, because it costs a flush.
 const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
 
-/// The values that are looked at in one step, and the bytes that are moved in one: a few more by the last value. Each may bring a
-/// file with it that is counted in the same batch.
+/// The most values examined, and bytes moved, in one step. The last value may exceed the byte limit. Each value may add
+/// a file's usage record to the batch.
 const STEP_VALUES: usize = if cfg!(test) { 3 } else { 250 };
 const STEP_BYTES: u64 = 8 * 1024 * 1024;
 
-/// What is known of a file.
+/// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileUsage {
-    /// The bytes of values whose records are there.
+    /// The bytes of values that a record refers to.
     live: u64,
     /// The length of the file, at least.
     bytes: u64,
@@ -69,28 +68,28 @@ impl FileUsage {
     }
 }
 
-/// What becomes of one file.
+/// The change in one file's usage.
 #[derive(Debug, Clone, Copy, Default)]
 struct FileDelta {
     added: u64,
     freed: u64,
-    /// Where the last value ends that was added.
+    /// The end offset of the last value added.
     end: u64,
 }
 
-/// What becomes of the files, by number.
+/// Changes in usage, by file number.
 #[derive(Debug, Default)]
 pub(super) struct UsageDeltas(BTreeMap<u64, FileDelta>);
 
 impl UsageDeltas {
-    /// A record leads there from now on.
+    /// Counts a value that a record now refers to.
     pub(super) fn add(&mut self, at: &Location) {
         let change = self.0.entry(at.file).or_default();
         change.added += at.stored_bytes();
         change.end = change.end.max(at.end());
     }
 
-    /// None does any more.
+    /// Counts a value that no record refers to any more.
     pub(super) fn free(&mut self, at: &Location) {
         self.0.entry(at.file).or_default().freed += at.stored_bytes();
     }
@@ -106,43 +105,36 @@ impl UsageDeltas {
     }
 }
 
-/// The use of files behind a change.
+/// The usage of the affected files after a change.
 #[derive(Debug, Default)]
 pub(super) struct UpdatedUsage(BTreeMap<u64, FileUsage>);
 
 impl UpdatedUsage {
-    /// The rows that say so.
+    /// The writes that store it.
     pub(super) fn rows(&self) -> impl Iterator<Item = Write> + use<'_> {
         self.0.iter().map(|(file, used)| used.row(*file))
     }
 }
 
-/// The files, as the engine's rows have them. Counts are changed only by who holds the store's durable marker.
+/// The usage of all value files, as stored in the engine. Only the holder of the store's `durable` lock changes it.
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
     files: BTreeMap<u64, FileUsage>,
-    /// The file that is being cleared out, and how far.
+    /// The file whose garbage is being collected, and the offset reached.
     walk: Option<(u64, u64)>,
-    /// Those that the log has written, as they were last seen: it makes them grow, and lets go of them, without a word.
+    /// The files that are log chunks, at the last check. The log extends and unlinks them without notice.
     linked: BTreeMap<u64, LinkedFile>,
 }
 
 impl FileTable {
-    /// Those of an engine. One that is shorter than what was counted in it is damage.
+    /// Reads the usage from an engine. A file that is shorter than its recorded length is corrupt.
     pub(super) fn open(engine: &dyn Engine) -> Result<Self, Error> {
         let Some(values) = engine.values() else { return Ok(Self::default()) };
         // What has no row holds what an interrupted checkpoint left.
         let lengths = values.files()?.into_iter();
         let mut files: BTreeMap<u64, FileUsage> =
             lengths.map(|(file, bytes)| (file, FileUsage { live: 0, bytes })).collect();
-        let (start, end) = (StorageKey::ValueFile(0).encode(), StorageKey::ValueFile(u64::MAX).encode());
-        let rows = engine.scan(Scan {
-            start: Bound::Included(&start),
-            end: Bound::Included(&end),
-            order: Order::Ascending,
-            limit: usize::MAX,
-            bytes_max: usize::MAX,
-        })?;
+        let rows = rows_between(engine, StorageKey::ValueFile(0), StorageKey::ValueFile(u64::MAX))?;
         let linked = values.linked()?;
         for (key, row) in rows {
             let (file, FileUsage { live, bytes }) = (decode_file_key(&key)?, FileUsage::decode(&row)?);
@@ -155,7 +147,7 @@ impl FileTable {
         Ok(Self { files, walk: None, linked })
     }
 
-    /// What the files have once these changes are made.
+    /// The usage after these changes.
     pub(super) fn with(&self, UsageDeltas(changes): &UsageDeltas) -> Result<UpdatedUsage, Error> {
         let changed = changes.iter().map(|(file, change)| {
             let used = self.files.get(file).copied().unwrap_or_default();
@@ -168,17 +160,17 @@ impl FileTable {
         changed.collect::<Result<_, _>>().map(UpdatedUsage)
     }
 
-    /// The engine has these rows now.
+    /// Records usage that was committed to the engine.
     pub(super) fn note(&mut self, UpdatedUsage(uses): UpdatedUsage) {
         self.files.extend(uses);
     }
 
-    /// Whether there is a file to remove, or to clear out.
+    /// Whether a file can be removed, or has garbage to collect.
     pub(super) fn has_work(&self) -> bool {
         self.has_empty() || self.mostly_garbage().is_some()
     }
 
-    /// Whether there is a file to remove behind a flush.
+    /// Whether a file can be removed after the next flush.
     pub(super) fn has_empty(&self) -> bool {
         self.files.values().any(|used| used.live == 0)
     }
@@ -189,7 +181,8 @@ impl FileTable {
         empty
     }
 
-    /// A file of which less than half counts. Not while the log has it: to move the rest would take room, and give none back.
+    /// A file that is less than half live. Files that the log still uses are excluded, because moving their values
+    /// would free nothing.
     fn mostly_garbage(&self) -> Option<u64> {
         let is_mostly = |file, used: &FileUsage| {
             let own =
@@ -200,7 +193,7 @@ impl FileTable {
         self.files.iter().find(|(file, used)| is_mostly(*file, used)).map(|(file, _)| *file)
     }
 
-    /// The bytes in these files that are there for the log alone; `None` if it has none of them.
+    /// The bytes in these files that only the log needs; `None` if the log shares no file.
     pub(super) fn log_only_bytes(&self) -> Option<u64> {
         let shared = self.linked.iter().filter(|(_, linked)| linked.is_shared);
         let live = |file| self.files.get(file).map_or(0, |used| used.live);
@@ -208,10 +201,10 @@ impl FileTable {
     }
 }
 
-/// Puts the long values of records into files, on their way to an engine.
+/// Writes long values to files before their records go to the engine.
 pub(super) struct ValueWriter<'a> {
     values: Option<&'a dyn Values>,
-    /// What was written.
+    /// The usage added so far.
     pub(super) changes: UsageDeltas,
 }
 
@@ -221,7 +214,7 @@ impl<'a> ValueWriter<'a> {
         Self { values, changes: UsageDeltas::default() }
     }
 
-    /// Writes values, and tells where they stand.
+    /// Writes values and returns their locations.
     pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
         let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
         let mut filed = link(values, long)?;
@@ -237,7 +230,7 @@ fn file_ref_at((long, location): (&LongValue, Location)) -> (RecordId, FileRef) 
     (long.record_id, FileRef { location, hash: long.hash })
 }
 
-/// Leaves as many values as can be where the log has them.
+/// Links as many values as possible in the log's chunks instead of copying them.
 fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
     let mut logged: Vec<_> = long.iter().filter_map(|long| Some((long, long.origin.as_ref()?))).collect();
     logged.sort_unstable_by_key(|(_, origin)| (origin.chunk.start, origin.offset));
@@ -263,8 +256,8 @@ impl Store {
         Ok(())
     }
 
-    /// Flushes the engine, and removes the files in which nothing counts any more: nothing on the disk leads there now. The caller
-    /// holds the durable marker.
+    /// Flushes the engine, then removes the files without live bytes, which nothing on disk refers to any more. The
+    /// caller holds the `durable` lock.
     pub(super) fn flush(&self) -> Result<(), Error> {
         self.engine.flush()?;
         let empty = self.compaction.lock().files.take_empty();
@@ -274,8 +267,8 @@ impl Store {
         self.refresh_linked_files()
     }
 
-    /// Moves a few values out of a file that is mostly waste. `durable` is the revision of the engine's marker, which the caller
-    /// holds.
+    /// Moves a few values out of a file that is mostly garbage. `durable` is the revision of the engine's marker, whose
+    /// lock the caller holds.
     pub(super) fn collect_file_garbage(&self, durable: Revision) -> Result<(), Error> {
         if std::mem::take(&mut self.signal.lock().is_link_check_due) {
             self.refresh_linked_files()?;
@@ -326,8 +319,8 @@ impl Store {
     }
 }
 
-/// The row of the record whose value stands there; `None` if that is not there any more, or from above the marker: a replay
-/// writes it again.
+/// The row of the record whose value is at `location`. `None` if the record is gone, or is above the marker and will be
+/// rewritten by a replay.
 fn record_at(
     engine: &dyn Engine,
     owner: &ValueOwner,

@@ -29,26 +29,28 @@ use super::value_origins::ValueOrigins;
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term, WallTime};
 
-/// How much memory the state takes. None of it changes what is answered.
+/// The memory limits of the state. They affect no result.
 #[derive(Clone, Debug)]
 pub struct StateConfig {
-    /// A checkpoint is wanted once what was applied since the last one takes this much, in bytes.
+    /// A checkpoint starts once the changes since the last one reach this many bytes.
     pub overlay_bytes_soft: usize,
     /// Nothing more should be applied once the overlay takes this much, in bytes. At least the soft limit.
     pub overlay_bytes_hard: usize,
-    /// The cache of newest values, in bytes; 0 for none. Internal records have one of an eighth of it, beside.
+    /// The size of the cache of newest values, in bytes; 0 disables it. Internal records have a separate cache, an
+    /// eighth as large.
     pub cache_bytes: usize,
 }
 
-/// What the cache of internal records is of that of users' records.
+/// The cache of internal records is that of user records divided by this.
 const INTERNAL_CACHE_DIVISOR: usize = 8;
 
-/// The part of the overlay's memory at which a checkpoint begins. A larger one would write less in all, since a checkpoint
-/// writes every page that holds the pointer of a changed key; but what comes in meanwhile must have room.
+/// A checkpoint starts at the overlay's limit divided by this. A later start would write less in total, because a
+/// checkpoint writes every page with a changed pointer. But the overlay needs capacity for the writes that arrive
+/// meanwhile.
 const CHECKPOINT_DIVISOR: usize = 4;
 
 impl StateConfig {
-    /// With so many bytes for the overlay and for the cache of newest values.
+    /// A configuration with the given sizes of the overlay and the cache.
     #[must_use]
     pub fn new(overlay_bytes: usize, cache_bytes: usize) -> Self {
         Self { overlay_bytes_soft: overlay_bytes / CHECKPOINT_DIVISOR, overlay_bytes_hard: overlay_bytes, cache_bytes }
@@ -64,7 +66,7 @@ impl Default for StateConfig {
 }
 
 impl Applied {
-    /// Raises the format level; one that is not above it changes nothing.
+    /// Raises the format level. A level that is not higher changes nothing.
     fn raise(&mut self, level: Level, at: WallTime) {
         if self.level < Level::COMPACTION && level >= Level::COMPACTION {
             // What was written before has one moment to go by.
@@ -74,7 +76,7 @@ impl Applied {
         self.level = self.level.max(level);
     }
 
-    /// Lets history begin at a revision; where it begins later, it stays so.
+    /// Sets the compacted revision, unless it is already higher.
     fn compact(&mut self, revision: Revision) -> Result<(), Rejection> {
         if self.level < Level::COMPACTION {
             return Err(Rejection::LevelTooLow { level: self.level, needed: Level::COMPACTION });
@@ -89,7 +91,7 @@ impl Applied {
     }
 }
 
-/// Brings what is declared under these names to the internal records, from their level on.
+/// Writes the named backup targets to internal records, if the format level has those.
 fn store_targets<'a>(
     internal: &RecordSpace,
     applied: &mut Applied,
@@ -107,8 +109,8 @@ fn store_targets<'a>(
 
 /// Applies one command.
 ///
-/// The outer error is a failure of the local disk and ends this node. Whatever is wrong with the command itself is a
-/// [`Rejection`] inside the [`Outcome`].
+/// The outer error is a failure of the local disk, and stops this node. A fault in the command is a [`Rejection`]
+/// inside the [`Outcome`].
 fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
     // Also before a stored response is looked up: it discloses what the transaction read.
     if let Err(rejection) = TxnAbort::split(authorize::at_apply(store, applied, command))? {
@@ -156,7 +158,7 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
     Ok(outcome.map(|()| Reply::Target))
 }
 
-/// Applies a transaction, unless it has come before.
+/// Applies a transaction, unless it is a retry of one that was already applied.
 fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> Result<Outcome, Error> {
     if let Some(request) = &command.request
         && let Some(answered) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
@@ -176,7 +178,7 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     commit_effects(store, applied, done, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
 }
 
-/// Makes what was worked out part of the state.
+/// Adds the computed effects of a transaction to the state.
 pub(super) fn commit_effects(
     store: &Store,
     applied: &mut Applied,
@@ -204,11 +206,11 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// The state as of the engine's durable marker; the empty state if there is none. What the engine holds from above
-    /// the marker (a checkpoint was interrupted) stays out of sight until it is applied again.
+    /// Opens the state at the engine's durable marker, or an empty state if there is none. Records above the marker,
+    /// which an interrupted checkpoint left, stay invisible until they are applied again.
     ///
     /// # Errors
-    /// The disk failed, or the marker is damaged or from an older or newer program.
+    /// The disk failed, or the marker is corrupt or from an older or newer program.
     pub fn open(engine: Arc<dyn Engine>, mut config: StateConfig) -> Result<Self, Error> {
         let mut applied = Applied::of(&*engine)?.unwrap_or_default();
         // Below the soft limit no checkpoint would ever make room.
@@ -233,7 +235,7 @@ impl StateMachine {
         Ok(Self { store, applied })
     }
 
-    /// The state behind the last entry applied.
+    /// The state after the last applied entry.
     #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.applied
@@ -242,12 +244,12 @@ impl StateMachine {
     /// Applies one entry of commands, in order; each that changes something takes the next revision.
     ///
     /// # Errors
-    /// The local disk failed. The machine is of no use then: drop it, and open the engine again.
+    /// The local disk failed. Drop the machine then, and open the engine again.
     pub fn apply(&mut self, position: LogPosition, commands: &[Command]) -> Result<Vec<Outcome>, Error> {
         self.apply_logged(position, commands, ValueOrigins::default())
     }
 
-    /// As [`Self::apply`], for commands whose long values may stay where the log has them.
+    /// Like [`Self::apply`], with the locations of long values in the log, so that they need not be copied.
     pub(crate) fn apply_logged(
         &mut self,
         position: LogPosition,
@@ -287,8 +289,8 @@ impl StateMachine {
         self.store.boundary.lock().clone_from(&self.applied);
     }
 
-    /// Goes on counting from a later revision, and gives up history below it: for the state of another cluster, so that no
-    /// revision means two things. Nothing changes if it is not later.
+    /// Jumps to a later revision and compacts history below it. A state taken from another cluster needs this, so that
+    /// no revision has two meanings. Does nothing if the revision is not later.
     pub fn skip_to(&mut self, revision: Revision) {
         if revision > self.applied.revision {
             (self.applied.revision, self.applied.compacted) = (revision, revision);
@@ -296,7 +298,7 @@ impl StateMachine {
         }
     }
 
-    /// Has what reaches out to others wait: for the state of another cluster.
+    /// Pauses all mirrors and feeds. A state taken from another cluster needs this.
     ///
     /// # Errors
     /// The local disk failed.
@@ -320,14 +322,14 @@ impl StateMachine {
         applied
     }
 
-    /// Whether the overlay is below its hard limit. If not, apply nothing before a checkpoint has made room
+    /// Whether the overlay is below its hard limit. If not, apply nothing until a checkpoint has freed memory
     /// ([`Self::wait_for_capacity`]).
     #[must_use]
     pub fn has_capacity(&self) -> bool {
         self.store.overlay_bytes() < self.store.config.overlay_bytes_hard
     }
 
-    /// Blocks until there is room; `false` if no checkpoint will follow, because the checkpointer was closed.
+    /// Blocks until the overlay is below its hard limit. Returns `false` if the checkpointer was closed.
     #[must_use]
     pub fn wait_for_capacity(&self) -> bool {
         let mut signal = self.store.signal.lock();
@@ -340,13 +342,13 @@ impl StateMachine {
         true
     }
 
-    /// A door for readers.
+    /// A handle for reading the published state.
     #[must_use]
     pub fn reader(&self) -> StateReader {
         StateReader::new(Arc::clone(&self.store))
     }
 
-    /// What moves the overlay to the engine; wants a thread of its own.
+    /// The checkpointer, which moves the overlay to the engine. Run it on its own thread.
     #[must_use]
     pub fn checkpointer(&self) -> Checkpointer {
         Checkpointer::new(Arc::clone(&self.store))

@@ -30,37 +30,37 @@ pub const MIRRORS_MAX: usize = 16;
 /// The longest declaration, in bytes.
 const DECLARATION_BYTES_MAX: usize = 16 * 1024;
 
-/// The most prefixes of one.
+/// The most prefixes of one mirror.
 const PREFIXES_MAX: usize = 64;
 
 /// The longest name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// How far a mirror has come.
+/// The replication progress of a mirror.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorProgress {
-    /// Which cluster the data is of; `None` before the first look.
+    /// The id of the source cluster; `None` before the first contact.
     pub source: Option<ClusterId>,
-    /// Its revision: what stands here is what stood there, as far as it was compared.
+    /// The source revision that the local keys match, as far as they were compared.
     pub revision: Revision,
-    /// While all of it is compared.
+    /// The progress of a full comparison, while one runs.
     pub comparing: Option<ComparisonProgress>,
 }
 
-/// How far a comparison has come.
+/// The progress of a full comparison with the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComparisonProgress {
-    /// In which prefix, by its place in the declaration.
+    /// The index of the current prefix in the declaration.
     pub part: u32,
-    /// The key behind which it goes on, without what it begins with; `None` at the beginning.
+    /// The comparison continues after this key, given without its prefix; `None` at the start.
     pub behind: Option<Bytes>,
-    /// How many keys were as they are there.
+    /// How many keys matched the source.
     pub equal: u64,
-    /// How many were not, and are now.
+    /// How many keys differed and were repaired.
     pub repaired: u64,
 }
 
-/// What the last comparison found.
+/// The result of the last full comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComparisonResult {
     /// When it ended, by the leader's clock.
@@ -69,51 +69,51 @@ pub struct ComparisonResult {
     pub revision: Revision,
     /// How many keys were equal.
     pub equal: u64,
-    /// How many were not, and were brought in line.
+    /// How many keys differed and were repaired.
     pub repaired: u64,
 }
 
-/// A mirror and how it stands.
+/// A mirror and its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
-    /// What was declared, in a form that only its owner reads.
+    /// The settings, which `sync` encodes and parses.
     pub declaration: Bytes,
-    /// What the keys begin with here that it is about; none for a feed.
+    /// The local prefixes that it writes; none for a feed.
     pub prefixes: Vec<Bytes>,
-    /// Whether it waits to be told to go on.
+    /// Whether it is paused.
     pub is_paused: bool,
-    /// Whether the source is to become the mirror, and this the source, once all is here.
+    /// Whether a switchover is in progress: once caught up, this cluster becomes the source.
     pub is_switching: bool,
-    /// How far it has come.
+    /// The replication progress.
     pub progress: MirrorProgress,
-    /// What the last comparison has found.
+    /// The result of the last full comparison.
     pub compared: Option<ComparisonResult>,
 }
 
-/// What one revision of the source does here, or a part of a comparison.
+/// The local effect of one source revision, or of one part of a comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorStep {
-    /// How far the mirror has come with it.
+    /// The progress after this step.
     pub now: MirrorProgress,
-    /// New values by key; `None` for keys that go.
+    /// New values by key. `None` deletes a key.
     pub writes: Vec<(Bytes, Option<Bytes>)>,
 }
 
-/// A change of what is declared, or of what a mirror has.
+/// A command that configures or advances a mirror.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MirrorChange {
-    /// Declares a mirror, or without prefixes a feed, which begins at the revision that is the newest then. Where the same stands
-    /// already, nothing is to be done.
+    /// Declares a mirror, or a feed if there are no prefixes. A feed starts at the current revision. Does nothing if
+    /// the same sync exists.
     Add {
         /// Its name.
         name: String,
-        /// What is declared.
+        /// The encoded settings.
         declaration: Bytes,
-        /// What the keys begin with here that it is about.
+        /// The local prefixes that it writes.
         prefixes: Vec<Bytes>,
-        /// Whether it is to wait from the beginning.
+        /// Whether it starts paused.
         is_paused: bool,
-        /// Whether what stands there already may go.
+        /// Whether existing keys under the prefixes may be overwritten or deleted.
         overwrites: bool,
     },
     /// Promotes a mirror: its keys stay, and clients may write there. From level 9 on, the keys get their leases back, and the next
@@ -122,39 +122,40 @@ pub enum MirrorChange {
         /// Its name.
         name: String,
     },
-    /// Has a mirror wait, or go on.
+    /// Pauses or resumes a mirror.
     Pause {
         /// Its name.
         name: String,
-        /// Whether it is to wait.
+        /// Whether to pause it.
         is_paused: bool,
     },
-    /// Has both sides change their parts.
+    /// Starts a switchover, which swaps the roles of source and mirror.
     Switch {
         /// Its name.
         name: String,
     },
-    /// Has a mirror compare all that it has, from the beginning.
+    /// Starts a full comparison with the source.
     Compare {
         /// Its name.
         name: String,
     },
-    /// Brings a mirror further.
+    /// Applies changes from the source.
     Take {
         /// Its name.
         name: String,
-        /// How far it had come, as whoever asks has seen it.
+        /// The progress that the proposer saw.
         was: MirrorProgress,
-        /// What happened there since. Those that a quota refuses, and all behind, are left out, unless it is the first.
+        /// The source's changes since then. A step that a quota rejects is skipped with all later ones, unless it is
+        /// the first.
         steps: Vec<MirrorStep>,
     },
-    /// Declares one anew that stands already, for the same keys here. It begins with all keys, from where it is.
+    /// Replaces the settings of an existing sync that writes the same local keys. It starts again with all keys.
     Declare {
         /// Its name.
         name: String,
-        /// What is declared.
+        /// The encoded settings.
         declaration: Bytes,
-        /// What the keys begin with here that it is about, as before.
+        /// The local prefixes, which must be unchanged.
         prefixes: Vec<Bytes>,
     },
     /// As [`Self::Take`], and records the leases that the keys have at the source. From [`Level::CHECKED_APPLY`] on, like all variants
@@ -244,7 +245,7 @@ impl MirrorChange {
         self.name().len() + rest
     }
 
-    /// How many parts it has that vary.
+    /// The number of variable-length parts.
     #[must_use]
     pub fn parts(&self) -> usize {
         match self {
@@ -271,18 +272,18 @@ impl MirrorStep {
     }
 }
 
-/// Why something was refused that has to do with mirrors.
+/// Why a mirror command, or a write to mirrored keys, was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MirrorRejection {
-    /// Somebody writes where only a mirror does.
+    /// A client wrote to a mirrored prefix.
     #[error(
         "'{}' is read-only because the sync {name} mirrors it from another cluster: write to that cluster, or promote the mirror with 'quorate sync promote {name}'",
         .prefix.escape_ascii()
     )]
     ReadOnly {
-        /// Which.
+        /// The name of the mirror.
         name: String,
-        /// What its keys begin with.
+        /// The mirrored prefix.
         prefix: Bytes,
     },
     /// The name is taken.
@@ -291,45 +292,45 @@ pub enum MirrorRejection {
          (overwrite=true, --overwrite), which is possible if both write the same keys"
     )]
     Exists {
-        /// Which.
+        /// The name of the sync.
         name: String,
     },
-    /// There is none.
+    /// No sync has this name.
     #[error("there is no sync {name}")]
     Unknown {
-        /// Which.
+        /// The name.
         name: String,
     },
-    /// Two would write the same keys.
+    /// Two syncs would write the same keys.
     #[error("the sync {name} writes to '{}' already; two syncs cannot write the same keys", .prefix.escape_ascii())]
     Overlaps {
-        /// The other.
+        /// The name of the other sync.
         name: String,
-        /// What its keys begin with.
+        /// Its prefix.
         prefix: Bytes,
     },
-    /// There are keys already.
+    /// A prefix already has keys.
     #[error(
         "there are keys under '{}' already, which the sync would delete or overwrite; allow that (overwrite=true, --overwrite), or \
          choose another prefix", .prefix.escape_ascii()
     )]
     NotEmpty {
-        /// What they begin with.
+        /// The prefix.
         prefix: Bytes,
     },
-    /// There are too many.
+    /// The limit of syncs is reached.
     #[error("the limit of {limit} syncs is reached; remove one")]
     TooMany {
-        /// The most there can be.
+        /// The limit.
         limit: u64,
     },
-    /// It is not as whoever asks has seen it.
+    /// The progress differs from what the proposer saw.
     #[error("the progress of the sync {name} was changed concurrently")]
     Moved {
-        /// Which.
+        /// The name of the sync.
         name: String,
     },
-    /// It is none that there could be.
+    /// The declaration is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The checks before a switchover failed. Never the result of a command.
@@ -374,7 +375,7 @@ impl Mirrors {
         self.0.by_name.iter().map(|(name, mirror)| (name.as_str(), mirror))
     }
 
-    /// Whether the other is a copy. Of two that differ in no way it may say that they do.
+    /// Whether both share one allocation, and so are equal. May be false for equal values.
     #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -395,7 +396,7 @@ impl Mirrors {
         &mut Arc::make_mut(&mut self.0).meta
     }
 
-    /// Refuses changes of keys that only a mirror makes.
+    /// Rejects changes to mirrored keys.
     pub(super) fn check(&self, changes: &BTreeMap<Bytes, Change>) -> Result<(), MirrorRejection> {
         let owned = self.iter().flat_map(|(name, mirror)| mirror.prefixes.iter().map(move |prefix| (name, prefix)));
         for (name, prefix) in owned {
@@ -411,7 +412,7 @@ impl Mirrors {
         self.get(name).ok_or_else(|| MirrorRejection::Unknown { name: name.to_owned() })
     }
 
-    /// What a mirror is behind a change; `None` if it ends. One that brings data is not for here.
+    /// The mirror after a configuration change; `None` if the change removes it. Not for changes that carry data.
     fn changed(&self, change: &MirrorChange, applied: &Applied) -> Result<(String, Option<Mirror>), MirrorRejection> {
         let (name, mirror) = match change {
             MirrorChange::Add { name, declaration, prefixes, is_paused, .. } => {
@@ -504,17 +505,17 @@ impl Mirrors {
 }
 
 fn no_prefixes() -> MirrorRejection {
-    MirrorRejection::Invalid("a sync is about 1 to 64 prefixes".to_owned())
+    MirrorRejection::Invalid("a sync must have 1 to 64 prefixes".to_owned())
 }
 
 impl Mirror {
-    /// Whether it only tells others of what changes here.
+    /// Whether this is a feed, which only delivers local changes to a sink.
     #[must_use]
     pub fn is_feed(&self) -> bool {
         self.prefixes.is_empty()
     }
 
-    /// The same one step further.
+    /// The mirror after one step.
     fn after_step(&self, step: &MirrorStep, at: WallTime) -> Self {
         let ended = self.progress.comparing.as_ref().filter(|_| step.now.comparing.is_none());
         let compared = ended.map(|ended| ComparisonResult {

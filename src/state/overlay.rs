@@ -28,7 +28,7 @@ pub(super) fn as_slices(bounds: &Bounds) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (bounds.0.as_ref().map(|key| &key[..]), bounds.1.as_ref().map(|key| &key[..]))
 }
 
-/// One version of a key that is held by it.
+/// One version of a key, without the key.
 #[derive(Debug, Clone)]
 pub(super) struct Version {
     pub(super) revision: Revision,
@@ -37,7 +37,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Where its record stands.
+    /// The id of its record.
     pub(super) fn record_id(&self) -> RecordId {
         RecordId { revision: self.revision, sub: self.sub }
     }
@@ -103,19 +103,19 @@ pub(super) struct Layer {
     bytes: usize,
 }
 
-/// A value with the place and the hash of its record, so that it need not be hashed again.
+/// A long value with the id and hash of its record, so that it need not be hashed again.
 #[derive(Debug)]
 pub(super) struct LongValue {
     pub(super) record_id: RecordId,
     pub(super) hash: u128,
     pub(super) value: Bytes,
-    /// Where the log has it, if that is known.
+    /// Its location in the log, if known.
     pub(super) origin: Option<LogOrigin>,
 }
 
 impl Layer {
-    /// Takes a record with its hash. Of a key an older one comes first; [`Self::changes_from`] and [`Self::first`] are right only if all
-    /// come in rising order of `(revision, sub)`, as they are applied.
+    /// Adds a record with its hash. The versions of a key must arrive oldest first. [`Self::changes_from`] and
+    /// [`Self::first`] are correct only if all records arrive in `(revision, sub)` order, as they are applied.
     pub(super) fn insert(&mut self, record: VersionedRecord, hash: u128) {
         self.bytes += record.payload_len() + RECORD_OVERHEAD_BYTES;
         let VersionedRecord { key, revision, sub, change } = record;
@@ -137,7 +137,7 @@ impl Layer {
         }
     }
 
-    /// Notes where the log has the long values that came behind a revision.
+    /// Records the log locations of the long values that were added after a revision.
     pub(super) fn note_origins(&mut self, after: Revision, mut origins: ValueOrigins) {
         for long in self.long_values.iter_mut().rev().take_while(|long| long.record_id.revision > after) {
             long.origin = origins.take(&long.value);
@@ -175,7 +175,7 @@ impl Layer {
         self.keys.iter()
     }
 
-    /// The keys in the order of their records, from a place on.
+    /// The keys in the order of their records, starting at `from`.
     pub(super) fn changes_from(&self, from: RecordId) -> &[(RecordId, Bytes)] {
         &self.changes[self.changes.partition_point(|row| row.0 < from)..]
     }
@@ -184,7 +184,7 @@ impl Layer {
         &self.long_values
     }
 
-    /// The first place; `None` if there are no records.
+    /// The id of the first record; `None` if there is none.
     pub(super) fn first(&self) -> Option<RecordId> {
         self.changes.first().map(|row| row.0)
     }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{CompareTarget, Txn, TxnOp};
 use crate::types::{KeyRange, LeaseId, Selector};
 
-/// What can be allowed.
+/// An RBAC permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Permission {
     /// Read keys.
@@ -31,15 +31,15 @@ pub enum Permission {
     Watch,
     /// Take and release locks.
     Lock,
-    /// All of it, and looking after the cluster.
+    /// All other permissions, and cluster administration.
     Admin,
 }
 
 impl Permission {
-    /// Every right, in the order of their numbers.
+    /// Every permission, in the order of their numbers.
     pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Watch, Self::Lock, Self::Admin];
 
-    /// The word for it.
+    /// The name in the API and in messages.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -51,7 +51,7 @@ impl Permission {
         }
     }
 
-    /// Whether whoever has it has the other one as well.
+    /// Whether this permission includes `other`.
     const fn implies(self, other: Self) -> bool {
         matches!(
             (self, other),
@@ -70,17 +70,17 @@ impl fmt::Display for Permission {
     }
 }
 
-/// A right on the keys that begin alike.
+/// A permission on a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
-    /// Which.
+    /// The permission.
     pub right: Permission,
-    /// What the keys begin with; empty for all.
+    /// The key prefix; empty for all keys.
     pub prefix: Bytes,
 }
 
 impl Grant {
-    /// Reads `right:prefix`, as in `read:config/`; without a prefix it is for all keys.
+    /// Parses `permission:prefix`, as in `read:config/`. Without a prefix it applies to all keys.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, prefix) = text.split_once(':')?;
@@ -88,7 +88,7 @@ impl Grant {
         Some(Self { right, prefix: Bytes::copy_from_slice(prefix.as_bytes()) })
     }
 
-    /// Whether something that takes this right, done with these keys, may be done with some of those that it is about.
+    /// Whether an access that needs this permission on `keys` may touch a key of this grant.
     #[must_use]
     pub fn meets(&self, right: Permission, keys: KeySpan<'_>) -> bool {
         let (prefix, start) = (&self.prefix[..], keys.start);
@@ -101,7 +101,7 @@ impl Grant {
     }
 }
 
-/// Keys that a request is about: from one on, to before another; to the end of all without that.
+/// The keys that a request accesses: one key, or a half-open range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpan<'a> {
     start: &'a [u8],
@@ -132,13 +132,13 @@ impl<'a> KeySpan<'a> {
         if let End::Single = self.end { Some(self.start) } else { None }
     }
 
-    /// Where they begin, and before which key they end, if they do.
+    /// The start, and the exclusive end if there is one.
     #[must_use]
     pub const fn bounds(&self) -> (&'a [u8], Option<&'a [u8]>) {
         (self.start, if let End::Before(end) = self.end { Some(end) } else { None })
     }
 
-    /// The first of them that there can be.
+    /// The smallest key of the span.
     pub(super) const fn start(&self) -> &'a [u8] {
         self.start
     }
@@ -147,7 +147,7 @@ impl<'a> KeySpan<'a> {
         Self { start, end: end.map_or(End::Open, End::Before) }
     }
 
-    /// For a message: what the keys are.
+    /// Describes the keys for a message.
     #[must_use]
     pub fn describe(&self) -> String {
         let start = self.start.escape_ascii();
@@ -175,7 +175,7 @@ impl<'a> From<&'a KeyRange> for KeySpan<'a> {
     }
 }
 
-/// The keys that grants are about, by right: where each range begins, and where it ends; they don't touch.
+/// The key ranges that grants cover, per permission, as a map from start to end. No two ranges touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage([BTreeMap<Bytes, Option<Bytes>>; Permission::ALL.len()]);
 
@@ -203,7 +203,8 @@ impl Coverage {
         }))
     }
 
-    /// Up to where everything from a key on is within reach; `None` if the key itself is not, `Some(None)` if all that follows is.
+    /// The end of the covered range that contains `start`. `None` if `start` is not covered, and `Some(None)` if the
+    /// range has no end.
     fn end(&self, right: Permission, start: &[u8]) -> Option<Option<&[u8]>> {
         let bounds = (std::ops::Bound::Unbounded, std::ops::Bound::Included(start));
         let (_, end) = self.0[right as usize].range::<[u8], _>(bounds).next_back()?;
@@ -214,7 +215,7 @@ impl Coverage {
     }
 }
 
-/// Whether these reaches together hold all of the keys.
+/// Whether the given coverages together contain all of `keys`.
 pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'_>) -> bool {
     let mut from = keys.start;
     loop {
@@ -236,7 +237,7 @@ pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'
     }
 }
 
-/// The lease in the key of somebody who wants a lock: `<name>/<lease in hexadecimal>`, as etcd's clients have it.
+/// The lease in the key of a lock claim, which is `<name>/<lease in hexadecimal>` as in etcd's clients.
 pub(super) fn claim_lease(key: &[u8]) -> Option<LeaseId> {
     let text = str::from_utf8(&key[key.iter().rposition(|byte| *byte == b'/')? + 1..]).ok()?;
     let lease = u64::from_str_radix(text, 16).ok().filter(|id| *id != 0 && format!("{id:x}") == text)?;
@@ -247,11 +248,13 @@ fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
     if let Selector::Key(key) = selector { claim_lease(key.as_ref()) } else { None }
 }
 
-/// Decides on one use of keys: the right that it takes, and the lease if the key looks like a claim to a lock.
+/// Authorizes one access, given the permission that it needs, its keys, and the lease if the key looks like a lock
+/// claim.
 pub(super) type AccessCheck<'a, E> = &'a mut dyn FnMut(Permission, KeySpan<'_>, Option<LeaseId>) -> Result<(), E>;
 
 impl Txn {
-    /// Tells each thing that the transaction may do with keys. Which ones end with a lease is not known: it may be any.
+    /// Visits each access that the transaction may make. The keys that a revocation deletes are unknown, so they count
+    /// as any key.
     pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
         let told: Result<(), std::convert::Infallible> = self.try_for_each_access(&mut |right, keys, _| {
             visit(right, keys);
@@ -264,8 +267,7 @@ impl Txn {
         }
     }
 
-    /// Asks for each thing that the transaction may do with keys whether it is allowed: the right that it takes, and the lease if the
-    /// key looks like a claim to a lock. The first refusal ends it.
+    /// Authorizes each access that the transaction may make, and stops at the first denial.
     pub(super) fn try_for_each_access<E>(&self, check: AccessCheck<'_, E>) -> Result<(), E> {
         for compare in &self.compares {
             let key = &compare.key.as_bytes()[..];
@@ -309,7 +311,7 @@ impl Txn {
         Ok(())
     }
 
-    /// Every lease that it attaches keys to or ends, of those that there are already, and whether it ends it.
+    /// Collects the existing leases that the transaction attaches keys to or revokes, each with whether it is revoked.
     pub(super) fn leases_used(&self, found: &mut Vec<(LeaseId, bool)>) {
         for op in self.success.iter().chain(&self.failure) {
             match op {

@@ -15,10 +15,10 @@ use super::view::StateView;
 use crate::storage::Error;
 use crate::types::{KeyRange, Revision};
 
-/// Compaction hears of how far a copy has come every so many records.
+/// A copy reports its progress to compaction after this many records.
 const PASSED_STEP: usize = if cfg!(test) { 1 } else { 4_096 };
 
-/// The state behind one entry.
+/// The state after one log entry.
 pub struct PinnedState {
     store: Arc<Store>,
     applied: Applied,
@@ -33,7 +33,7 @@ impl fmt::Debug for PinnedState {
 }
 
 impl PinnedState {
-    /// `applied` is asked for once nothing goes any more that is there.
+    /// `applied` is called after compaction has been held back.
     pub(super) fn new(store: Arc<Store>, applied: impl FnOnce() -> Applied) -> Self {
         let (hold, [users, internal]) = CompactionHold::begin(&store);
         let mut applied = applied();
@@ -41,7 +41,8 @@ impl PinnedState {
         Self { store, applied, keys: OnceLock::new(), hold }
     }
 
-    /// Which state it is, and what [`Self::records`] lack of it: the hash is that of both.
+    /// The pinned state's marker, including the records that compaction removed. The hash covers both those and
+    /// [`Self::records`].
     #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.applied
@@ -61,13 +62,13 @@ impl PinnedState {
         Ok(*self.keys.get_or_init(|| keys))
     }
 
-    /// Every retained version up to the pinned revision, in the order of `(revision, sub)`, and behind them those of internal
-    /// records, in theirs. Ends behind an error. Blocks on the disk.
+    /// Every retained version up to the pinned revision in `(revision, sub)` order, followed by the internal records in
+    /// the same order. Ends after an error. Blocks on the disk.
     pub fn records(&self) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
         self.records_from(Revision::ZERO)
     }
 
-    /// As [`Self::records`], but of users' records only those of a revision and behind it.
+    /// Like [`Self::records`], but user records start at `revision`.
     pub fn records_from(&self, revision: Revision) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
         let users = ChangeScan::new(&self.store.users, revision, self.applied.revision);
         let internal = ChangeScan::new(&self.store.internal, Revision::ZERO, self.applied.internal.revision());
@@ -75,8 +76,8 @@ impl PinnedState {
         users.chain(internal).take_while(move |record| !std::mem::replace(&mut is_over, record.is_err()))
     }
 
-    /// How many keys have a value, and all records as [`Self::records`] gives them, for the last time: what was given out may be
-    /// removed while the rest is read.
+    /// The number of live keys, and all records as in [`Self::records`], for a single pass. Compaction may remove
+    /// returned records while the rest is read.
     ///
     /// # Errors
     /// The local disk failed.

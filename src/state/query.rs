@@ -13,7 +13,7 @@ use super::txn::{TxnAbort, TxnContext};
 use crate::storage::Order;
 use crate::types::{Revision, Selector};
 
-/// What a record is sorted by. Those of one query are alike.
+/// The sort key of a record. All records of one query have the same variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Number(u64),

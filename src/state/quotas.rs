@@ -33,22 +33,22 @@ pub const QUOTA_PREFIXES_BYTES_MAX: usize = 64 * 1024;
 /// The most bytes that a quota takes in a header beside its prefix: five numbers and two flags.
 const QUOTA_OVERHEAD_BYTES_MAX: usize = 5 * 10 + 2;
 
-/// What all that can be declared takes in a header, in bytes.
+/// The most bytes that all quotas take in a header.
 pub(super) const ENCODED_BYTES_MAX: usize = 10 + QUOTA_PREFIXES_BYTES_MAX + QUOTAS_MAX * QUOTA_OVERHEAD_BYTES_MAX;
 
-/// A quota and how it stands.
+/// A quota and its usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quota {
-    /// What the keys begin with that it is about; empty for all.
+    /// The key prefix; empty for the whole store.
     pub prefix: Bytes,
     /// The most bytes of keys and values.
     pub limit_bytes: u64,
-    /// How many there are; `None` while what was there before it is being counted.
+    /// The usage; `None` while existing keys are being counted.
     pub used_bytes: Option<u64>,
 }
 
 impl Quota {
-    /// How full it is; 0 while that is not known.
+    /// The usage in percent of the limit; 0 while it is unknown.
     #[must_use]
     pub fn percent(&self) -> u64 {
         let used = u128::from(self.used_bytes.unwrap_or_default());
@@ -56,30 +56,30 @@ impl Quota {
     }
 }
 
-/// A change of what is declared, or known.
+/// A command that sets, removes or initializes a quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QuotaChange {
     /// Declares a quota, or changes its limit.
     Set {
-        /// What the keys begin with.
+        /// The key prefix.
         prefix: Bytes,
         /// The most bytes.
         limit_bytes: u64,
-        /// Also if more is stored.
+        /// Sets the quota even if usage exceeds it.
         force: bool,
     },
-    /// Forgets a quota.
+    /// Removes a quota.
     Remove {
-        /// What the keys begin with.
+        /// The key prefix.
         prefix: Bytes,
     },
-    /// Adds what stood there when the counting of changes began. Where that is known already, nothing is to be done.
+    /// Adds the usage of the keys that existed when the quota was declared. Does nothing if it was already added.
     Count {
-        /// What the keys begin with.
+        /// The key prefix.
         prefix: Bytes,
-        /// Behind which revision it was counted.
+        /// The revision at which the keys were counted.
         since: Revision,
-        /// How many bytes there were; `None` if that revision can't be read any more, so that all begins anew.
+        /// Their size. `None` if that revision was compacted, which restarts the count.
         bytes: Option<u64>,
     },
 }
@@ -94,13 +94,13 @@ impl QuotaChange {
     }
 }
 
-/// What is declared, in the order of the prefixes. Cheap to clone.
+/// All quotas, sorted by prefix. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(QuotaRule, i64)>", into = "Vec<(QuotaRule, i64)>")]
 pub struct Quotas {
     declared: Arc<Vec<QuotaRule>>,
-    /// For each the bytes that are used; while it is being counted, by how many that has changed. Apart, because it changes with
-    /// each write.
+    /// The usage of each quota, or its change so far while existing keys are being counted. It is separate because
+    /// every write changes it.
     bytes: Arc<Vec<i64>>,
 }
 
@@ -108,13 +108,13 @@ pub struct Quotas {
 struct QuotaRule {
     prefix: Bytes,
     limit_bytes: u64,
-    /// Until it is known what was there before.
+    /// Set until existing keys have been counted.
     counting: Option<PendingCount>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct PendingCount {
-    /// The revision behind which changes count.
+    /// Changes after this revision are tracked.
     since: Revision,
     /// Whether the quota stays if more was stored than it allows.
     force: bool,
@@ -133,7 +133,7 @@ impl From<Quotas> for Vec<(QuotaRule, i64)> {
     }
 }
 
-/// By how many bytes a transaction changes the quotas, by their place.
+/// A transaction's change in usage, by the index of the quota.
 pub(super) type UsageDelta = BTreeMap<usize, i64>;
 
 impl Quotas {
@@ -154,12 +154,12 @@ impl Quotas {
         self.find(prefix).ok().map(|at| self.at(at))
     }
 
-    /// Those that are being counted, with the revision behind which their changes are known.
+    /// The quotas whose existing keys are being counted, each with the revision to count at.
     pub fn uncounted(&self) -> impl Iterator<Item = (&Bytes, Revision)> {
         self.declared.iter().filter_map(|declared| Some((&declared.prefix, declared.counting?.since)))
     }
 
-    /// Whether the other is a copy that differs in what is used at most. Of two that differ in no way it may say that they do.
+    /// Whether both share their declarations, and so differ at most in usage. May be false for equal values.
     #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.declared, &other.declared)
@@ -175,7 +175,7 @@ impl Quotas {
         self.declared.binary_search_by(|declared| declared.prefix[..].cmp(prefix))
     }
 
-    /// The places of those that a key belongs to, the longest prefix first.
+    /// The indexes of the quotas that cover a key, longest prefix first.
     fn of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
         prefixes_of(key, |sought| {
             let at = self.declared.partition_point(|declared| declared.prefix[..] <= *sought).checked_sub(1)?;
@@ -183,7 +183,7 @@ impl Quotas {
         })
     }
 
-    /// Takes over what a transaction has changed.
+    /// Adds a transaction's change in usage.
     pub(super) fn note(&mut self, usage: &UsageDelta) {
         if !usage.is_empty() {
             let bytes = Arc::make_mut(&mut self.bytes);
@@ -191,7 +191,7 @@ impl Quotas {
         }
     }
 
-    /// Refuses what would raise the usage above the limit.
+    /// Rejects a change that would raise the usage above the limit.
     fn check(&self, at: usize, change: i64) -> Result<(), Rejection> {
         let Quota { prefix, limit_bytes, used_bytes: Some(used_bytes) } = self.at(at) else { return Ok(()) };
         let wanted_bytes = non_negative(self.bytes[at].saturating_add(change));
@@ -201,7 +201,7 @@ impl Quotas {
         Err(Rejection::QuotaExceeded { prefix, limit_bytes, used_bytes, wanted_bytes })
     }
 
-    /// Carries out a change behind a revision, or refuses it.
+    /// Applies or rejects a change at the current `revision`.
     fn apply(&mut self, change: &QuotaChange, revision: Revision) -> Result<(), Rejection> {
         match change {
             QuotaChange::Set { prefix, limit_bytes, force } => match self.find(prefix) {
@@ -280,18 +280,18 @@ impl Quotas {
     }
 }
 
-/// A sum that can't be below zero.
+/// Converts a usage, which can't be negative.
 fn non_negative(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or_default()
 }
 
-/// What a quota is for, in words.
+/// Describes the scope of a quota for a message.
 pub(super) fn subject(prefix: &[u8]) -> String {
     if prefix.is_empty() { "the whole store".to_owned() } else { format!("'{}'", prefix.escape_ascii()) }
 }
 
 impl Applied {
-    /// Changes what is declared, or known.
+    /// Applies or rejects a quota command.
     pub(super) fn change_quotas(&mut self, change: &QuotaChange) -> Result<(), Rejection> {
         if self.level < Level::QUOTAS {
             return Err(Rejection::LevelTooLow { level: self.level, needed: Level::QUOTAS });
@@ -301,7 +301,7 @@ impl Applied {
     }
 }
 
-/// What a transaction does to the quotas, while it is worked out.
+/// Tracks a transaction's change in quota usage while it is executed.
 pub(super) struct UsageTracker<'a> {
     store: &'a RecordSpace,
     quotas: &'a Quotas,
@@ -313,7 +313,7 @@ impl<'a> UsageTracker<'a> {
         Self { store, quotas, usage: UsageDelta::new() }
     }
 
-    /// Takes note of what the store has under a key that the transaction changes: once, before it does.
+    /// Subtracts the stored size of a key. Call it once, before the transaction changes the key.
     pub(super) fn replaces(&mut self, key: &[u8], live: &LiveValue) -> Result<(), Error> {
         if self.quotas.of(key).next().is_some() {
             let bytes = key.len() as u64 + self.store.value_len(key, live)?;
@@ -322,7 +322,7 @@ impl<'a> UsageTracker<'a> {
         Ok(())
     }
 
-    /// What all changes come to.
+    /// Returns the total change in usage, or rejects it.
     pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<UsageDelta, Rejection> {
         if self.quotas.is_empty() {
             return Ok(UsageDelta::new());

@@ -64,7 +64,7 @@ impl StateReader {
         PinnedState::new(Arc::clone(&self.store), || Applied::clone(&self.store.published.load()))
     }
 
-    /// How far readers can see.
+    /// The marker of the published state.
     #[must_use]
     pub fn applied(&self) -> Arc<Applied> {
         self.store.published.load_full()
@@ -76,14 +76,13 @@ impl StateReader {
         self.store.overlay_bytes()
     }
 
-    /// How full the overlay is, in percent of where applying begins to wait for a checkpoint; that may be passed by what
-    /// is applied together.
+    /// The size of the overlay in percent of its hard limit. Entries that are applied together can take it above 100.
     #[must_use]
     pub fn overlay_percent(&self) -> usize {
         self.store.overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
 
-    /// Bytes that the engine takes on disk; of files that it shares with the log, its values.
+    /// The engine's size on disk. Of files shared with the log, only the values count.
     ///
     /// # Errors
     /// The local disk failed.
@@ -92,7 +91,8 @@ impl StateReader {
         Ok(bytes.saturating_sub(self.store.log_only_bytes.lock().unwrap_or(0)))
     }
 
-    /// Has the checkpointer look whether the log has let go of files that it shared with the state: their room may be given back then.
+    /// Makes the checkpointer check whether the log has purged chunks that it shared with the state, so that their
+    /// space can be freed.
     pub(crate) fn check_for_purged_chunks(&self) {
         if self.store.log_only_bytes.lock().is_some() {
             self.store.signal.lock().is_link_check_due = true;
@@ -106,10 +106,9 @@ impl StateReader {
         self.store.compaction.try_lock().is_none_or(|compaction| compaction.has_user_versions_to_remove())
     }
 
-    /// The changes of the revisions `from` to `to`, both included and as far as published, in order of
-    /// `(revision, sub)`. Ends early, between two revisions, once `limit` records are there; so it may return more than
-    /// `limit` where one revision has many, and the next call starts behind the last revision returned. Blocks on the
-    /// disk.
+    /// The published changes of revisions `from` to `to`, inclusive, in `(revision, sub)` order. Stops at the first
+    /// revision boundary after `limit` records, so it may return more than `limit`. Continue after the last revision
+    /// returned. Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
@@ -127,11 +126,11 @@ impl StateReader {
         Ok(records)
     }
 
-    /// The changes behind a revision, in order, and up to which revision they are all: as many whole revisions as fit these bounds
-    /// and are published, one at least. Blocks on the disk.
+    /// The published changes after a revision, in order, and the revision up to which they are complete. Returns as
+    /// many whole revisions as fit the limits, and at least one. Blocks on the disk.
     ///
     /// # Errors
-    /// [`ViewError::Compacted`] if not all of them are there any more; or the local disk failed.
+    /// [`ViewError::Compacted`] if some of them were compacted; or the local disk failed.
     pub fn changes_after(
         &self,
         after: Revision,
@@ -158,7 +157,7 @@ impl StateReader {
         Ok(Ok((records, newest.max(after))))
     }
 
-    /// How far internal records have come.
+    /// The published internal revision.
     #[must_use]
     pub fn internal_revision(&self) -> Turn {
         self.store.published.load().internal.turn
@@ -170,8 +169,8 @@ impl StateReader {
         self.store.internal.layers().count_after(mark.revision()).is_none_or(|count| count > INLINE_COST_MAX)
     }
 
-    /// The leases that were granted, renewed or ended behind a turn, up to another one that is published: in order, the newest state
-    /// of each at least. Blocks on the disk where it is long ago.
+    /// The leases that were granted, renewed or ended after `after`, up to the published internal revision `to`, in
+    /// order. The newest state of each is always included. Blocks on the disk for older changes.
     ///
     /// # Errors
     /// The local disk failed.

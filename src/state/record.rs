@@ -10,20 +10,21 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::command::RecordMeta;
 use crate::types::{Key, LeaseId, Revision};
 
-/// Up to so many bytes are put together and then hashed, which gives the same as field by field, and sooner.
+/// A record up to this size is copied to a buffer and hashed at once. That is faster than field by field, and gives the
+/// same hash.
 const HASHED_AT_ONCE_BYTES: usize = 1_536;
 
-/// What is hashed beside key and value, in bytes at most.
+/// The most bytes that are hashed in addition to key and value.
 const HASHED_BESIDE_BYTES: usize = 45;
 
-/// What became of a key at one revision.
+/// The change of a key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionedRecord {
     /// The key.
     pub key: Key,
     /// The revision that changed it.
     pub revision: Revision,
-    /// The place of this change among those of its revision, from 0.
+    /// The index of this change within its revision, from 0.
     pub sub: u32,
     /// The change.
     pub change: Change,
@@ -48,7 +49,7 @@ pub enum Change {
 }
 
 impl VersionedRecord {
-    /// What the API tells of the value; `None` for a delete.
+    /// The metadata of the value; `None` for a delete.
     #[must_use]
     pub fn meta(&self) -> Option<RecordMeta> {
         match self.change {

@@ -12,17 +12,16 @@ use super::quotas::subject;
 use super::users::Denial;
 use crate::types::{Key, LeaseId, Revision};
 
-/// A command was refused by the state machine; nothing changed.
+/// Why the state machine rejected a command. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// The answer of a transaction would be over the limit, in bytes.
+    /// The response of a transaction would exceed the size limit.
     #[error("the transaction's response exceeds {limit_bytes} bytes; read less in one transaction")]
     ReplyTooLarge {
         /// The limit.
         limit_bytes: u64,
     },
-    /// The command stands in the log, but this version of the format can't be applied. Never produced for commands
-    /// this program encoded.
+    /// The command is invalid, or can't be decoded.
     #[error("the command is malformed: {0}")]
     Malformed(String),
     /// The ranges of a transaction hold too many keys.
@@ -31,168 +30,169 @@ pub enum Rejection {
         /// The most keys it may touch.
         limit: u64,
     },
-    /// The name of a place for backups is taken.
+    /// A backup target with this name exists.
     #[error("a backup target named {name} already exists; update it, or choose another name")]
     TargetExists {
-        /// Which.
+        /// The name of the target.
         name: String,
     },
-    /// There is no such place for backups among those that were declared.
+    /// No backup target has this name.
     #[error("no backup target named {name} is declared")]
     NoSuchTarget {
-        /// Which.
+        /// The name.
         name: String,
     },
-    /// It was changed since whoever asks has seen it.
+    /// The backup target was changed after the caller read it.
     #[error("the backup target {name} was changed concurrently; read it again and retry")]
     TargetChanged {
-        /// Which.
+        /// The name of the target.
         name: String,
     },
-    /// There are too many.
+    /// The limit of backup targets is reached.
     #[error("the limit of {limit} backup targets is reached; remove one")]
     TooManyTargets {
-        /// The most there can be.
+        /// The limit.
         limit: u64,
     },
     /// A declaration or its name is too long.
     #[error("the declaration of a backup target exceeds the limit of {limit_bytes} bytes")]
     TargetTooLarge {
-        /// The most it may take.
+        /// The limit.
         limit_bytes: u64,
     },
-    /// The cluster may not write what this would take.
+    /// The request needs a higher format level.
     #[error(
         "the cluster is at format level {level}, and this request needs level {needed}; raise it with 'quorate level raise'"
     )]
     LevelTooLow {
-        /// Where it is.
+        /// The cluster's level.
         level: Level,
-        /// What it takes.
+        /// The level that the request needs.
         needed: Level,
     },
-    /// There is nothing to read or to give up beyond the end of history.
+    /// A read or a compaction names a future revision.
     #[error("revision {requested} does not exist yet; the newest is {newest}")]
     NotWritten {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The newest there is.
+        /// The current revision.
         newest: Revision,
     },
-    /// It would take more than a quota allows.
+    /// A write would exceed a quota.
     #[error(
         "the quota for {} allows {limit_bytes} bytes: {}; nothing was changed. Delete keys there (deletes are always accepted), or \
          raise the quota with 'quorate quota set'", subject(.prefix), quota_usage(*.used_bytes, *.wanted_bytes)
     )]
     QuotaExceeded {
-        /// What the keys begin with that it is about; empty for all.
+        /// The quota's prefix; empty for the whole store.
         prefix: Bytes,
-        /// What it allows.
+        /// The quota's limit.
         limit_bytes: u64,
-        /// What is used.
+        /// The current usage.
         used_bytes: u64,
-        /// What would be used. This and `used_bytes` are zero for a caller who may not read all keys under the prefix.
+        /// The usage after the write. This and `used_bytes` are zero for a caller who may not read all keys under the
+        /// prefix.
         wanted_bytes: u64,
     },
-    /// More is stored than a quota is to allow.
+    /// The current usage exceeds the requested quota.
     #[error(
         "{used_bytes} bytes are stored for {}, more than the requested quota of {limit_bytes}; set a higher quota, or force it \
          (force=true, --force), which rejects writes that increase usage until usage is below the quota", subject(.prefix)
     )]
     QuotaTooLow {
-        /// What the keys begin with.
+        /// The quota's prefix.
         prefix: Bytes,
-        /// What it was to allow.
+        /// The requested limit.
         limit_bytes: u64,
-        /// What is stored.
+        /// The current usage.
         used_bytes: u64,
     },
-    /// It is not known yet whether more is stored than a quota is to allow.
+    /// The usage is still being counted, so it can't be compared with the requested quota.
     #[error("the usage of {} is still being counted; retry when the count is complete, or force the change (force=true, --force)", subject(.prefix))]
     QuotaUncounted {
-        /// What the keys begin with.
+        /// The quota's prefix.
         prefix: Bytes,
     },
     /// There is no such quota.
     #[error("no quota is declared for {}", subject(.prefix))]
     NoSuchQuota {
-        /// What the keys were to begin with.
+        /// The prefix.
         prefix: Bytes,
     },
-    /// There are too many.
+    /// The limit of quotas is reached.
     #[error("at most {limit} quotas can be declared, with {limit_bytes} bytes of prefixes in all; remove some")]
     TooManyQuotas {
-        /// The most there can be.
+        /// The most quotas.
         limit: u64,
         /// The most bytes of their prefixes.
         limit_bytes: u64,
     },
-    /// A transaction reads what was given up.
+    /// A transaction reads a compacted revision.
     #[error("revision {requested} is compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The oldest there is.
+        /// The oldest revision that can be read.
         oldest: Revision,
     },
-    /// A put keeps something that is not there.
+    /// A put would keep the value or lease of a key that does not exist.
     #[error("the key {key} does not exist, so a put cannot keep its value or lease")]
     NothingToKeep {
-        /// Which.
+        /// The key.
         key: Key,
     },
-    /// A transaction looks at too many bytes that it doesn't answer with.
+    /// A transaction reads too many bytes that it does not return.
     #[error("the transaction reads more than {limit_bytes} bytes of values to keep, sort or compare them; split it")]
     TooMuchRead {
-        /// The most it may look at.
+        /// The limit.
         limit_bytes: u64,
     },
     /// There is no such lease.
     #[error("there is no lease {lease}; it was never granted, was revoked, or has expired")]
     NoSuchLease {
-        /// Which.
+        /// The id of the lease.
         lease: LeaseId,
     },
     /// The id of a lease is taken.
     #[error("the lease {lease} already exists; choose another id, or omit the id")]
     LeaseExists {
-        /// Which.
+        /// The id of the lease.
         lease: LeaseId,
     },
-    /// A lease takes no other key.
-    #[error("the lease {lease} was made for the key {key} alone; grant one to attach several keys to it")]
+    /// A single-key lease can't take another key.
+    #[error("the lease {lease} belongs to the TTL of the key {key}; grant a separate lease to attach several keys")]
     LeaseOfKey {
         /// The lease.
         lease: LeaseId,
         /// Its key.
         key: Key,
     },
-    /// A client has given the name of a request to another one.
+    /// An idempotency key was reused for a different request.
     #[error("the idempotency key {key:?} was used for another request; choose a new one for each request")]
     RequestReused {
-        /// The name.
+        /// The idempotency key.
         key: String,
     },
-    /// The answer to a request that has a name is too large to be kept.
+    /// The response to a request with an idempotency key is too large to store.
     #[error(
         "the response exceeds {limit_bytes} bytes, the most that is kept for an idempotency key; read less, or omit the idempotency key"
     )]
     AnswerTooLarge {
-        /// The most that is kept.
+        /// The limit.
         limit_bytes: u64,
     },
-    /// Too many answers would have to be kept.
+    /// The limit of stored responses is reached.
     #[error(
         "too many requests with idempotency keys within ten minutes: at most {limit} responses and 512 MiB are stored; retry later, or omit the idempotency key"
     )]
     TooManyAnswers {
-        /// The most that are kept.
+        /// The limit.
         limit: u64,
     },
-    /// Whoever asks may not do this, or users can't be changed like that.
+    /// The caller is not authorized, or a change of users is invalid.
     #[error(transparent)]
     Denied(Denial),
-    /// It has to do with what is kept as it is in another cluster.
+    /// A mirror command, or a write to mirrored keys, was rejected.
     #[error("{}", mirror_refusal(.0))]
     Mirror(MirrorRejection),
 }

@@ -27,11 +27,11 @@ use crate::types::{Turn, WallTime};
 /// How long a response is kept at least, in milliseconds.
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1_000;
 
-/// The most that counts of the time between two commands, in milliseconds: a clock that jumps, or that of the next leader, must not
-/// expire responses.
+/// The most time that counts between two commands, in milliseconds. A clock jump, or the clock of a new leader, must
+/// not expire responses.
 const PASSED_MS_MAX: u64 = 10_000;
 
-/// The most responses of one user; below [`Level::CHECKED_APPLY`], of all users together. Tests meet the bound with few.
+/// The most responses of one user; below [`Level::CHECKED_APPLY`], of all users together. Tests use a small limit.
 pub(super) const RESPONSES_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
 
 /// The largest response that is stored, in bytes.
@@ -43,13 +43,13 @@ const RESPONSES_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 
 /// The longest name of a response: it must fit into the key of a record, after the byte for its kind.
 const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - 1;
 
-/// How many expired responses one command removes: more than one, so that they become fewer.
+/// How many expired responses one command removes. It is more than one, so that their number shrinks.
 const REMOVED_AT_ONCE: usize = 2;
 
 /// How many it removes from [`Level::CHECKED_APPLY`] on if its own response does not fit yet.
 const REMOVED_WHEN_FULL: usize = 256;
 
-/// The record of a stored response.
+/// A stored response, with the fingerprint of its request and the time at which it was applied.
 #[derive(Serialize, Deserialize)]
 struct StoredResponse {
     fingerprint: u128,
@@ -57,14 +57,14 @@ struct StoredResponse {
     reply: TxnReply,
 }
 
-/// Responses are numbered as they arrive.
+/// The head of the index of responses, which are numbered in order of arrival.
 #[derive(Default, Serialize, Deserialize)]
 struct ResponseIndex {
     oldest: u64,
     next: u64,
     /// The size of all stored responses.
     bytes: u64,
-    /// The time that has passed for them, in milliseconds, and the stamp of the newest.
+    /// The time that counts towards expiry, in milliseconds, and the timestamp of the newest response.
     passed: u64,
     newest_at: WallTime,
 }
@@ -73,7 +73,7 @@ struct ResponseIndex {
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
     at: WallTime,
-    /// The time that had passed when it arrived.
+    /// The value of `ResponseIndex::passed` when the response was stored.
     passed: u64,
     name: String,
     bytes: u64,

@@ -20,20 +20,20 @@ use crate::types::{LeaseId, Revision};
 
 /// The format byte of a record.
 const RECORD_FORMAT: u8 = 2;
-/// That of a record whose value stands in a file: behind the same head comes [`FileRef`].
+/// The format byte of a record whose value is in a file. The same head is followed by a [`FileRef`].
 const FILE_REF_FORMAT: u8 = 3;
 /// The format byte of a pointer.
 const POINTER_FORMAT: u8 = 2;
 
-/// The longest key and value together that stand in one row, in bytes. With 64 rows a page, a page stays below 64 KiB unless
-/// keys are longer: sled writes one of exactly 65,529 bytes so that it can't be read again (see there).
+/// The most bytes of key and value together that are stored in one row. With 64 rows per page, a page stays below 64
+/// KiB unless keys are longer. sled can't read back a page of exactly 65,529 bytes (see `storage::sled`).
 pub(super) const INLINE_BYTES_MAX: usize = if cfg!(test) { 64 } else { 900 };
 
-/// The length of the parts of a value that stands apart, but the last, in bytes.
+/// The length of each part of a split value, except the last.
 pub(super) const PART_BYTES: usize = if cfg!(test) { 64 } else { 960 };
 
-/// The shortest value that stands in a file, in bytes: the first that has no room in its record. Measured on two busy cores, in µs of
-/// processor time a value; each 64 MiB were flushed, and read back in no order, from memory:
+/// The shortest value that is stored in a file: the first length that does not fit in its record. The table shows µs of
+/// CPU time per value, measured on two busy cores. Each 64 MiB were flushed, and read back from memory in random order:
 ///
 /// | bytes | written in parts / to a file | read in parts / from a file |
 /// |---|---|---|
@@ -44,17 +44,18 @@ pub(super) const PART_BYTES: usize = if cfg!(test) { 64 } else { 960 };
 /// | 1,048,576 | 10,800 / 2,340 | 3,230 / 365 |
 pub(super) const FILE_VALUE_BYTES_MIN: usize = if cfg!(test) { 128 } else { 901 };
 
-/// A value in a file, with the hash of its record: so that it can be removed without being read.
+/// The location of a value in a file, with the hash of its record, so that the record can be removed without reading
+/// the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileRef {
     pub(super) location: Location,
     pub(super) hash: u128,
 }
 
-/// Where a value stands that is not in its record.
+/// The location of a value that is stored outside its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExternalValue {
-    /// In parts, of this length together.
+    /// In parts, with this total length.
     Parts(u64),
     /// In a file.
     File(Location),
@@ -67,7 +68,7 @@ pub(super) struct StoredRecord {
     pub(super) links: VersionLinks,
 }
 
-/// What stands before the value.
+/// The fields that precede the value.
 #[derive(Serialize, Deserialize)]
 struct RecordHead<'a> {
     key: &'a [u8],
@@ -81,8 +82,8 @@ struct PutHead {
     create_revision: Revision,
     version: u64,
     lease: LeaseId,
-    /// Of a record the length of a value that stands apart; `None` if it follows. Of a pointer the length of the value, from
-    /// [`Level::QUOTAS`] on.
+    /// In a record, the length of an external value; `None` if the value follows. In a pointer, the length of the
+    /// value, from [`Level::QUOTAS`] on.
     external: Option<u64>,
 }
 
@@ -102,7 +103,7 @@ impl PutHead {
     }
 }
 
-/// The value of a change, and whether it stands apart.
+/// The value of a change, and whether it is stored outside its record.
 fn placed_value<'a>(key: &[u8], change: &'a Change) -> (&'a [u8], bool) {
     match change {
         Change::Put { value, .. } => (value, value.len() > INLINE_BYTES_MAX.saturating_sub(key.len())),
@@ -110,7 +111,7 @@ fn placed_value<'a>(key: &[u8], change: &'a Change) -> (&'a [u8], bool) {
     }
 }
 
-/// The parts of a value that stands apart, in order; none for any other.
+/// The parts of an external value, in order; none for an inline value.
 pub(super) fn parts(key: &[u8], change: &Change) -> impl Iterator<Item = Bytes> {
     let value = match change {
         Change::Put { value, .. } if placed_value(key, change).1 => value.clone(),
@@ -119,13 +120,13 @@ pub(super) fn parts(key: &[u8], change: &Change) -> impl Iterator<Item = Bytes> 
     (0..value.len()).step_by(PART_BYTES).map(move |at| value.slice(at..value.len().min(at + PART_BYTES)))
 }
 
-/// The stored form of a record whose value stands in a file.
+/// Encodes a record whose value is in a file.
 pub(super) fn encode_with_file_ref(key: &[u8], change: &Change, links: VersionLinks, filed: FileRef) -> Vec<u8> {
     let head = RecordHead { key, links, put: PutHead::of(change, None) };
     serialize_into(serialize_into(begun(FILE_REF_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &filed)
 }
 
-/// Where the value of a record stands in a file; `None` for all others.
+/// The file reference of a record; `None` if its value is not in a file.
 pub(super) fn decode_file_ref(body: &[u8]) -> Result<Option<FileRef>, Error> {
     if body.first() != Some(&FILE_REF_FORMAT) {
         return Ok(None);
@@ -134,7 +135,7 @@ pub(super) fn decode_file_ref(body: &[u8]) -> Result<Option<FileRef>, Error> {
     filed(body, rest).map(Some)
 }
 
-/// The same record with its value in another place.
+/// Encodes the same record with a new location of its value.
 pub(super) fn relocate(body: &[u8], location: Location) -> Result<Bytes, Error> {
     let (_, rest) = decode_head(body)?;
     let FileRef { hash, .. } = filed(body, rest)?;
@@ -146,7 +147,7 @@ fn filed(body: &[u8], rest: &[u8]) -> Result<FileRef, Error> {
     postcard::from_bytes(rest).map_err(|_| damaged_record(body))
 }
 
-/// The stored form of a record, without its place and its parts.
+/// Encodes a record, without its id and the parts of its value.
 pub(super) fn encode_record(key: &[u8], change: &Change, links: VersionLinks) -> Vec<u8> {
     let (value, is_apart) = placed_value(key, change);
     let put = PutHead::of(change, is_apart.then_some(value.len() as u64));
@@ -158,7 +159,8 @@ pub(super) fn encode_record(key: &[u8], change: &Change, links: VersionLinks) ->
     out
 }
 
-/// Reads what [`encode_record`] or [`encode_with_file_ref`] wrote. `external` fetches a value that stands apart.
+/// Decodes the output of [`encode_record`] or [`encode_with_file_ref`]. `external` reads a value that is stored outside
+/// the record.
 pub(super) fn decode_record(
     record_id: RecordId,
     body: &Bytes,
@@ -189,7 +191,7 @@ pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], VersionLinks), Error> 
     decode_head(body).map(|(head, _)| (head.key, head.links))
 }
 
-/// Reads the key of a record and how long its value is; in a file it takes `overhead` bytes more.
+/// Decodes the key and value length of a record. A value in a file takes `overhead` bytes more there.
 pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64), Error> {
     let (head, value) = decode_head(body)?;
     if body[0] == FILE_REF_FORMAT {
@@ -198,7 +200,7 @@ pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64
     Ok((head.key, head.put.and_then(|put| put.external).unwrap_or(value.len() as u64)))
 }
 
-/// Reads the key of a record and where its value comes from; `None` for a delete.
+/// Decodes the key and metadata of a record. A delete has no metadata.
 pub(super) fn decode_meta(record_id: RecordId, body: &[u8]) -> Result<(&[u8], Option<RecordMeta>), Error> {
     let (head, _) = decode_head(body)?;
     Ok((head.key, head.put.map(|put| put.meta(record_id.revision))))
@@ -214,19 +216,18 @@ fn damaged_record(body: &[u8]) -> Error {
     Error::Damaged(format!("a stored record of {} bytes can't be decoded: it begins with {start}", body.len()))
 }
 
-/// The newest version of a key, without its value: all that a put has to know of what it replaces, and all that a listing
-/// without values has to read.
+/// The newest version of a key, without its value. It is all that a put or a keys-only listing has to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Pointer {
-    /// Where the version comes from; for a delete only `mod_revision` means something, the rest is zero.
+    /// The metadata of the version. For a delete, all fields except `mod_revision` are zero.
     pub(super) meta: RecordMeta,
-    /// The place of the version among the records of its revision.
+    /// The index of the version among the records of its revision.
     pub(super) sub: u32,
     /// Whether the newest version is a delete.
     pub(super) deleted: bool,
-    /// How long the value is, where the pointer tells.
+    /// The length of the value, if the pointer has it.
     pub(super) value_len: Option<u64>,
-    /// The version and the way to older ones. Never empty.
+    /// This version and the links to older ones. Never empty.
     pub(super) chain: VersionChain,
 }
 
@@ -260,10 +261,10 @@ impl Pointer {
     }
 }
 
-/// What the numbers of a pointer, of the head of a record, or of a place in a file take as a rule, in bytes.
+/// The usual size of the numbers in a pointer, a record's head or a file reference.
 const NUMBERS_BYTES: usize = 32;
 
-/// A row with its format, which takes so many bytes without being moved.
+/// Starts a row with its format byte and the given capacity.
 fn begun(format: u8, room: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(room);
     row.push(format);

@@ -23,20 +23,20 @@ use super::version_chain::RecordId;
 use crate::storage::{Error, Order, Scan};
 use crate::types::{KeyRange, Revision};
 
-/// The keys in the first chunk of a range at least, and in any at most. An engine prefers larger chunks, a page of a few
-/// records smaller ones. Tests read in tiny chunks, so that every seam between two is met often.
+/// The least keys in the first chunk of a range, and the most in any chunk. An engine prefers large chunks, and a short
+/// page small ones. Tests use tiny chunks, so that they cross many boundaries.
 const CHUNK_KEYS_MIN: usize = if cfg!(test) { 1 } else { 16 };
 const CHUNK_KEYS_MAX: usize = if cfg!(test) { 4 } else { 512 };
-/// The most bytes that one scan of the engine for pointers returns; a few more by the last pair.
+/// The most bytes of pointers that one engine scan returns. The last pair may exceed it.
 const POINTER_CHUNK_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1024 * 1024 };
-/// The most bytes that one scan of the engine for records returns; a few more by the last pair.
+/// The most bytes of records that one engine scan returns. The last pair may exceed it.
 const RECORD_CHUNK_BYTES_MAX: usize = if cfg!(test) { 100 } else { 4 * 1024 * 1024 };
 
 /// What a chunk knows of a key.
 enum Candidate {
     /// Its value at the revision; `None` for a delete.
     Known(Option<LiveValue>),
-    /// The engine's pointer, not yet looked into.
+    /// The engine's pointer, not resolved yet.
     Pointer(Pointer),
     /// It is in a gap and may be live.
     InGap,
@@ -274,7 +274,7 @@ pub(super) struct ChangeScan<'a> {
     /// What comes next; `None` at the end.
     next: Option<RecordId>,
     to: Revision,
-    /// What the keys begin with; all if it is `None`.
+    /// The first byte of the wanted keys; `None` for all keys.
     kind: Option<u8>,
     ready: std::vec::IntoIter<VersionedRecord>,
 }
@@ -285,7 +285,7 @@ impl<'a> ChangeScan<'a> {
         Self { store, next: Some(RecordId::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
     }
 
-    /// Passes over what begins otherwise, and reads no value of it.
+    /// Skips keys with another first byte, without reading their values.
     pub(super) fn only(self, kind: u8) -> Self {
         Self { kind: Some(kind), ..self }
     }
@@ -294,8 +294,8 @@ impl<'a> ChangeScan<'a> {
         self.kind.is_none_or(|kind| key.first() == Some(&kind))
     }
 
-    /// Reads the next chunk. Every record stands either in the engine or, from the oldest one there on, in the overlay;
-    /// those that move meanwhile are in both.
+    /// Reads the next chunk. The overlay has every record from its oldest one on, and the engine has the earlier ones.
+    /// Records that move meanwhile are in both.
     fn fill(&mut self, from: RecordId) -> Result<(), Error> {
         let mut chunk: Vec<VersionedRecord> = Vec::new();
         let (next, end) = {
@@ -315,7 +315,7 @@ impl<'a> ChangeScan<'a> {
         Ok(())
     }
 
-    /// Reads a chunk of the overlay; tells where the next one begins, if there is more.
+    /// Reads a chunk of the overlay. Returns the start of the next chunk, if there is one.
     fn read_layers(
         &self,
         layers: &Overlay,
@@ -339,7 +339,7 @@ impl<'a> ChangeScan<'a> {
         Ok(None)
     }
 
-    /// Reads a chunk of the engine; tells where the next one begins, if there may be more before the end.
+    /// Reads a chunk of the engine. Returns the start of the next chunk, if there may be one before `end`.
     fn read_engine(
         &self,
         from: RecordId,

@@ -18,7 +18,7 @@
 //! Keys sort by section, then by their content. Every value starts with a format byte or a frame. A written record
 //! never changes.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::{Bound, Deref, DerefMut};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use super::backup_targets::{ExtendedState, Targets};
 use super::level::Level;
 use super::version_chain::RecordId;
 use crate::codec::{framed, ordered};
-use crate::storage::{Engine, Error, ValueOwner};
+use crate::storage::{Engine, Error, Order, Scan, ValueOwner};
 use crate::types::{Key, LogPosition, Revision};
 
 /// First bytes of the sections.
@@ -36,41 +36,40 @@ const LATEST: u8 = 1;
 const PARTS: u8 = 2;
 const RECORDS: u8 = 3;
 
-/// What the keys begin with that tell the use of files.
+/// The prefix of the usage records of value files.
 const VALUE_FILE: &[u8] = b"\0values";
 
 /// What the marker's frame begins with.
 const MARKER_MAGIC: [u8; 4] = *b"QAPL";
-/// The format of the marker, postcard of [`Applied`], and of all that stands beside it. Format 1 had the versions by key.
+/// The format of the marker (postcard of [`Applied`]) and of the rest of the store. Format 1 ordered versions by key.
 const MARKER_PLAIN: u8 = 2;
-/// The same with the declared places for backups behind it. Written only if there are some, so that an older program goes
-/// on with a store that has none.
+/// Adds the backup targets. Written only if there are any, so that an older program can open a store without them.
 const MARKER_TARGETS: u8 = 3;
-/// The same with the format level and the timeline behind it. Written at level 2.
+/// Adds the format level and the timeline. Written at level 2.
 const MARKER_LEVELS: u8 = 4;
-/// The same with the turn and the quotas behind it, and without declared places. Written from level 3 on.
+/// Adds the internal revision and the quotas, and drops the backup targets. Written from level 3 on.
 const MARKER_VERSION: u8 = 5;
 
-/// How far a state has come, and what it amounts to. Stored as the marker.
+/// The position, revision and hash of a state. Stored as the applied marker.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Applied {
     /// The last log entry applied; `None` before the first.
     pub position: Option<LogPosition>,
     /// The revision of the last mutating command.
     pub revision: Revision,
-    /// History below this revision was given up.
+    /// History below this revision is compacted.
     pub compacted: Revision,
     /// The membership as of `position`, in a form that only its owner (`raft/`) reads.
     pub membership: Bytes,
     /// The wrapping sum of the hashes of all records, internal ones among them.
     pub hash: u128,
-    /// The places for backups that are declared. From level 3 on they stand among the internal records, of which this is a copy
-    /// at hand: neither marker nor header of a snapshot has it.
+    /// The declared backup targets. From level 3 on this is an in-memory copy of internal records, and is in neither
+    /// the marker nor a snapshot's header.
     #[serde(skip)]
     pub targets: Targets,
 }
 
-/// Reads as if its fields were here; see [`Targets`].
+/// Gives access to the fields of [`ExtendedState`]; see [`Targets`].
 impl Deref for Applied {
     type Target = ExtendedState;
 
@@ -98,9 +97,9 @@ pub(super) enum StorageKey<'a> {
     Record(RecordId),
     /// A part of the value of a version.
     Part { record_id: RecordId, part: u32 },
-    /// The pointer to the newest version of a key. The empty key stands for the start of the section.
+    /// The pointer to the newest version of a key. The empty key is the start of the section.
     Latest { key: &'a [u8] },
-    /// Right behind the last pointer.
+    /// The first key after all pointers.
     LatestEnd,
 }
 
@@ -136,7 +135,7 @@ fn placed(section: u8, RecordId { revision, sub }: RecordId) -> Vec<u8> {
     out
 }
 
-/// Whose a long value is, for the files that it stands in: the key of its record, without the section.
+/// The owner tag of a long value in its file: the key of its record, without the section byte.
 pub(super) fn owner(RecordId { revision, sub }: RecordId) -> ValueOwner {
     let mut owner = ValueOwner::default();
     owner[..8].copy_from_slice(&revision.get().to_be_bytes());
@@ -147,6 +146,17 @@ pub(super) fn owner(RecordId { revision, sub }: RecordId) -> ValueOwner {
 /// Reads what [`owner`] made.
 pub(super) fn decode_owner([a, b, c, d, e, f, g, h, sub @ ..]: ValueOwner) -> RecordId {
     RecordId { revision: Revision::new(u64::from_be_bytes([a, b, c, d, e, f, g, h])), sub: u32::from_be_bytes(sub) }
+}
+
+/// All rows from `first` to `last`, inclusive.
+pub(super) fn rows_between(
+    engine: &dyn Engine,
+    first: StorageKey<'_>,
+    last: StorageKey<'_>,
+) -> Result<Vec<(Bytes, Bytes)>, Error> {
+    let (first, last) = (first.encode(), last.encode());
+    let (start, end) = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+    engine.scan(Scan { start, end, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX })
 }
 
 /// Reads a `ValueFile` key.
@@ -170,7 +180,7 @@ pub(super) fn decode_latest_key(bytes: &Bytes) -> Result<Bytes, Error> {
     if bytes.first() == Some(&LATEST) { Ok(bytes.slice(1..)) } else { Err(damaged_key(bytes)) }
 }
 
-/// A key as it came out of the store. Only valid keys go in, so another one is damage.
+/// Validates a key that was read from the store. Only valid keys are written, so an invalid one is corruption.
 pub(super) fn stored_key(bytes: Bytes) -> Result<Key, Error> {
     Key::new(bytes).map_err(|error| Error::Damaged(format!("a stored key is invalid: {error}")))
 }
@@ -183,7 +193,7 @@ impl Applied {
     /// The marker of an engine; `None` if it has none.
     ///
     /// # Errors
-    /// The disk failed, or the marker is damaged or from an older or newer program.
+    /// The disk failed, or the marker is corrupt or from an older or newer program.
     pub fn of(engine: &dyn Engine) -> Result<Option<Self>, Error> {
         engine.get(&StorageKey::Applied.encode())?.as_deref().map(Self::decode).transpose()
     }
@@ -205,7 +215,7 @@ impl Applied {
         framed::seal(MARKER_MAGIC, version, &body.expect("plain data is always serialized"))
     }
 
-    /// Up to which revision versions may be removed that can't be read any more.
+    /// The revision up to which unreadable versions may be removed.
     pub(super) fn removable_revision(&self) -> Revision {
         if self.level < Level::COMPACTION { Revision::ZERO } else { self.compacted }
     }

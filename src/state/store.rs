@@ -40,53 +40,53 @@ pub(super) struct Store {
     pub(super) config: StateConfig,
     /// The users' records.
     pub(super) users: RecordSpace,
-    /// The internal ones, whose revisions are turns.
+    /// The internal records, which have their own revisions.
     pub(super) internal: RecordSpace,
     /// What readers may see.
     pub(super) published: ArcSwap<Applied>,
-    /// Held by the writer while it applies an entry, and by the checkpointer while it freezes: so a layer is never frozen
-    /// in the middle of an entry. The value is the state behind the last whole entry.
+    /// Held by the writer while it applies an entry, and by the checkpointer while it freezes a layer. A layer is thus
+    /// never frozen in the middle of an entry. The value is the state after the last complete entry.
     pub(super) boundary: Mutex<Applied>,
     /// Held while a checkpoint runs. The value is the engine's durable marker.
     pub(super) durable: Mutex<Arc<Applied>>,
-    /// Wakes the checkpointer and whoever waits for room. Taken before `layers`, never after.
+    /// Wakes the checkpointer, and a writer that waits for capacity. Locked before `layers`, never after.
     pub(super) signal: Mutex<CheckpointSignal>,
     pub(super) signalled: Condvar,
-    /// Held while versions are removed, and to begin a copy. Taken behind `durable` and `signal`, never before.
+    /// Held while versions are removed, and to start a copy. Locked after `durable` and `signal`, never before.
     pub(super) compaction: Mutex<CompactionState>,
-    /// What files of values hold for the log alone, as last seen; `None` if it shares none. Apart from `compaction`, which is held
-    /// while the engine writes.
+    /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared. Separate from
+    /// `compaction`, which is held while the engine writes.
     pub(super) log_only_bytes: Mutex<Option<u64>>,
-    /// Taken by readers before they look at `published`.
+    /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
 }
 
-/// One kind of records: a section of the engine, and what is in memory of it.
+/// The user records or the internal records: a section of the engine, with its cache and overlay.
 pub(super) struct RecordSpace {
     pub(super) engine: Arc<dyn Engine>,
     cache: LatestCache,
     layers: RwLock<Overlay>,
 }
 
-/// What the threads tell each other.
+/// Requests to the checkpointer's thread.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointSignal {
     /// A checkpoint is wanted whatever the size of the overlay.
     pub(super) requested: bool,
-    /// It is to be looked whether the log still has the files that it shared.
+    /// The checkpointer should check whether the log still uses the files that it shared.
     pub(super) is_link_check_due: bool,
     /// No checkpoint will follow.
     pub(super) closed: bool,
 }
 
-/// A layer on its way to the engine, with the state it completes.
+/// A layer that a checkpoint is writing, with the state at its end.
 #[derive(Debug)]
 pub(super) struct FrozenLayer {
     pub(super) layer: Layer,
     pub(super) applied: Arc<Applied>,
 }
 
-/// The overlay.
+/// The layers of records that are not in the engine yet.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     active: Layer,
@@ -110,7 +110,7 @@ impl Overlay {
         self.frozen.as_ref().map(|frozen| &frozen.layer).into_iter().chain(std::iter::once(&self.active))
     }
 
-    /// The place of the oldest record; `None` if there are none. Every applied record from there on is here.
+    /// The id of the oldest record; `None` if there is none. The overlay has every applied record from there on.
     pub(super) fn first(&self) -> Option<RecordId> {
         self.oldest_first().find_map(Layer::first)
     }
@@ -126,25 +126,25 @@ impl Overlay {
     }
 }
 
-/// The value of a key at the revision asked for.
+/// The metadata and value of a key that exists at the requested revision.
 #[derive(Debug, Clone)]
 pub(super) struct LiveValue {
     pub(super) meta: RecordMeta,
     pub(super) value: ValueSource,
 }
 
-/// Where a value is.
+/// Where to read a value from.
 #[derive(Debug, Clone)]
 pub(super) enum ValueSource {
-    /// Here.
+    /// In memory.
     Here(Bytes),
-    /// In the engine, as the record that the pointer names: that of `mod_revision` with this `sub`. With a generation it
-    /// is worth caching: that of the overlay before the pointer was read. Where the pointer tells, with its length.
+    /// In the engine, in the record with `mod_revision` and this `sub`. `generation` is that of the overlay before the
+    /// pointer was read, and is set if the value should be cached. `len` is set if the pointer has the length.
     Engine { sub: u32, generation: Option<u64>, len: Option<u64> },
 }
 
 impl LiveValue {
-    /// What a version says: `None` if it is a delete.
+    /// The value of a version; `None` for a delete.
     pub(super) fn from_version(revision: Revision, change: &Change) -> Option<Self> {
         match change {
             Change::Put { create_revision, version, lease, value } => {
@@ -158,7 +158,7 @@ impl LiveValue {
 }
 
 impl Store {
-    /// `own` is to lead to the store itself.
+    /// `own` is a weak reference to the store being created.
     pub(super) fn new(
         [users, internal]: [RecordSpace; 2],
         config: StateConfig,
@@ -185,22 +185,22 @@ impl Store {
         }
     }
 
-    /// Both spaces; what is known of each elsewhere has the same order.
+    /// Both spaces, in the order that all per-space arrays use.
     pub(super) fn spaces(&self) -> [&RecordSpace; 2] {
         [&self.users, &self.internal]
     }
 
-    /// What a reader holds from before it looks at what is published until it has read.
+    /// The current read epoch. A reader takes it before it reads the published state, and holds it until it is done.
     pub(super) fn read_epoch(&self) -> Arc<ReadEpoch> {
         self.read_epoch.load_full()
     }
 
-    /// Begins an era; gives the one that ends.
+    /// Starts a new read epoch, and returns the previous one.
     pub(super) fn next_read_epoch(self: &Arc<Self>) -> Arc<ReadEpoch> {
         self.read_epoch.swap(Arc::new(ReadEpoch(Arc::downgrade(self))))
     }
 
-    /// Readers have seen until now that history begins earlier.
+    /// Ends the read epoch after a new compacted revision was published.
     pub(super) fn end_read_epoch(self: &Arc<Self>, removable_revision: Revision) {
         let ended = self.next_read_epoch();
         self.compaction.lock().publish(removable_revision, &ended);
@@ -209,7 +209,7 @@ impl Store {
         self.signalled.notify_all();
     }
 
-    /// Has the checkpointer look again for what there is to do, and whoever waits for room.
+    /// Wakes the checkpointer, and a writer that waits for capacity.
     pub(super) fn wake(&self) {
         // Empty, but needed: they look, and go to sleep, under this lock.
         drop(self.signal.lock());
@@ -226,8 +226,8 @@ impl Store {
         self.spaces().map(|space| space.layers.read().bytes()).iter().sum()
     }
 
-    /// Puts the active layers aside, whole entries only, unless some are aside already (an earlier checkpoint failed). They
-    /// come in the order of [`Self::spaces`], and belong to the same state.
+    /// Freezes the active layers at an entry boundary, unless a failed checkpoint left frozen ones. They are returned
+    /// in the order of [`Self::spaces`], and belong to the same state.
     pub(super) fn freeze(&self) -> [Arc<FrozenLayer>; 2] {
         let boundary = self.boundary.lock();
         let applied = Arc::new(boundary.clone());
@@ -236,7 +236,7 @@ impl Store {
 }
 
 impl RecordSpace {
-    /// With a cache of so many bytes.
+    /// A space with a cache of `cache_bytes`.
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
         Self { engine, cache, layers: RwLock::new(Overlay::default()) }
@@ -296,8 +296,8 @@ impl RecordSpace {
         }
     }
 
-    /// What the engine's pointer means at a revision. A pointer from above it tells nothing: it was written behind the
-    /// back of an older view, or before a crash by a checkpoint whose marker never followed. The history knows.
+    /// Resolves the engine's pointer at a revision. A pointer above that revision was written after the view was taken,
+    /// or by a checkpoint that crashed before its marker. The key's history is searched then.
     pub(super) fn resolve(
         &self,
         key: &[u8],
@@ -327,7 +327,7 @@ impl RecordSpace {
         }
     }
 
-    /// The value itself, from the engine where it is there.
+    /// The value, read from the engine if necessary.
     pub(super) fn value(&self, key: &[u8], live: LiveValue) -> Result<Bytes, Error> {
         let LiveValue { meta, value } = live;
         let (sub, generation) = match value {
@@ -389,7 +389,7 @@ impl RecordSpace {
         frozen
     }
 
-    /// Lets the frozen layer go once the engine has all of it.
+    /// Drops the frozen layer once the engine has all of it.
     pub(super) fn release(&self, frozen: &FrozenLayer) {
         // From here on nothing that was read from the engine before can enter the cache ...
         self.layers.write().generation += 1;

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Revision, WallTime};
 
-/// The most moments that are kept, and the least time between two, in milliseconds.
+/// The most samples that are kept, and the least time between two, in milliseconds.
 const SAMPLES_MAX: usize = 256;
 const SAMPLE_INTERVAL_MIN_MS: u64 = 60_000;
 
-/// A moment.
+/// The revision and the total bytes written at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Sample {
     at: WallTime,
@@ -23,7 +23,7 @@ struct Sample {
     written: u64,
 }
 
-/// See the module. Cheap to clone.
+/// Samples of revisions over time. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     /// The latest time that a change was stamped with.
@@ -34,7 +34,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Takes note of a change, which made a revision of so many bytes.
+    /// Records a change that created `revision` and wrote `bytes`.
     pub(super) fn note(&mut self, at: WallTime, revision: Revision, bytes: usize) {
         self.latest = self.latest.max(at);
         self.written = self.written.saturating_add(bytes as u64);
@@ -64,7 +64,7 @@ impl Timeline {
         }
     }
 
-    /// Forgets the moments before a revision.
+    /// Drops the samples before a revision.
     pub(super) fn forget_before(&mut self, revision: Revision) {
         let gone = self.samples.partition_point(|moment| moment.revision < revision);
         if gone > 0 {
@@ -72,8 +72,8 @@ impl Timeline {
         }
     }
 
-    /// A revision that was there at a time, and as late a one as is known; `None` if none is known to be that old.
-    /// `newest` is the newest there is.
+    /// The latest revision known to have existed at `time`; `None` if no sample is that old. `newest` is the current
+    /// revision.
     #[must_use]
     pub fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
         if !self.samples.is_empty() && self.latest <= time {
@@ -82,7 +82,7 @@ impl Timeline {
         self.samples.iter().rev().find(|moment| moment.at <= time).map(|moment| moment.revision)
     }
 
-    /// The oldest known revision behind which no more than so many bytes were written; `None` if that is all there is.
+    /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
     #[must_use]
     pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
         let beyond = self.samples.partition_point(|moment| self.written - moment.written > bytes);

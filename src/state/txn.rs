@@ -31,39 +31,40 @@ use crate::storage::{Error, Order};
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
-/// The most bytes of keys and values, with [`REPLY_OVERHEAD_BYTES`] for each key, that the answer of one transaction may
-/// hold. Part of the replicated behaviour: every replica must refuse the same transactions.
+/// The most bytes of keys and values in a transaction's response, counting [`REPLY_OVERHEAD_BYTES`] for each key. This
+/// is replicated behaviour: every replica must reject the same transactions.
 pub const TXN_REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The most bytes of values that one transaction may look at beside: those it keeps, sorts by, or compares over ranges.
+/// The most bytes of values that a transaction may read without returning them: to keep, sort or compare them over
+/// ranges.
 const READ_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX;
 
-/// What each put, delete and record counts for in an answer beside key and value, in bytes.
+/// The bytes that each put, delete and record adds to a response, in addition to key and value.
 pub const REPLY_OVERHEAD_BYTES: usize = 64;
 
-/// The most keys that the ranges of a transaction may pass. Tests meet the bound with few keys.
+/// The most keys that the ranges of a transaction may scan. Tests use a small limit.
 pub(super) const KEYS_MAX: usize = if cfg!(test) { 24 } else { TXN_KEYS_MAX };
 
-/// What a transaction comes to.
+/// The response and the changes of an executed transaction, before they are added to the state.
 #[derive(Debug)]
 pub(super) struct TxnEffects {
     pub(super) reply: TxnReply,
     /// What it changes, by key.
     pub(super) records: Vec<VersionedRecord>,
-    /// And what internal records say behind it.
+    /// The changes to internal records.
     pub(super) internal: InternalChanges,
-    /// What that does to the quotas.
+    /// The change in quota usage.
     pub(super) usage: UsageDelta,
 }
 
-/// Why a transaction ends early.
+/// Why a transaction was aborted: a rejection, or a failure of the local disk.
 pub(super) enum TxnAbort {
     Rejected(Rejection),
     Failed(Error),
 }
 
 impl TxnAbort {
-    /// Tells what was refused from what failed.
+    /// Separates a rejection, which is replicated, from a local failure.
     pub(super) fn split<T>(result: Result<T, Self>) -> Result<Result<T, Rejection>, Error> {
         match result {
             Ok(done) => Ok(Ok(done)),
@@ -85,7 +86,7 @@ impl From<Error> for TxnAbort {
     }
 }
 
-/// Works out a transaction on what is applied. Changes nothing.
+/// Executes a transaction on the applied state, and returns its effects. Changes nothing.
 pub(super) fn execute(
     store: &Store,
     txn: &Txn,
@@ -108,11 +109,11 @@ fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Re
     context.finish(succeeded, responses)
 }
 
-/// The state a transaction sees: the store at `current`, and above it what the transaction did.
+/// A transaction in progress: the store at `current`, plus the transaction's own changes.
 pub(super) struct TxnContext<'a> {
     pub(super) store: &'a RecordSpace,
     pub(super) current: Revision,
-    /// Where history begins.
+    /// The compacted revision.
     pub(super) compacted: Revision,
     next: Revision,
     pub(super) changes: BTreeMap<Bytes, Change>,
@@ -120,7 +121,7 @@ pub(super) struct TxnContext<'a> {
     pub(super) leases: LeaseChanges<'a>,
     reply_bytes: usize,
     read_bytes: usize,
-    /// By its ranges, one after the other; see [`LiveKeys`].
+    /// The keys that its ranges have scanned so far; see [`LiveKeys`].
     keys_passed: usize,
 }
 
@@ -140,7 +141,7 @@ impl<'a> TxnContext<'a> {
         }
     }
 
-    /// What all of it comes to.
+    /// Collects the effects of the transaction.
     pub(super) fn finish(self, succeeded: bool, responses: Vec<OpReply>) -> Result<TxnEffects, TxnAbort> {
         let usage = self.usage_tracker.finish(&self.changes)?;
         let internal = self.leases.finish(&self.changes)?;
@@ -154,7 +155,7 @@ impl<'a> TxnContext<'a> {
 }
 
 impl TxnContext<'_> {
-    /// Carries out the branch that is due; tells whether all comparisons held, and what each operation answers.
+    /// Evaluates the comparisons and runs the chosen branch. Returns whether they all held, and the responses.
     fn run_branch(&mut self, txn: &Txn) -> Result<(bool, Vec<OpReply>), TxnAbort> {
         let mut succeeded = true;
         for compare in &txn.compares {
@@ -293,7 +294,7 @@ impl TxnContext<'_> {
         Ok(OpReply::Taken { records })
     }
 
-    /// A key that this very transaction created gets a delete too: the revision then tells that it came and went.
+    /// Deletes a key. A key that this transaction created also gets a delete record, so that the revision shows it.
     pub(super) fn remove(&mut self, key: Bytes, live: &LiveValue) -> Result<(), Error> {
         if !self.changes.contains_key(&key) {
             self.replaces(&key, live)?;
@@ -302,7 +303,7 @@ impl TxnContext<'_> {
         Ok(())
     }
 
-    /// Takes note of what the store has under a key: once, before the transaction changes it.
+    /// Records a key's stored size and lease. Call it once, before the transaction changes the key.
     fn replaces(&mut self, key: &Bytes, live: &LiveValue) -> Result<(), Error> {
         self.leases.replaces(key, live.meta.lease);
         self.usage_tracker.replaces(key, live)
@@ -335,7 +336,7 @@ impl TxnContext<'_> {
         }
     }
 
-    /// A value that is not answered with.
+    /// Reads a value that is not returned, and counts it against the read limit.
     pub(super) fn read(&mut self, key: &[u8], live: LiveValue) -> Result<Bytes, TxnAbort> {
         let value = self.store.value(key, live)?;
         self.read_bytes += value.len();
@@ -345,7 +346,7 @@ impl TxnContext<'_> {
         Ok(value)
     }
 
-    /// A record of the answer.
+    /// Reads a record for the response.
     pub(super) fn record(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, TxnAbort> {
         let meta = live.meta;
         let value = if keys_only { Bytes::new() } else { self.store.value(&key, live)? };
@@ -366,7 +367,7 @@ impl TxnContext<'_> {
         }
     }
 
-    /// Counts a key of a range that is not looked at by [`LiveKeys`].
+    /// Counts a key of a range that is not scanned through [`LiveKeys`].
     pub(super) fn count_key(&mut self) -> Result<(), TxnAbort> {
         count_key(&mut self.keys_passed)
     }
@@ -376,7 +377,7 @@ impl TxnContext<'_> {
     }
 }
 
-/// Counts a part of the answer.
+/// Counts bytes against the size limit of the response.
 fn count_reply_bytes(reply_bytes: &mut usize, bytes: usize) -> Result<(), TxnAbort> {
     *reply_bytes += bytes + REPLY_OVERHEAD_BYTES;
     if *reply_bytes > TXN_REPLY_BYTES_MAX {
@@ -385,7 +386,7 @@ fn count_reply_bytes(reply_bytes: &mut usize, bytes: usize) -> Result<(), TxnAbo
     Ok(())
 }
 
-/// Counts a key that a range passes.
+/// Counts a scanned key against the limit.
 fn count_key(passed: &mut usize) -> Result<(), TxnAbort> {
     *passed += 1;
     if *passed > KEYS_MAX {
@@ -396,9 +397,9 @@ fn count_key(passed: &mut usize) -> Result<(), TxnAbort> {
 
 /// The store's keys and the transaction's own, merged; its own hide the store's.
 ///
-/// Each key counts once a range: those that are live, and those that the transaction itself has deleted, for it would
-/// otherwise pass them for nothing again and again. What counts is the logical state alone. Keys that were deleted before
-/// don't count, though the scan passes them too: how many of them are kept is for each replica to say, not for the log.
+/// Each range counts its live keys, and the keys that this transaction deleted, which it could otherwise scan
+/// repeatedly for free. Keys that were deleted earlier do not count, although the scan passes them: replicas compact
+/// them at different times.
 struct LiveKeys<'a> {
     next: Revision,
     own: Peekable<btree_map::Range<'a, Bytes, Change>>,

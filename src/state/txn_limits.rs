@@ -15,16 +15,15 @@ use super::snapshot::BLOCK_BYTES_MAX;
 use crate::types::limits::{KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
 use crate::types::{KeyRange, Selector};
 
-/// How many values of one kind may stand in each other where they are decoded: what [`Txn::check`] allows, and some more, so that
-/// it is the one to refuse.
+/// The deepest nesting that is decoded. It is above the limit of [`Txn::check`], so that this check reports the error.
 const DECODED_DEPTH_MAX: usize = 4 * TXN_DEPTH_MAX;
 
-/// Decodes what may hold more of its kind.
+/// Decodes a recursive field, and limits the depth of the recursion.
 pub(super) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
     let depth = DEPTH.get();
     if depth >= DECODED_DEPTH_MAX {
-        return Err(serde::de::Error::custom("too much stands inside each other"));
+        return Err(serde::de::Error::custom("the nesting is too deep"));
     }
     DEPTH.set(depth + 1);
     let value = T::deserialize(from);
@@ -78,7 +77,7 @@ impl Operation {
     }
 }
 
-/// How large a transaction is, with those inside.
+/// The size of a transaction, including nested ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TxnSize {
     /// Bytes of keys and values.
@@ -87,7 +86,7 @@ pub struct TxnSize {
     pub parts: usize,
 }
 
-/// What stands in a branch, that of the transactions inside included.
+/// The operations and comparisons in a branch, including nested transactions.
 #[derive(Default)]
 struct BranchCounts {
     operations: usize,
@@ -95,7 +94,8 @@ struct BranchCounts {
 }
 
 impl Txn {
-    /// Whether it takes [`Level::EXTENDED_TXNS`](super::Level::EXTENDED_TXNS). Never for what the first version can do.
+    /// Whether the transaction needs [`Level::EXTENDED_TXNS`](super::Level::EXTENDED_TXNS). False for everything that
+    /// the first release supports.
     #[must_use]
     pub fn is_extended(&self) -> bool {
         let is_extended = |op: &TxnOp| match op {
@@ -112,7 +112,7 @@ impl Txn {
             || self.success.iter().chain(&self.failure).any(is_extended)
     }
 
-    /// Refuses what the types allow but the contract does not.
+    /// Rejects a transaction that exceeds the documented limits.
     ///
     /// # Errors
     /// The reason.
@@ -133,13 +133,13 @@ impl Txn {
         check_compares(self)
     }
 
-    /// Whether an operation is in it, in either branch, that is no transaction itself.
+    /// Whether any operation in either branch, or in a nested transaction, matches `is_it`.
     pub fn has(&self, is_it: &dyn Fn(&TxnOp) -> bool) -> bool {
         let has = |op: &TxnOp| if let TxnOp::Txn(txn) = op { txn.has(is_it) } else { is_it(op) };
         self.success.iter().chain(&self.failure).any(has)
     }
 
-    /// How large it is.
+    /// The size, including nested transactions.
     #[must_use]
     pub fn size(&self) -> TxnSize {
         let mut size = TxnSize::default();
@@ -184,10 +184,10 @@ fn compare_bytes(compare: &Compare) -> usize {
     compare.key.as_bytes().len() + end + operand
 }
 
-/// Counts a branch that stands so deep, and checks what is in it.
+/// Counts and validates a branch at the given nesting depth.
 fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> {
     if depth > TXN_DEPTH_MAX {
-        return Err(format!("transactions stand inside each other more than {TXN_DEPTH_MAX} deep"));
+        return Err(format!("transactions are nested more than {TXN_DEPTH_MAX} levels deep"));
     }
     let mut all = BranchCounts { operations: branch.len(), compares: 0 };
     for operation in branch {
@@ -213,7 +213,7 @@ fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> 
             }
         };
         if !(least..=PAGE_RECORDS_MAX as u64).contains(&u64::from(limit)) {
-            return Err(format!("a get of {limit} records; {least} to {PAGE_RECORDS_MAX} are allowed"));
+            return Err(format!("the limit of a get is {limit}; it must be {least} to {PAGE_RECORDS_MAX}"));
         }
     }
     Ok(all)
@@ -224,7 +224,7 @@ fn check_compares(txn: &Txn) -> Result<(), String> {
         if let CompareTarget::Every { end, target } = &compare.target {
             KeyRange::new(compare.key.as_bytes().clone(), end.clone()).map_err(|error| error.to_string())?;
             if let CompareTarget::Every { .. } = **target {
-                return Err("a comparison over a range inside another".to_owned());
+                return Err("a range comparison cannot contain another range comparison".to_owned());
             }
         }
     }
@@ -255,7 +255,7 @@ mod tests {
     fn transactions_may_stand_in_each_other_to_a_depth() {
         assert_eq!(nested(TXN_DEPTH_MAX).check(), Ok(()));
         let refused = refused(&nested(TXN_DEPTH_MAX + 1));
-        assert!(refused.contains("more than 16 deep"), "{refused}");
+        assert!(refused.contains("more than 16 levels deep"), "{refused}");
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
         let txn = |target| Txn { compares: vec![compare(target)], ..Txn::default() };
         assert_eq!(txn(every("c", CompareTarget::Version(1))).check(), Ok(()));
         assert!(refused(&txn(every("a", CompareTarget::Version(1)))).contains("the range is empty"));
-        assert!(refused(&txn(every("c", every("c", CompareTarget::Version(1))))).contains("inside another"));
+        assert!(refused(&txn(every("c", every("c", CompareTarget::Version(1))))).contains("cannot contain another"));
     }
 
     #[test]

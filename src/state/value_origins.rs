@@ -10,7 +10,8 @@ use bytes::Bytes;
 use crate::codec::shared::LocatedBytes;
 use crate::storage::LogOrigin;
 
-/// By address and length. The values are held, so that no others come to lie there.
+/// Log locations by the address and length of a value. The values are kept alive, so that their addresses are not
+/// reused.
 #[derive(Debug, Default)]
 pub(crate) struct ValueOrigins(BTreeMap<(usize, usize), (Bytes, LogOrigin)>);
 
@@ -19,7 +20,7 @@ fn memory(value: &[u8]) -> (usize, usize) {
 }
 
 impl ValueOrigins {
-    /// Of what was found in the batch that stands there.
+    /// The locations of the values `found` in the batch at `batch`.
     pub(super) fn new(batch: &LogOrigin, found: Vec<LocatedBytes>) -> Self {
         let origin = |at| LogOrigin { offset: batch.offset + at as u64, ..batch.clone() };
         Self(found.into_iter().map(|(value, at)| (memory(&value), (value, origin(at)))).collect())

@@ -13,22 +13,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Revision;
 
-/// Where a record stands: no two records share a place, whatever their keys.
+/// Identifies a record by its revision and sub-revision. No two records share an id, even if their keys differ.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct RecordId {
-    /// The revision that made it.
+    /// The revision that created the record.
     pub(super) revision: Revision,
-    /// Its place among the records of that revision, from 0.
+    /// The index of the record within that revision, from 0.
     pub(super) sub: u32,
 }
 
 impl RecordId {
-    /// Before every record of a revision but its first, which it names.
+    /// The id of the first record of a revision.
     pub(super) fn first_of(revision: Revision) -> Self {
         Self { revision, sub: 0 }
     }
 
-    /// The first that may come behind it.
+    /// The smallest id after this one.
     pub(super) fn next(self) -> Self {
         match self.sub.checked_add(1) {
             Some(sub) => Self { sub, ..self },
@@ -37,17 +37,17 @@ impl RecordId {
     }
 }
 
-/// What a record knows of older versions of its key.
+/// A record's links to older versions of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct VersionLinks {
     /// The version before it; `None` for the first.
     pub(super) previous: Option<RecordId>,
-    /// A version further back, or the one before; `None` if no version is left out by going on with `previous`.
+    /// An earlier version to skip to; `None` if a jump would skip nothing that `previous` does not reach next.
     pub(super) jump: Option<RecordId>,
 }
 
 impl VersionLinks {
-    /// Where to look next for the newest version at or below a revision, coming from one above it.
+    /// The next record to read in a search for the newest version at or below `at`, coming from a version above it.
     pub(super) fn towards(&self, at: Revision) -> Option<RecordId> {
         self.jump.filter(|jump| jump.revision > at).or(self.previous)
     }
@@ -57,19 +57,20 @@ impl VersionLinks {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct TreeRoot {
     record_id: RecordId,
-    /// 1 for a version alone. The tree has `2^height - 1` versions.
+    /// 1 for a single version. The tree has `2^height - 1` versions.
     height: u8,
 }
 
-/// The versions that the newest one of a key leads to by jumps. Empty for a key without a version.
+/// The versions that are reachable by jumps from the newest version of a key. Empty for a key without versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct VersionChain {
-    /// Oldest first; the last one is the newest version. Heights fall strictly, but that the last two may be equal.
+    /// Oldest first; the last one is the newest version. Heights decrease strictly, except that the last two may be
+    /// equal.
     roots: Vec<TreeRoot>,
 }
 
 impl VersionChain {
-    /// The chain of a key whose newest version is known, but not how it hangs together with older ones.
+    /// A chain that starts at `newest`, for a key whose older links are unknown.
     pub(super) fn starting_at(newest: RecordId) -> Self {
         Self { roots: vec![TreeRoot { record_id: newest, height: 1 }] }
     }
@@ -79,7 +80,7 @@ impl VersionChain {
         self.roots.last().map(|root| root.record_id)
     }
 
-    /// Adds a version, newer than all there are; returns its links.
+    /// Adds a version that is newer than all others, and returns its links.
     pub(super) fn append(&mut self, record_id: RecordId) -> VersionLinks {
         let previous = self.newest();
         let height = match self.roots[..] {

@@ -18,31 +18,31 @@ use super::store::{LiveValue, Store};
 use crate::storage::{Error, Order};
 use crate::types::{Key, KeyRange, LeaseId, Revision, Turn};
 
-/// While keys are passed that take long in all, it is looked behind so many whether somebody still waits.
+/// A long scan checks for cancellation after this many keys.
 const KEYS_PER_CANCEL_CHECK: usize = 256;
 
 /// Why there is no view at a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ViewError {
-    /// History below `oldest` was given up.
+    /// History below `oldest` is compacted.
     #[error("revision {requested} is compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The oldest there is.
+        /// The oldest revision that can be read.
         oldest: Revision,
     },
     /// Not written yet.
     #[error("revision {requested} does not exist yet; the newest here is {newest}")]
     Future {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The newest there is.
+        /// The newest published revision.
         newest: Revision,
     },
 }
 
-/// The records of the store as they were at one revision, and the internal ones as of one turn. Cheap to clone.
+/// The user records at one revision, and the internal records at one internal revision. Cheap to clone.
 #[derive(Clone)]
 pub struct StateView {
     pub(super) store: Arc<Store>,
@@ -57,16 +57,16 @@ impl fmt::Debug for StateView {
     }
 }
 
-/// Which records are wanted.
+/// The parameters of a range read.
 #[derive(Debug, Clone)]
 pub struct RangeRead {
-    /// Among which keys.
+    /// The keys to read.
     pub range: KeyRange,
     /// Which end first.
     pub order: Order,
     /// The most records; a page may end earlier at the byte limit.
     pub limit: usize,
-    /// A page ends behind the record that takes it over this many bytes of keys and values.
+    /// A page ends with the record that takes its keys and values over this many bytes.
     pub bytes_max: usize,
     /// Leave the values out (they come back empty).
     pub keys_only: bool,
@@ -77,16 +77,16 @@ pub struct RangeRead {
 pub struct Page {
     /// The records, in the order asked for.
     pub records: Vec<Record>,
-    /// Whether there are more behind the last of them.
+    /// Whether more records follow.
     pub more: bool,
 }
 
-/// What keys and values come to, so that those of two stores can be compared.
+/// A hash of keys and values, for comparing two stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Digest {
     /// How many keys.
     pub keys: u64,
-    /// XXH3-128 over the keys and values, each behind its length (8, little-endian).
+    /// XXH3-128 over the keys and values, each preceded by its length (8 bytes, little-endian).
     pub hash: u128,
     /// Whether one of them has a lease.
     pub is_leased: bool,
@@ -95,7 +95,7 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// The hash as the API tells it.
+    /// The hash in the API's format.
     #[must_use]
     pub fn to_hex(&self) -> String {
         format!("{:032x}", self.hash)
@@ -103,7 +103,7 @@ impl Digest {
 }
 
 impl StateView {
-    /// `read_epoch` was taken before it was looked whether the revision can be read.
+    /// `read_epoch` must be taken before checking that the revision can be read.
     pub(super) fn new(
         store: Arc<Store>,
         read_epoch: Arc<ReadEpoch>,
@@ -119,13 +119,13 @@ impl StateView {
         self.revision
     }
 
-    /// As of which turn it has the internal records.
+    /// The internal revision it is pinned at.
     #[must_use]
     pub fn internal_revision(&self) -> Turn {
         self.internal_revision
     }
 
-    /// The value of an internal record. That of the newest turn when the view was taken, whatever its revision.
+    /// The value of an internal record at the time when the view was taken, whatever the view's revision.
     ///
     /// # Errors
     /// The local disk failed.
@@ -164,7 +164,7 @@ impl StateView {
         Ok(Page { records, more: false })
     }
 
-    /// How many bytes the keys and values of a range take; `None` if `is_over` says meanwhile that nobody waits any more. Blocks on
+    /// The size of the keys and values in a range; `None` if `is_over` reports that the caller has cancelled. Blocks on
     /// the disk.
     ///
     /// # Errors
@@ -182,8 +182,8 @@ impl StateView {
         Ok(Some(bytes))
     }
 
-    /// What the first keys of a range come to, so many at most and as many bytes, with their values. Of each key so many bytes at its
-    /// beginning don't count. Blocks on the disk.
+    /// The digest of the first keys of a range with their values, up to `keys` keys and `bytes_max` bytes. The first
+    /// `skip` bytes of each key are ignored. Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.

@@ -176,7 +176,7 @@ fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {
     match prefixes.iter().any(|prefix| key.starts_with(prefix)) {
         true => Ok(()),
         false => {
-            Err(Rejection::Malformed(format!("a sync wrote to {}, which is none of its keys", key.escape_ascii())))
+            Err(Rejection::Malformed(format!("a sync wrote to {}, which is outside its prefixes", key.escape_ascii())))
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::types::{Turn, WallTime};
 /// How many responses with the same idempotency key are examined for an anonymous request.
 const SAME_KEY_RESPONSES_MAX: usize = 128;
 
-/// The stored responses at one turn, as one caller finds them.
+/// Looks up stored responses for one caller, at one internal revision.
 struct ResponseLookup<'a> {
     space: &'a RecordSpace,
     internal_revision: Turn,
@@ -59,7 +59,7 @@ impl ResponseLookup<'_> {
         Ok(found)
     }
 
-    /// The response to this very request from before authentication was enabled or disabled.
+    /// The response to this same request from before authentication was enabled or disabled.
     fn earlier_attempt(&self, request: &RequestId) -> Result<Option<(String, StoredResponse)>, Error> {
         // A fingerprint is no cryptographic hash, so it does not prove that the caller may read the response.
         let is_same = |(_, response): &(String, StoredResponse)| {

@@ -29,10 +29,10 @@ use crate::state::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
 use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
 use crate::types::Revision;
 
-/// Room for the membership in the header, and for all that is short in it, in bytes. One member fits well.
+/// The bytes reserved in the header for the membership and all short fields. That is ample for one member.
 const MEMBERSHIP_RESERVED_BYTES: usize = 64 * 1024;
 
-/// Room for preamble, header and padding, in bytes: all that can be declared fits.
+/// The bytes reserved for preamble, header and padding. The most backup targets and quotas fit.
 const HEADER_RESERVED_BYTES: usize =
     PREAMBLE_BYTES + BLOCK_HEAD_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX;
 
@@ -46,12 +46,12 @@ pub struct Draft {
     temporary: Option<PathBuf>,
     out: BufWriter<SyncingFile>,
     at: u64,
-    /// Of every block so far. Their checksum begins with the header, which comes last.
+    /// The heads of all blocks so far. Their checksum starts with the header, which is written last.
     heads: Vec<[u8; BLOCK_HEAD_BYTES]>,
     compressor: Compressor<'static>,
     /// The compressed form of a block; kept for its memory.
     packed: Vec<u8>,
-    /// Records of the block that is filled, and their section.
+    /// The records of the current block, and their section.
     block: Vec<u8>,
     items: u32,
     section: u16,
@@ -59,7 +59,7 @@ pub struct Draft {
     copied: Box<CopiedBlocks>,
 }
 
-/// The blocks that were taken over. Their records were verified then: to read them back is to find the same bytes.
+/// The blocks copied from another file. Their records were verified then, so reading back only compares bytes.
 struct CopiedBlocks {
     blocks: usize,
     digest: Xxh3,
@@ -67,7 +67,7 @@ struct CopiedBlocks {
 }
 
 impl Draft {
-    /// Begins a file, in the folder where it is to stand, under a name that means nothing. What stands there is overwritten.
+    /// Creates a file under a temporary name in its final directory. An existing file is overwritten.
     ///
     /// # Errors
     /// The file can't be made.
@@ -94,7 +94,7 @@ impl Draft {
         })
     }
 
-    /// Takes a block of users' records over as it stands in another file. What the records in it amount to comes with [`Self::resume`].
+    /// Copies a block of user records from another file. [`Self::resume`] supplies the totals of its records.
     pub(super) fn copy(&mut self, head: &[u8; BLOCK_HEAD_BYTES], stored: &[u8]) -> io::Result<()> {
         self.copied.blocks += 1;
         self.copied.digest.update(head);
@@ -109,22 +109,23 @@ impl Draft {
         Ok(())
     }
 
-    /// Goes on behind the blocks that were taken over, which were counted by their reader. The internal records come anew.
+    /// Continues after the copied blocks, with the totals that their reader counted. Internal records are written
+    /// again.
     pub(super) fn resume(&mut self, totals: RecordTotals) {
         self.totals = totals.without_internal();
         self.copied.totals = self.totals.clone();
     }
 
-    /// The first revision that is not in it: of each revision it has all records.
+    /// The first revision that the file lacks. It has all records of earlier ones.
     #[must_use]
     pub fn next_revision(&self) -> Revision {
         self.totals.last.as_ref().map_or(Revision::ZERO, |last| last.revision.next())
     }
 
-    /// Adds a record behind all others.
+    /// Appends a record.
     ///
     /// # Errors
-    /// [`WriteError`], also if it does not belong there.
+    /// [`WriteError`], also if the record is out of order.
     pub fn push<E>(&mut self, record: &VersionedRecord) -> Result<(), WriteError<E>> {
         self.totals.add(record).map_err(|last| WriteError::Unsorted {
             last: last.key,
@@ -161,8 +162,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Completes the file: it is of the state that `meta` tells of, in which `keys` keys have a value. It is synced, read
-    /// back, and then stands at `path`. Blocks on the disk for as long as that takes.
+    /// Completes the file for the state that `meta` describes, which has `keys` live keys. The file is fsynced, read
+    /// back, and renamed to `path`. Blocks on the disk.
     ///
     /// # Errors
     /// [`WriteError`], also if the records are not those of that state; there is no file then.
@@ -170,7 +171,7 @@ impl Draft {
         self.finish_with(path, meta, keys, |reader| reader)
     }
 
-    /// As [`Self::finish`]; `prepare` has the reader first that reads it back.
+    /// Like [`Self::finish`]. `prepare` configures the reader that verifies the file.
     pub(crate) fn finish_with<E>(
         mut self,
         path: &Path,
@@ -228,7 +229,7 @@ impl Drop for Draft {
     }
 }
 
-/// What stands before the first block of records.
+/// The bytes before the first block of records.
 struct Prologue {
     bytes: Vec<u8>,
     /// The checksum over preamble, header and the head of the padding.

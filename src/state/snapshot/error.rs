@@ -11,7 +11,7 @@ use crate::types::{Key, Revision};
 /// Why a snapshot can't be read. Offsets are in bytes from the beginning of the file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The operating system, or the stream that is read, refused.
+    /// An I/O error from the operating system or the stream.
     #[error("{action}: {source}")]
     Io {
         /// What was tried, as a verb with its object.
@@ -36,7 +36,7 @@ pub enum SnapshotError {
         /// The newest that can be read.
         newest: u8,
     },
-    /// It holds something that this program does not know and that must not be passed over.
+    /// The file has an unknown section that must not be skipped.
     #[error(
         "the snapshot has an unknown section {section} (flags {flags:#06x}) at byte {at_byte}, which cannot be \
          skipped; it needs a newer program"
@@ -57,12 +57,12 @@ pub enum SnapshotError {
         /// Where it ends.
         at_byte: u64,
     },
-    /// It is not what was written.
+    /// The file is corrupt.
     #[error("the snapshot is corrupt at byte {at_byte}: {what}; use another copy")]
     Damaged {
-        /// Where: the beginning of the smallest part whose checksum covers the damage.
+        /// The start of the smallest part whose checksum covers the corruption.
         at_byte: u64,
-        /// What does not fit.
+        /// What is wrong.
         what: String,
     },
 }
@@ -78,15 +78,14 @@ impl SnapshotError {
     }
 }
 
-/// Why a snapshot can't be written. Nothing stands under the name that was asked for, and the temporary file is gone
-/// as far as it could be removed; a file that stood under the name before is untouched unless `Io` says that it was the
-/// last step, syncing the folder, that failed.
+/// Why a snapshot can't be written. No new file has the requested name, and the temporary file was removed if possible.
+/// An earlier file with that name is untouched, unless `Io` reports that the last step, syncing the directory, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError<E> {
-    /// The records could not be had.
+    /// The records could not be read.
     #[error("the records of the snapshot can't be read: {0}")]
     Records(E),
-    /// The operating system refused.
+    /// An I/O error.
     #[error("{action}: {source}")]
     Io {
         /// What was tried, as a verb with its object.
@@ -123,13 +122,13 @@ pub enum WriteError<E> {
     /// The membership does not fit the header.
     #[error("the header of the snapshot takes {0} bytes; at most {HEADER_BYTES_MAX} are allowed")]
     HeaderTooLarge(usize),
-    /// The records are not those that the header tells of.
+    /// The records do not match the header.
     #[error("the records do not match the header of the snapshot: {0}")]
     Mismatch(String),
     /// What was written could not be read back.
     #[error("the snapshot that was just written can't be read back: {0}")]
     ReadBack(#[source] SnapshotError),
-    /// What was read back is another snapshot, although a sound one.
+    /// Reading back found a valid but different snapshot.
     #[error("the snapshot that was just written reads back differently; is another process writing the same file?")]
     ReadBackDiffers,
 }

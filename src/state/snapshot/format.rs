@@ -14,16 +14,16 @@ use crate::types::{Key, LeaseId, Revision};
 /// | version | records | live keys in the footer |
 /// |---|---|---|
 /// | 1 | by key and revision | follow from the records |
-/// | 2 | by revision and the place in it, as the state has them | as the writer counted them |
-/// | 3 | as in 2; the declared places for backups stand behind the rest of the header | |
-/// | 4 | as in 3; behind these the format level, the timeline, and what was removed by compaction | |
-/// | 5 | as in 4, without the places; behind all of it how far internal records have come, which have a section of their own, and the quotas | |
+/// | 2 | by revision and sub-revision | as the writer counted them |
+/// | 3 | as in 2; the backup targets follow the rest of the header | |
+/// | 4 | as in 3; then the format level, the timeline, and what was removed by compaction | |
+/// | 5 | as in 4, without the backup targets; then the internal revision and the quotas; internal records have their own section | |
 ///
-/// Version 3 is written only if places are declared, 4 at format level 2, and 5 from level 3 on, so that older programs read
-/// whatever they can.
+/// Version 3 is written only if backup targets are declared, 4 at format level 2, and 5 from level 3 on. Older programs
+/// can thus read every file whose contents they support.
 pub const FORMAT_VERSION: u8 = 5;
 
-/// The version of a file without declared places, with them, and with the format level.
+/// The version of a file without backup targets, with them, and with the format level.
 pub(super) const FORMAT_PLAIN: u8 = 2;
 pub(super) const FORMAT_TARGETS: u8 = 3;
 pub(super) const FORMAT_LEVELS: u8 = 4;
@@ -41,7 +41,7 @@ pub const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 const _: () =
     assert!(BLOCK_BYTES_MAX >= BLOCK_TARGET_BYTES + TXN_BYTES_MAX + KEY_BYTES_MAX + RECORD_OVERHEAD_BYTES_MAX);
 
-/// The first bytes. Like those of PNG they give away a transfer that stripped the high bit or changed line ends.
+/// The first bytes. Like those of PNG, they reveal a transfer that stripped the high bit or changed line endings.
 pub(super) const MAGIC: [u8; 8] = *b"\x89QSN\r\n\x1a\n";
 
 /// The last bytes of a complete file.
@@ -53,10 +53,10 @@ pub(super) const HEADER_MAGIC: [u8; 4] = *b"QSNH";
 /// Section of the versioned records.
 pub(super) const SECTION_RECORDS: u16 = 1;
 
-/// Section of nothing: zeros that keep room for a header which was not known yet when what follows was written.
+/// Section of padding: zeros that reserve space for a header that is written last.
 pub(super) const SECTION_PADDING: u16 = 2;
 
-/// Section of the internal records, behind those of users.
+/// Section of the internal records, after the user records.
 pub(super) const SECTION_INTERNAL: u16 = 3;
 
 /// Section of the footer: the one block of it is the last of the file.
@@ -65,13 +65,13 @@ pub(super) const SECTION_END: u16 = u16::MAX;
 /// Flag of a block: the body is one zstd frame.
 pub(super) const FLAG_ZSTD: u16 = 1;
 
-/// Flag of a block: a program that does not know the section may pass it over.
+/// Flag of a block: a program that does not know the section may skip it.
 pub(super) const FLAG_SKIPPABLE: u16 = 2;
 
-/// What stands before the header frame: magic, length of the frame, checksum of these two.
+/// The bytes before the header frame: magic, length of the frame, and their checksum.
 pub(super) const PREAMBLE_BYTES: usize = 16;
 
-/// What stands before the body of a block.
+/// The bytes before the body of a block.
 pub(super) const BLOCK_HEAD_BYTES: usize = 24;
 
 /// The body of the footer.
@@ -100,7 +100,7 @@ pub(super) fn encode_preamble(frame_len: u32) -> [u8; PREAMBLE_BYTES] {
     out
 }
 
-/// The length of the header frame, if magic and checksum are right; the length itself is not judged.
+/// The length of the header frame, if magic and checksum are correct. The length is not checked against its limit.
 pub(super) fn decode_preamble(bytes: &[u8; PREAMBLE_BYTES]) -> Option<u32> {
     let mut fields = Fields(bytes);
     let sound = fields.array()? == MAGIC;
@@ -113,7 +113,7 @@ pub(super) fn decode_preamble(bytes: &[u8; PREAMBLE_BYTES]) -> Option<u32> {
 pub(super) struct BlockHead {
     pub(super) section: u16,
     pub(super) flags: u16,
-    /// Length of the body as it stands in the file.
+    /// The length of the body as stored in the file.
     pub(super) stored_len: u32,
     /// Length of the body once decompressed.
     pub(super) plain_len: u32,
@@ -143,8 +143,8 @@ impl BlockHead {
         out
     }
 
-    /// `None` if the checksum is wrong. The checksum of the head stands alone so that a length is never believed, let
-    /// alone waited for, before it was checked.
+    /// `None` if the checksum is wrong. The head has its own checksum, so that its length is verified before it is
+    /// used.
     pub(super) fn decode(bytes: &[u8; BLOCK_HEAD_BYTES]) -> Option<Self> {
         let mut fields = Fields(bytes);
         let head = Self {
@@ -159,7 +159,7 @@ impl BlockHead {
     }
 }
 
-/// What the end of the file says of everything before it.
+/// The totals and checksum of everything before the footer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Footer {
     pub(super) records: u64,
@@ -169,8 +169,8 @@ pub(super) struct Footer {
     pub(super) hash: u128,
     /// Length of the whole file, this footer included.
     pub(super) file_bytes: u64,
-    /// CRC-32C over preamble, header frame and the head of every block before this one. As each head holds the checksum
-    /// of its body, pieces of two files never make a third.
+    /// CRC-32C over preamble, header frame and the head of every earlier block. Each head holds the checksum of its
+    /// body, so parts of two files never form a valid one.
     pub(super) chain: u32,
 }
 

@@ -33,32 +33,31 @@ pub use format::{BLOCK_BYTES_MAX, BLOCK_TARGET_BYTES, FORMAT_VERSION, HEADER_BYT
 pub use reader::{SnapshotReader, inspect, verify, verify_stream};
 pub use writer::write;
 
-/// What a snapshot is of; stands at its beginning.
+/// The header of a snapshot, which identifies its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
     /// The cluster whose data it is.
     pub cluster_id: ClusterId,
     /// The last log entry whose effects are in it; `None` if nothing was ever applied.
     pub position: Option<LogPosition>,
-    /// The membership as of that entry, in the encoding of whoever replicates; opaque here.
+    /// The membership as of that entry, in the encoding of `raft`.
     pub membership: Bytes,
     /// The revision of the store. No record is above it.
     pub revision: Revision,
-    /// History below this revision was given up; at most `revision`.
+    /// History below this revision is compacted. At most `revision`.
     pub compacted: Revision,
     /// The state hash: the wrapping sum of [`VersionedRecord::hash`](super::VersionedRecord::hash) over all records, and over
     /// those that were removed.
     pub hash: u128,
-    /// When it was made. For people: nothing is decided by it.
+    /// When the snapshot was created. Informational only.
     pub created_at: WallTime,
-    /// The places for backups that are declared, unless they stand among the internal records, and what stands behind them in a
-    /// header.
+    /// The backup targets, unless they are internal records, and the header fields that follow them.
     #[serde(skip)]
     pub targets: Targets,
 }
 
 impl SnapshotMeta {
-    /// The state that the snapshot is of, as [`load`](super::load()) wants it.
+    /// The marker of the snapshot's state, for [`load`](super::load()).
     #[must_use]
     pub fn applied(&self) -> Applied {
         Applied {
@@ -71,7 +70,7 @@ impl SnapshotMeta {
         }
     }
 
-    /// What a snapshot of this state says at its beginning.
+    /// The header for a snapshot of this state.
     #[must_use]
     pub fn of(cluster_id: ClusterId, applied: &Applied, created_at: WallTime) -> Self {
         let Applied { position, revision, compacted, membership, hash, targets } = applied.clone();
@@ -83,7 +82,7 @@ impl SnapshotMeta {
 /// What a complete, verified snapshot holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotSummary {
-    /// What it is of.
+    /// The header.
     pub meta: SnapshotMeta,
     /// Versioned records, deletions among them.
     pub records: u64,

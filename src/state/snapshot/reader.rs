@@ -29,9 +29,9 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The records of a snapshot, each key's in order of revision and internal ones last, verified while they are read.
 ///
-/// The last record comes only once the footer has been verified, so whoever got `None` without an `Err` before has the
-/// whole, sound snapshot. After an `Err` there is only `None`. Keys and values share the memory of their block (256 KiB
-/// as a rule): copy what is to be kept alone for long.
+/// The last record is returned only after the footer was verified. A caller that reaches `None` without an error thus
+/// has the whole, valid snapshot. After an error, only `None` follows. Keys and values share the memory of their block
+/// (usually 256 KiB), so copy those that you keep for long.
 pub struct SnapshotReader<R = BufReader<DataFile>> {
     source: Source<R>,
     meta: SnapshotMeta,
@@ -44,13 +44,13 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     chain: u32,
     /// The newest record; held back until it is known whether it is the last.
     held: Option<VersionedRecord>,
-    /// What takes over the blocks of records, once they were checked.
+    /// The new file that receives the blocks of records once they are verified.
     draft: Option<Draft>,
     is_over: bool,
     summary: Option<SnapshotSummary>,
 }
 
-/// The block of records that is being taken apart.
+/// The block whose records are being decoded.
 #[derive(Default)]
 struct OpenBlock {
     records: Records,
@@ -74,7 +74,7 @@ impl SnapshotReader {
 }
 
 impl<R: Read> SnapshotReader<R> {
-    /// Reads the header from a stream that holds one snapshot and nothing behind it; for one inside a longer stream use
+    /// Reads the header from a stream that holds exactly one snapshot. For one inside a longer stream, use
     /// [`Read::take`]. The stream should be buffered.
     ///
     /// # Errors
@@ -100,15 +100,15 @@ impl<R: Read> SnapshotReader<R> {
         })
     }
 
-    /// For who wants the records alone: the summary will have zeros for the SHA-256, which names a file to others and is compared
-    /// with nothing here.
+    /// Skips the SHA-256, for a caller that needs only the records. The summary then has zeros for it. The digest
+    /// identifies a file to others, and is not verified here.
     pub(crate) fn without_sha256(mut self) -> Self {
         self.source.sha256 = None;
         self
     }
 
-    /// Passes the first blocks without unpacking them, and takes them for what `totals` has counted. Gives the XXH3 of all their
-    /// bytes but the padding, by which the caller must know them for blocks whose records were verified.
+    /// Skips the first blocks without decompressing them, and assumes that `totals` describes them. Returns the XXH3 of
+    /// their bytes except padding, which the caller must compare with that of verified blocks.
     pub(super) fn pass(&mut self, blocks: usize, totals: RecordTotals) -> Result<u128, SnapshotError> {
         let mut digest = Xxh3::new();
         for _ in 0..blocks {
@@ -124,19 +124,19 @@ impl<R: Read> SnapshotReader<R> {
         Ok(digest.digest128())
     }
 
-    /// What the snapshot is of, as its header tells. Its `hash` and `revision` are proven only at the end.
+    /// The header. Its `hash` and `revision` are verified only at the end of the file.
     #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
-    /// Has a new file take over the records as they are read; [`Self::into_draft`] gives it back. One of an older format has
-    /// them in another order, so that nothing is taken over. Before the first record.
+    /// Copies the records to a new file as they are read; [`Self::into_draft`] returns it. Nothing is copied from an
+    /// older format, which has another order. Call it before the first record.
     pub fn copy_to(&mut self, draft: Draft) {
         self.draft = Some(draft);
     }
 
-    /// The file that was given to [`Self::copy_to`], once all was read and found sound.
+    /// The file that was passed to [`Self::copy_to`], once the whole snapshot was read and verified.
     #[must_use]
     pub fn into_draft(self) -> Option<Draft> {
         let mut draft = self.draft.filter(|_| self.summary.is_some())?;
@@ -146,7 +146,7 @@ impl<R: Read> SnapshotReader<R> {
         Some(draft)
     }
 
-    /// What the snapshot holds: known once it was read to its end and found sound.
+    /// The summary, once the whole snapshot was read and verified.
     #[must_use]
     pub fn summary(&self) -> Option<&SnapshotSummary> {
         self.summary.as_ref()
@@ -161,8 +161,8 @@ impl<R: Read> SnapshotReader<R> {
     /// Reads what is left and gives the summary.
     ///
     /// # Errors
-    /// [`SnapshotError`] if the snapshot is not sound. A reader that has already given an error gives
-    /// [`SnapshotError::Damaged`] where it stopped.
+    /// [`SnapshotError`] if the snapshot is invalid. A reader that has already failed returns
+    /// [`SnapshotError::Damaged`] with the offset at which it stopped.
     pub fn finish(mut self) -> Result<SnapshotSummary, SnapshotError> {
         for record in &mut self {
             record?;
@@ -210,7 +210,7 @@ impl<R: Read> SnapshotReader<R> {
         Ok((head, head_bytes, at_byte))
     }
 
-    /// Notes a block for what the footer says.
+    /// Counts a block, for comparison with the footer.
     fn count(&mut self, head_bytes: &[u8; BLOCK_HEAD_BYTES]) {
         self.blocks += 1;
         self.chain = crc32c::crc32c_append(self.chain, head_bytes);
@@ -241,7 +241,7 @@ impl<R: Read> SnapshotReader<R> {
         }
     }
 
-    /// Hands a block of users' records on to whoever takes it over.
+    /// Copies a block of user records to the draft, if there is one.
     fn copy_block(
         &mut self,
         head: &BlockHead,
@@ -289,7 +289,7 @@ impl<R: Read> SnapshotReader<R> {
         }
     }
 
-    /// Verifies the footer against all that was read, and that nothing stands behind it.
+    /// Verifies the footer against everything that was read, and that no bytes follow it.
     fn end(&mut self, head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
         let damaged = |what: &str| SnapshotError::damaged(at_byte, what);
         if head.flags != 0 {
@@ -372,7 +372,7 @@ pub fn verify_stream(stream: impl Read) -> Result<SnapshotSummary, SnapshotError
     SnapshotReader::from_stream(stream)?.finish()
 }
 
-/// Reads the header of a snapshot file and nothing else: whether the rest is sound is not known.
+/// Reads only the header of a snapshot file. The rest is not verified.
 ///
 /// # Errors
 /// [`SnapshotError`] if there is no file, or it does not begin as a snapshot that this program reads.
@@ -380,7 +380,7 @@ pub fn inspect(path: &Path) -> Result<SnapshotMeta, SnapshotError> {
     SnapshotReader::open(path).map(|reader| reader.meta)
 }
 
-/// Reads preamble and header frame; gives the meta, how the records follow each other, and the checksum over both.
+/// Reads preamble and header frame. Returns the header, the order of the records, and the checksum of both parts.
 fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordOrder, u32), SnapshotError> {
     let mut magic = Vec::new();
     source.read_up_to(&mut magic, MAGIC.len())?;
@@ -450,11 +450,11 @@ fn check_lengths(head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// The stream, with the place in it and the digest of all that was read.
+/// The stream, with the current offset and the digest of the bytes read.
 struct Source<R> {
     stream: R,
     at: u64,
-    /// `None` where nobody asks for it.
+    /// `None` if the digest is not needed.
     sha256: Option<Sha256>,
 }
 

@@ -8,12 +8,12 @@ use crate::state::backup_targets::ExtendedState;
 use crate::state::{Change, VersionedRecord};
 use crate::types::{Key, Revision};
 
-/// How the records of a file follow each other.
+/// The order of the records in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordOrder {
     /// By key and revision: format version 1.
     Key,
-    /// By revision and the place in it.
+    /// By revision and sub-revision.
     Revision,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct LastRecord {
     is_put: bool,
 }
 
-/// Counts over the records so far.
+/// Totals of the records so far.
 #[derive(Debug, Clone)]
 pub(super) struct RecordTotals {
     order: RecordOrder,
@@ -39,7 +39,7 @@ pub(super) struct RecordTotals {
     internal: InternalTotals,
 }
 
-/// The same of internal records.
+/// Totals of the internal records.
 #[derive(Debug, Clone, Default)]
 struct InternalTotals {
     hash: u128,
@@ -47,7 +47,7 @@ struct InternalTotals {
 }
 
 impl RecordTotals {
-    /// Of no records.
+    /// The totals of no records.
     pub(super) fn new(order: RecordOrder) -> Self {
         let (last, greatest, internal) = (None, Revision::ZERO, InternalTotals::default());
         Self { order, records: 0, hash: 0, last, keys_before: 0, greatest, internal }
@@ -63,7 +63,7 @@ impl RecordTotals {
         self.hash.wrapping_add(self.internal.hash)
     }
 
-    /// How the records follow each other.
+    /// The order of the records.
     pub(super) fn order(&self) -> RecordOrder {
         self.order
     }
@@ -97,13 +97,13 @@ impl RecordTotals {
         Ok(())
     }
 
-    /// Live keys among the records so far, taking them for all there are; `None` if their order doesn't tell.
+    /// The live keys among the records so far; `None` if their order does not allow counting them.
     pub(super) fn keys(&self) -> Option<u64> {
         let last = u64::from(self.last.as_ref().is_some_and(|last| last.is_put));
         (self.order == RecordOrder::Key).then_some(self.keys_before + last)
     }
 
-    /// Whether these records, taken for all there are, are those `meta` tells of; says what is wrong if not.
+    /// Checks that the records so far are exactly those that `meta` describes. The error says what differs.
     pub(super) fn check(&self, meta: &SnapshotMeta) -> Result<(), String> {
         let (revision, compacted, greatest) = (meta.revision, meta.compacted, self.greatest);
         if compacted > revision {

@@ -26,25 +26,25 @@ use crate::state::{Level, VersionedRecord};
 /// Bytes handed to the operating system at once.
 pub(super) const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// The file is synced each time this many bytes were written, so that the last sync, and whoever else syncs on that
-/// disk meanwhile (the log), never waits for the whole file.
+/// The file is fsynced after each this many bytes. Neither the last fsync nor those of the log on the same disk then
+/// wait for the whole file.
 const SYNC_EVERY_BYTES: u64 = 4 * 1024 * 1024;
 
-/// The fastest level of zstd that is not a trade of ratio for nothing.
+/// The fastest zstd level that still compresses well.
 const ZSTD_LEVEL: i32 = 1;
 
-/// A block is stored as it is unless compression saves at least this part of it: decompressing costs time at each read.
+/// A block is compressed only if that saves its size divided by this, because decompression slows every read.
 const SAVING_DIVISOR: usize = 16;
 
-/// Writes a snapshot file: to `<path>.tmp` beside it first, which is synced, read back, verified, renamed to `path`
-/// (in place of what stood there), and made durable by syncing the folder. Left-over `.tmp` files are overwritten.
+/// Writes a snapshot file. It is written to `<path>.tmp`, fsynced, read back and verified. It is then renamed to
+/// `path`, replacing any file there, and the directory is fsynced. A leftover `.tmp` file is overwritten.
 ///
 /// Blocks on the disk for as long as all of that takes.
 ///
-/// `keys` is how many keys have a value at the revision of the snapshot; only people read it.
+/// `keys` is the number of live keys at the snapshot's revision. It is informational only.
 ///
 /// # Errors
-/// [`WriteError`]; records must rise by revision and the place in it, and be those of which `meta` gives revision and hash.
+/// [`WriteError`]. Records must be sorted by revision and sub-revision, and match the revision and hash in `meta`.
 pub fn write<E>(
     path: &Path,
     meta: &SnapshotMeta,
@@ -254,7 +254,7 @@ impl<W: Write> Encoder<W> {
     }
 }
 
-/// What packs blocks.
+/// The compressor for blocks.
 pub(super) fn compressor() -> io::Result<Compressor<'static>> {
     Compressor::new(ZSTD_LEVEL)
 }
@@ -273,19 +273,19 @@ pub(super) fn pack<'a>(
     Ok(if worth_it { (FLAG_ZSTD, packed) } else { (0, plain) })
 }
 
-/// A file that goes to the disk while it grows.
+/// A file that is written back to disk as it grows.
 pub(super) struct SyncingFile {
     pub(super) file: DataFile,
-    /// After so many bytes it waits until they are there.
+    /// The file is fsynced after each this many bytes.
     sync_every: Option<u64>,
-    /// Its length, and how much of it has set out for the disk, and is synced.
+    /// The length of the file, the bytes whose writeback has started, and the bytes that are fsynced.
     end: u64,
     sent: u64,
     synced: u64,
 }
 
 impl SyncingFile {
-    /// Of an empty file.
+    /// Wraps an empty file.
     pub(super) fn new(file: DataFile, sync_every: Option<u64>) -> Self {
         Self { file, sync_every, end: 0, sent: 0, synced: 0 }
     }

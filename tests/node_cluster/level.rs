@@ -1,5 +1,5 @@
-//! Members of two versions in one cluster: the format level rises only once all of them know it. And what a leader does
-//! by itself as time passes.
+//! Members of two versions in one cluster: the format level rises only once all of them support it. Also the leader's
+//! periodic work.
 
 use std::sync::OnceLock;
 

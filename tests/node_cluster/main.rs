@@ -1,12 +1,12 @@
 //! Whole nodes in one process, over real sockets and directories, without HTTP.
 //!
-//! Guarantees that the rooms below the API hold together: forming, writing through any node, reading on any node, and what
-//! a node says when it can't. Leaves out: processes and kill -9 (`cluster_process`), and the HTTP contract.
+//! Checks that the modules below the API work together: bootstrap, writes and reads through any node, and a node's
+//! errors. Processes and kill -9 are in `cluster_process`. The HTTP contract is not tested here.
 
+mod disk_space;
 mod level;
 mod membership;
 mod quotas;
-mod room;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Members come and go in whole nodes: every change through any node, every guard provoked, and nothing lost meanwhile.
+//! Membership changes on whole nodes: every change through any node, every safety check, and no lost write meanwhile.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Quotas that are declared while the leadership moves: counted once, by whoever leads then, and alike on every node.
+//! Quotas that are declared during leader changes: existing keys are counted once, and all nodes agree on the usage.
 
 use quorate::state::Quota;
 

@@ -1,8 +1,8 @@
-//! Clients: each has one operation at a time, on a machine of its choice, and remembers what it was told.
+//! Simulated clients. Each runs one operation at a time on a machine of its choice, and records the result.
 //!
-//! Guarantees: every write carries a request id that no other write has, so that it can be found in the log; what a client
-//! knew before it asked (`floor`) is written down when it asks. A write whose fate is unknown is asked for again, elsewhere and under
-//! the same name. Leaves out: HTTP.
+//! Every write has a unique idempotency key, so that it can be found in the log. Each operation records the newest
+//! revision known when it was sent (`floor`). A write with unknown outcome is retried on another machine with the same
+//! key. These clients do not use HTTP.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use crate::machine::Machine;
-use crate::wire::Place;
+use crate::network::MachineIndex;
 use crate::world::Planted;
 
 /// An operation and all that is known of it.
 #[derive(Debug, Clone)]
 pub(crate) struct Op {
     pub(crate) id: u64,
-    pub(crate) place: Place,
-    pub(crate) what: What,
+    pub(crate) place: MachineIndex,
+    pub(crate) what: OpKind,
     pub(crate) called: u64,
     /// When it was asked for the last time, and how often before.
     pub(crate) asked: u64,
@@ -41,22 +41,22 @@ pub(crate) struct Op {
     pub(crate) oldest: Revision,
 }
 
-/// What is done.
+/// The request of an operation.
 #[derive(Debug, Clone)]
-pub(crate) enum What {
+pub(crate) enum OpKind {
     Write(Txn),
     Read {
         consistency: Consistency,
         at: Option<Revision>,
-        of: Of,
+        of: ReadScope,
     },
     /// A lease is to be kept alive.
     Keep(LeaseId),
 }
 
-/// What is read.
+/// The keys that a read covers.
 #[derive(Debug, Clone)]
-pub(crate) enum Of {
+pub(crate) enum ReadScope {
     Key(Key),
     All,
 }
@@ -111,7 +111,7 @@ const LEASED_KEYS: usize = 4;
 impl Op {
     /// Whether what it ended with may be asked for again; or that nobody heard how.
     pub(crate) fn is_open(&self, end: Option<&End>) -> bool {
-        let may_repeat = self.is_named && self.repeats < REPEATS_MAX && matches!(self.what, What::Write(_));
+        let may_repeat = self.is_named && self.repeats < REPEATS_MAX && matches!(self.what, OpKind::Write(_));
         // That an attempt was refused tells nothing of those before.
         may_repeat
             && (self.repeats > 0 && matches!(end, Some(End::Refused(_))) || matches!(end, None | Some(End::Unknown(_))))
@@ -135,7 +135,7 @@ pub(crate) const PLAIN: &str = "h";
 const PLAIN_KEYS: usize = 3;
 
 /// Draws an operation.
-pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision, lease: Option<LeaseId>) -> What {
+pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision, lease: Option<LeaseId>) -> OpKind {
     let one = key(random.random_range(0..keys));
     let put = |key: &Key, random: &mut SmallRng| TxnOp::Put {
         key: key.clone(),
@@ -144,26 +144,26 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision,
     };
     match random.random_range(0..121) {
         115.. => match lease.filter(|_| random.random_bool(0.6)) {
-            Some(lease) => What::Keep(lease),
+            Some(lease) => OpKind::Keep(lease),
             None => {
                 let name = format!("g{}", random.random_range(0..LEASED_KEYS));
                 let (key, value) = (Key::new(name).expect("short and not empty"), Bytes::from(id.to_string()));
                 let put = TxnOp::PutFor { key, value, lease: LeaseId::new(id), ttl_ms: LEASE_MS };
-                What::Write(Txn { success: vec![put], ..Txn::default() })
+                OpKind::Write(Txn { success: vec![put], ..Txn::default() })
             }
         },
         100.. => {
             let plain =
                 Key::new(format!("{PLAIN}{}", random.random_range(0..PLAIN_KEYS))).expect("short and not empty");
             if random.random_bool(0.4) {
-                return What::Write(Txn { success: vec![put(&plain, random)], ..Txn::default() });
+                return OpKind::Write(Txn { success: vec![put(&plain, random)], ..Txn::default() });
             }
-            What::Read { consistency: Consistency::Linearizable, at: None, of: Of::Key(plain) }
+            OpKind::Read { consistency: Consistency::Linearizable, at: None, of: ReadScope::Key(plain) }
         }
-        0..30 => What::Write(Txn { success: vec![put(&one, random)], ..Txn::default() }),
+        0..30 => OpKind::Write(Txn { success: vec![put(&one, random)], ..Txn::default() }),
         30..38 => {
             let selector = Selector::Key(one);
-            What::Write(Txn { success: vec![TxnOp::Delete { selector }], ..Txn::default() })
+            OpKind::Write(Txn { success: vec![TxnOp::Delete { selector }], ..Txn::default() })
         }
         38..55 => {
             let other = key(random.random_range(0..keys));
@@ -176,11 +176,11 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision,
             let success = vec![put(&one, random), put(&other, random)];
             let failure =
                 vec![TxnOp::Get { selector: Selector::Key(one), limit: 1, keys_only: false }, put(&other, random)];
-            What::Write(Txn { compares, success, failure })
+            OpKind::Write(Txn { compares, success, failure })
         }
         55..58 => {
             let range = KeyRange::new("k", None).expect("a range");
-            What::Write(Txn { success: vec![TxnOp::Delete { selector: Selector::Range(range) }], ..Txn::default() })
+            OpKind::Write(Txn { success: vec![TxnOp::Delete { selector: Selector::Range(range) }], ..Txn::default() })
         }
         drawn => {
             let consistency = match drawn {
@@ -190,8 +190,8 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision,
             };
             let back = Revision::new(floor.get().saturating_sub(random.random_range(0..20)));
             let at = Some(back).filter(|_| random.random_bool(0.15));
-            let of = if random.random_bool(0.8) { Of::Key(one) } else { Of::All };
-            What::Read { consistency, at, of }
+            let of = if random.random_bool(0.8) { ReadScope::Key(one) } else { ReadScope::All };
+            OpKind::Read { consistency, at, of }
         }
     }
 }
@@ -199,10 +199,10 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision,
 /// The least revision that a read names: what its client knew, in a third of those that need not be fresh.
 pub(crate) fn min_revision(op: &Op) -> Option<Revision> {
     match &op.what {
-        What::Read { consistency: Consistency::Stale | Consistency::Bounded { .. }, at: None, .. } => {
+        OpKind::Read { consistency: Consistency::Stale | Consistency::Bounded { .. }, at: None, .. } => {
             op.id.is_multiple_of(3).then_some(op.floor)
         }
-        What::Read { .. } | What::Write(_) | What::Keep(_) => None,
+        OpKind::Read { .. } | OpKind::Write(_) | OpKind::Keep(_) => None,
     }
 }
 
@@ -215,7 +215,7 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
         Some(Planted::StaleReadBehindJump) => machine.skew != 0,
         _ => false,
     };
-    if let (true, What::Read { consistency, .. }) = (lies, &mut what) {
+    if let (true, OpKind::Read { consistency, .. }) = (lies, &mut what) {
         *consistency = Consistency::Stale;
     }
     // In a run with users, these clients are not subject to their permissions.
@@ -234,22 +234,22 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
 async fn carry_out(
     node: &Node,
     (principal, request): (Principal, RequestId),
-    what: What,
+    what: OpKind,
     min_revision: Option<Revision>,
     patience: Duration,
 ) -> End {
     let deadline = Node::deadline_in(patience);
     match what {
-        What::Write(txn) => match node.write(txn, principal, Some(request), deadline).await {
+        OpKind::Write(txn) => match node.write(txn, principal, Some(request), deadline).await {
             Ok(reply) => End::Written(reply),
             Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::Rejected(_))) => End::Unknown(error.to_string()),
             Err(error) => End::Refused(error.to_string()),
         },
-        What::Keep(lease) => match node.keep_lease(lease, deadline).await {
+        OpKind::Keep(lease) => match node.keep_lease(lease, deadline).await {
             Ok(_) => End::Kept,
             Err(error) => End::Failed(error.to_string()),
         },
-        What::Read { consistency, at, of } => {
+        OpKind::Read { consistency, at, of } => {
             let options = ReadOptions { consistency, min_revision, at_revision: at, local_only: false, deadline };
             match read(node, options, of).await {
                 Ok((revision, records)) => End::Found { revision, records },
@@ -260,11 +260,11 @@ async fn carry_out(
     }
 }
 
-async fn read(node: &Node, options: ReadOptions, of: Of) -> Result<(Revision, Vec<Record>), ReadError> {
+async fn read(node: &Node, options: ReadOptions, of: ReadScope) -> Result<(Revision, Vec<Record>), ReadError> {
     let view = node.read(options).await?.view;
     let records = match of {
-        Of::Key(key) => view.get(&key)?.into_iter().collect(),
-        Of::All => view.range(&everything())?.records,
+        ReadScope::Key(key) => view.get(&key)?.into_iter().collect(),
+        ReadScope::All => view.range(&everything())?.records,
     };
     Ok((view.revision(), records))
 }

@@ -1,6 +1,6 @@
-//! Doing what a plan says: faults begin, end, and are mended all at once at the end.
+//! Injects the faults of a plan (`plan`), and ends them.
 //!
-//! Guarantees: what begins ends, at the latest when the safety phase does. Leaves out: choosing (`plan`).
+//! Every fault ends, at the latest with the safety phase.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,27 +10,27 @@ use quorate::node::{Change, ChangeOptions, MemberPatch, Node, Role};
 use quorate::types::Revision;
 
 use crate::invariants::Violation;
-use crate::machine::{Crash, DiskMood, Machine};
+use crate::machine::{Crash, DiskBehaviour, Machine};
+use crate::network::{LinkConditions, MachineIndex};
 use crate::plan::{Fault, LEADER, MACHINES, PREFIXES};
-use crate::store::StoreMood;
-use crate::wire::{Place, Weather};
+use crate::store::StoreBehaviour;
 use crate::world::World;
 
 /// How long an operator's order may take.
 const ORDER: Duration = Duration::from_secs(10);
 
-/// A fault that lasts, and until when.
-pub(crate) struct Under {
+/// A fault in progress, with its end time.
+pub(crate) struct ActiveFault {
     until: u64,
-    what: Lasting,
+    what: FaultEffect,
 }
 
-enum Lasting {
-    Cuts(Vec<(Place, Place)>),
-    Storm(Weather),
-    SlowDisk(Place, DiskMood),
-    Store(StoreMood),
-    StoreCut(Place),
+enum FaultEffect {
+    Cuts(Vec<(MachineIndex, MachineIndex)>),
+    Storm(LinkConditions),
+    SlowDisk(MachineIndex, DiskBehaviour),
+    Store(StoreBehaviour),
+    StoreCut(MachineIndex),
 }
 
 impl World {
@@ -91,7 +91,7 @@ impl World {
 
     /// Whether there is anything for a fault to strike.
     fn takes_effect(&self, fault: &Fault) -> bool {
-        let runs = |place: &Place| self.machines[*place].runs();
+        let runs = |place: &MachineIndex| self.machines[*place].runs();
         match fault {
             Fault::Join { place } => !runs(place) && !self.members[*place],
             Fault::Damage { place, .. } => self.may_lose(*place),
@@ -138,69 +138,70 @@ impl World {
                 let others = (0..MACHINES).filter(|place| !side.contains(place));
                 let cuts: Vec<_> =
                     others.flat_map(|other| side.iter().flat_map(move |one| [(*one, other), (other, *one)])).collect();
-                (*steps, Lasting::Cuts(cuts))
+                (*steps, FaultEffect::Cuts(cuts))
             }
-            Fault::OneWay { from, to, steps } => (*steps, Lasting::Cuts(vec![(*from, *to)])),
+            Fault::OneWay { from, to, steps } => (*steps, FaultEffect::Cuts(vec![(*from, *to)])),
             Fault::Storm { weather, steps } => {
                 self.wire.set_weather(*weather);
-                (*steps, Lasting::Storm(*weather))
+                (*steps, FaultEffect::Storm(*weather))
             }
             Fault::SlowDisk { place, mood, steps } => {
                 self.machines[*place].mood = *mood;
-                (*steps, Lasting::SlowDisk(*place, *mood))
+                (*steps, FaultEffect::SlowDisk(*place, *mood))
             }
             Fault::Store { mood, steps } => {
                 self.store.set_mood(*mood);
-                (*steps, Lasting::Store(*mood))
+                (*steps, FaultEffect::Store(*mood))
             }
             Fault::StoreCut { place, steps } => {
                 self.store.cut(*place, true);
-                (*steps, Lasting::StoreCut(*place))
+                (*steps, FaultEffect::StoreCut(*place))
             }
             _ => return,
         };
-        if let Lasting::Cuts(cuts) = &what {
+        if let FaultEffect::Cuts(cuts) = &what {
             for (from, to) in cuts {
                 self.wire.cut(*from, *to, true);
             }
         }
-        self.under.push(Under { until: self.now + steps, what });
+        self.under.push(ActiveFault { until: self.now + steps, what });
     }
 
     /// Faults whose time is over end.
     pub(crate) fn end_faults(&mut self) {
         let now = self.now;
-        let (over, lasting) = std::mem::take(&mut self.under).into_iter().partition(|under: &Under| under.until <= now);
+        let (over, lasting) =
+            std::mem::take(&mut self.under).into_iter().partition(|under: &ActiveFault| under.until <= now);
         self.under = lasting;
         over.into_iter().for_each(|under| self.end(under.what));
     }
 
-    fn end(&mut self, what: Lasting) {
+    fn end(&mut self, what: FaultEffect) {
         match what {
-            Lasting::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| self.wire.cut(from, to, false)),
+            FaultEffect::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| self.wire.cut(from, to, false)),
             // Where several overlap, the youngest of those that are left goes on.
-            Lasting::Storm(_) => {
-                let storm = |under: &Under| match under.what {
-                    Lasting::Storm(weather) => Some(weather),
+            FaultEffect::Storm(_) => {
+                let storm = |under: &ActiveFault| match under.what {
+                    FaultEffect::Storm(weather) => Some(weather),
                     _ => None,
                 };
                 self.wire.set_weather(self.under.iter().rev().find_map(storm).unwrap_or(self.plan.weather));
             }
-            Lasting::SlowDisk(place, _) => {
-                let slow = |under: &Under| match under.what {
-                    Lasting::SlowDisk(other, mood) if other == place => Some(mood),
+            FaultEffect::SlowDisk(place, _) => {
+                let slow = |under: &ActiveFault| match under.what {
+                    FaultEffect::SlowDisk(other, mood) if other == place => Some(mood),
                     _ => None,
                 };
                 self.machines[place].mood = self.under.iter().rev().find_map(slow).unwrap_or(self.plan.mood);
             }
-            Lasting::Store(_) => {
-                let away = |under: &Under| match under.what {
-                    Lasting::Store(mood) => Some(mood),
+            FaultEffect::Store(_) => {
+                let away = |under: &ActiveFault| match under.what {
+                    FaultEffect::Store(mood) => Some(mood),
                     _ => None,
                 };
                 self.store.set_mood(self.under.iter().rev().find_map(away).unwrap_or(self.plan.store));
             }
-            Lasting::StoreCut(place) => self.store.cut(place, false),
+            FaultEffect::StoreCut(place) => self.store.cut(place, false),
         }
     }
 
@@ -210,8 +211,8 @@ impl World {
         for under in std::mem::take(&mut self.under) {
             self.end(under.what);
         }
-        self.store.set_mood(StoreMood { refused: 0, unanswered: 0, ..self.plan.store });
-        self.wire.set_weather(Weather { lost: 0, doubled: 0, late: 0, ..self.plan.weather });
+        self.store.set_mood(StoreBehaviour { refused: 0, unanswered: 0, ..self.plan.store });
+        self.wire.set_weather(LinkConditions { lost: 0, doubled: 0, late: 0, ..self.plan.weather });
         for place in 0..MACHINES {
             let machine = &mut self.machines[place];
             machine.spare_disk();
@@ -224,7 +225,7 @@ impl World {
     }
 
     /// An operator has a machine give up history, but for so many revisions before the newest that anybody was told of.
-    fn give_up_history(&mut self, place: Place, kept: u64) {
+    fn give_up_history(&mut self, place: MachineIndex, kept: u64) {
         let revision = Revision::new(self.checks.floor().get().saturating_sub(kept));
         self.checks.compaction_ordered(revision);
         let answers = Arc::clone(&self.compactions);
@@ -238,7 +239,7 @@ impl World {
     }
 
     /// An operator has a machine declare a quota, or forget it. What becomes of it is seen in the log.
-    fn limit(&self, place: Place, prefix: &'static str, limit: Option<u64>, force: bool) {
+    fn limit(&self, place: MachineIndex, prefix: &'static str, limit: Option<u64>, force: bool) {
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
@@ -253,7 +254,7 @@ impl World {
 
     /// An operator orders something, from the first machine that runs.
     fn order(&mut self, fault: &Fault) {
-        let id_of = |place: Place| {
+        let id_of = |place: MachineIndex| {
             let id = self.machines[place].within(|node, _| node.status().id)?;
             (id.get() != 0).then_some(id)
         };

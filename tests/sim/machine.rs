@@ -37,11 +37,11 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
+use crate::network::{Load, MachineIndex, Outbox, Packet, address};
 use crate::old_level::Advertising;
 use crate::plan::MACHINES;
 use crate::store::Store;
 use crate::syncs::{self, Outside};
-use crate::wire::{Load, Outbox, Parcel, Place, address};
 
 /// Where all wall clocks stand at the beginning, in milliseconds: a day in 2026.
 pub(crate) const WALL_BEGIN: u64 = 1_780_000_000_000;
@@ -74,9 +74,9 @@ pub(crate) struct Archiving {
     pub(crate) full: &'static str,
 }
 
-/// How a disk is.
+/// The simulated behaviour of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DiskMood {
+pub(crate) struct DiskBehaviour {
     /// A sync takes from the first to the second, in steps.
     pub(crate) sync: (u64, u64),
     /// The longest other blocking work takes, in steps.
@@ -121,7 +121,7 @@ struct Process {
     epoch: Instant,
     begun_at: u64,
     /// What goes through a pipe is answered one by one.
-    pipes: BTreeMap<u64, mpsc::UnboundedSender<Parcel>>,
+    pipes: BTreeMap<u64, mpsc::UnboundedSender<Packet>>,
     /// How its start ended.
     started: Arc<Mutex<Option<Result<(), String>>>>,
 }
@@ -156,9 +156,9 @@ fn place_for_backups(archiving: &Archiving) -> TargetSettings {
 
 /// One machine.
 pub(crate) struct Machine {
-    pub(crate) place: Place,
+    pub(crate) place: MachineIndex,
     pub(crate) log: MemoryLog,
-    pub(crate) mood: DiskMood,
+    pub(crate) mood: DiskBehaviour,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) skew: i64,
     /// Until when its process stands still.
@@ -197,7 +197,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn new(place: Place, home: &Path, seed: u64, mood: DiskMood, store: &Store) -> Self {
+    pub(crate) fn new(place: MachineIndex, home: &Path, seed: u64, mood: DiskBehaviour, store: &Store) -> Self {
         Self {
             place,
             log: MemoryLog::held(),
@@ -226,7 +226,7 @@ impl Machine {
     }
 
     fn config(&self, settings: &Settings) -> NodeConfig {
-        let name = |place: Place| format!("n{}", place + 1);
+        let name = |place: MachineIndex| format!("n{}", place + 1);
         let founders: BTreeMap<_, _> = (0..settings.founders).map(|place| (name(place), address(place))).collect();
         let origin = if self.place < settings.founders && !self.was_emptied {
             Origin::FirstMembers(founders)
@@ -475,40 +475,40 @@ impl Machine {
     }
 
     /// Gives a request to the process; `false` if there is none.
-    pub(crate) fn receive(&mut self, parcel: &Parcel, outbox: &Outbox) -> bool {
-        if let Some(pipe) = parcel.pipe {
-            return self.receive_in_order(pipe, parcel, outbox);
+    pub(crate) fn receive(&mut self, packet: &Packet, outbox: &Outbox) -> bool {
+        if let Some(pipe) = packet.pipe {
+            return self.receive_in_order(pipe, packet, outbox);
         }
         let Some(process) = &self.process else { return false };
-        let (handler, outbox, parcel) = (Arc::clone(&process.handler), outbox.clone(), parcel.clone());
+        let (handler, outbox, packet) = (Arc::clone(&process.handler), outbox.clone(), packet.clone());
         self.within(|_, runtime| {
             runtime.spawn(async move {
-                let Load::Request(channel, request) = &parcel.load else { return };
+                let Load::Request(channel, request) = &packet.load else { return };
                 let answer = handler.handle(*channel, request.clone()).await;
-                outbox.answer(&parcel, answer);
+                outbox.answer(&packet, answer);
             })
         });
         true
     }
 
-    fn receive_in_order(&mut self, pipe: u64, parcel: &Parcel, outbox: &Outbox) -> bool {
+    fn receive_in_order(&mut self, pipe: u64, packet: &Packet, outbox: &Outbox) -> bool {
         let host = self.host.clone();
         let Some(process) = &mut self.process else { return false };
         let _host = host.enter();
         let _inside = process.runtime.enter();
         let queue = process.pipes.entry(pipe).or_insert_with(|| {
-            let (queue, mut parcels) = mpsc::unbounded_channel::<Parcel>();
+            let (queue, mut packets) = mpsc::unbounded_channel::<Packet>();
             let (handler, outbox) = (Arc::clone(&process.handler), outbox.clone());
             process.runtime.spawn(async move {
-                while let Some(parcel) = parcels.recv().await {
-                    let Load::Request(channel, request) = &parcel.load else { return };
+                while let Some(packet) = packets.recv().await {
+                    let Load::Request(channel, request) = &packet.load else { return };
                     let answer = handler.handle(*channel, request.clone()).await;
-                    outbox.answer(&parcel, answer);
+                    outbox.answer(&packet, answer);
                 }
             });
             queue
         });
-        queue.send(parcel.clone()).is_ok()
+        queue.send(packet.clone()).is_ok()
     }
 
     /// Lets the disk do what is due.

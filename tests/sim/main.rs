@@ -1,13 +1,14 @@
 //! Whole clusters in one thread, broken by seed: same seed, same run, to the last byte.
 //!
-//! `cargo test --test sim` runs a few seeds; `scripts/sim` runs many, through the same test and what it reads from the
-//! environment. What it leaves out stands in docs/testing.md.
+//! `cargo test --test sim` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
+//! variables. docs/testing.md lists what the simulation does not cover.
 
 mod clients;
 mod faults;
 mod invariants;
 mod jwt;
 mod machine;
+mod network;
 mod old_level;
 mod plan;
 mod processes;
@@ -19,24 +20,23 @@ mod syncs;
 mod trace;
 mod users;
 mod watchers;
-mod wire;
 mod world;
 
 use std::collections::BTreeMap;
 
 use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT};
-use machine::{DiskMood, Settings};
+use machine::{DiskBehaviour, Settings};
+use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan};
 use quorate::state::Level;
-use wire::Weather;
 use world::{Failure, Options, Planted, Report, run};
 
 /// The short setting of `cargo test`. `scripts/sim` runs more.
 const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
-/// What `scripts/sim` asks for.
-struct Asked {
+/// The options that `scripts/sim` passes.
+struct RunOptions {
     from: u64,
     seeds: u64,
     steps: u64,
@@ -45,7 +45,7 @@ struct Asked {
     shrink: bool,
 }
 
-impl Asked {
+impl RunOptions {
     /// Reads variables of the environment.
     ///
     /// # Errors
@@ -148,7 +148,7 @@ fn an_answer_that_comes_once_one_of_its_disks_is_out_and_emptied_is_no_violation
         });
         let plan = staged(11_000, [(1_500, Fault::Join { place: 3 })].into_iter().chain(rounds));
         // So far from each other that writes are always under way which the machine that sleeps does not have in its own log yet.
-        let report = run_through(&Plan { weather: Weather { delay: (15, 25), ..plan.weather }, ..plan });
+        let report = run_through(&Plan { weather: LinkConditions { delay: (15, 25), ..plan.weather }, ..plan });
         report.came_about.outlived > 0
     };
     // It takes a write that is under way at the pause, and any change of the product's timing moves the writes.
@@ -173,7 +173,7 @@ fn history_is_given_up_while_members_crash() {
         [(at, compact), (at + 15, Fault::Snapshot { place: other }), (at + 20 * (round % 5), crash)]
     });
     let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
-    let report = run_through(&Plan { mood: DiskMood { work: 50, ..plan.mood }, ..plan });
+    let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
     let Events { compactions, refused, compacted, installations, .. } = report.came_about;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
 }
@@ -193,7 +193,7 @@ fn quotas_count_what_is_there_while_members_crash() {
     });
     let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     // It takes long to count.
-    let report = run_through(&Plan { mood: DiskMood { work: 100, ..plan.mood }, ..plan });
+    let report = run_through(&Plan { mood: DiskBehaviour { work: 100, ..plan.mood }, ..plan });
     let (counted, by_others, refused) = report.came_about.quotas;
     assert!(counted >= 5 && by_others > 0 && refused > 0, "{report}");
 }
@@ -242,7 +242,7 @@ fn permissions_hold_and_syncs_miss_nothing_across_the_raise_to_level_9() {
 
 #[test]
 fn the_invariants_hold_in_every_seed() {
-    let asked = Asked::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
+    let asked = RunOptions::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
     if asked.loud
         && let Ok(filter) = std::env::var("QUORATE_SIM_LOG")
     {
@@ -338,7 +338,7 @@ fn planted_losses_of_a_mirror_and_a_feed_are_found() {
 }
 
 /// What scripts/sim makes of the flags of a command that was printed.
-fn asked_by(command: &str) -> Asked {
+fn asked_by(command: &str) -> RunOptions {
     let words: Vec<&str> = command.split_whitespace().collect();
     assert_eq!(words[0], "scripts/sim");
     let variables: BTreeMap<String, String> = words[1..]
@@ -348,7 +348,7 @@ fn asked_by(command: &str) -> Asked {
             (format!("QUORATE_SIM_{name}"), flag[1].trim_matches('\'').to_owned())
         })
         .collect();
-    Asked::read(|name| variables.get(name).cloned()).unwrap_or_else(|wrong| panic!("{wrong}"))
+    RunOptions::read(|name| variables.get(name).cloned()).unwrap_or_else(|wrong| panic!("{wrong}"))
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! What a seed means: the kind of cluster, and all that will go wrong in it, drawn before anything runs.
+//! The plan that a seed determines before anything runs: the kind of cluster, and all its faults.
 //!
-//! Guarantees: a seed and a number of steps give the same plan for ever, as long as this file does not change; actions can
-//! be left out one by one without changing the others, which is how a failure shrinks. Which faults there are at all is
-//! drawn, too ("swarm testing"): a run with few kinds of them goes deeper into each. Leaves out: doing it (`world`).
+//! A seed and a number of steps always give the same plan, as long as this file does not change. Actions can be removed
+//! one by one without changing the others, which is how a failure shrinks. The kinds of faults are also drawn at random
+//! ("swarm testing"): a run with few kinds explores each more deeply. `world` executes the plan.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::machine::{Archiving, Damage, DiskMood, Settings};
-use crate::store::StoreMood;
-use crate::wire::{Place, Weather};
+use crate::machine::{Archiving, Damage, DiskBehaviour, Settings};
+use crate::network::{LinkConditions, MachineIndex};
+use crate::store::StoreBehaviour;
 
 /// Machines that form the cluster at the beginning.
 const FOUNDERS: usize = 3;
@@ -23,7 +23,7 @@ const FOUNDERS: usize = 3;
 pub(crate) const MACHINES: usize = 5;
 
 /// Stands for the machine whose node leads when a fault begins.
-pub(crate) const LEADER: Place = usize::MAX;
+pub(crate) const LEADER: MachineIndex = usize::MAX;
 
 const DAMAGES: [Damage; 6] = [
     Damage::NoSnapshot,
@@ -38,58 +38,58 @@ const DAMAGES: [Damage; 6] = [
 pub(crate) const PREFIXES: [&str; 4] = ["", "k", "k00", "h"];
 
 /// A store that refuses everything.
-const AWAY: StoreMood = StoreMood { delay: (1, 5), refused: 1_000, unanswered: 0 };
+const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, unanswered: 0 };
 
 /// Something that goes wrong, or that an operator does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// A process is killed, and started again after so many steps.
-    Kill { place: Place, back_after: u64 },
+    Kill { place: MachineIndex, back_after: u64 },
     /// A process is told to end, hands over and stops, and is started again.
-    Restart { place: Place, back_after: u64 },
+    Restart { place: MachineIndex, back_after: u64 },
     /// A machine loses power; of what was not synced, so many thousandths are left.
-    PowerCut { place: Place, kept: u32, back_after: u64 },
+    PowerCut { place: MachineIndex, kept: u32, back_after: u64 },
     /// All machines lose power at once.
     Blackout { kept: u32, back_after: u64 },
     /// A process stands still.
-    Pause { place: Place, steps: u64 },
+    Pause { place: MachineIndex, steps: u64 },
     /// Nothing passes between these and the others, in either direction.
-    Partition { side: Vec<Place>, steps: u64 },
+    Partition { side: Vec<MachineIndex>, steps: u64 },
     /// Nothing passes from one to the other.
-    OneWay { from: Place, to: Place, steps: u64 },
+    OneWay { from: MachineIndex, to: MachineIndex, steps: u64 },
     /// The network is like this.
-    Storm { weather: Weather, steps: u64 },
+    Storm { weather: LinkConditions, steps: u64 },
     /// A disk is like this.
-    SlowDisk { place: Place, mood: DiskMood, steps: u64 },
+    SlowDisk { place: MachineIndex, mood: DiskBehaviour, steps: u64 },
     /// The next sync of a disk fails, or one of the next batches that the state writes.
-    DiskFailure { place: Place, back_after: u64 },
+    DiskFailure { place: MachineIndex, back_after: u64 },
     /// A process is killed, and its disk damaged while it is gone. Once in a run at most.
-    Damage { place: Place, what: Damage, back_after: u64 },
+    Damage { place: MachineIndex, what: Damage, back_after: u64 },
     /// A wall clock jumps.
-    Clock { place: Place, by_ms: i64 },
+    Clock { place: MachineIndex, by_ms: i64 },
     /// The leadership is to move there.
-    Transfer { to: Place },
+    Transfer { to: MachineIndex },
     /// A snapshot is asked for.
-    Snapshot { place: Place },
+    Snapshot { place: MachineIndex },
     /// History is given up, but for so many revisions before the newest that anybody was told of.
-    Compact { place: Place, kept: u64 },
+    Compact { place: MachineIndex, kept: u64 },
     /// Keys with the prefix of this number ([`PREFIXES`]) may take so many bytes; as many as they like without a number.
-    Quota { place: Place, prefix: usize, limit: Option<u64>, force: bool },
+    Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },
     /// The object store is like this.
-    Store { mood: StoreMood, steps: u64 },
+    Store { mood: StoreBehaviour, steps: u64 },
     /// A machine can't reach the object store.
-    StoreCut { place: Place, steps: u64 },
+    StoreCut { place: MachineIndex, steps: u64 },
     /// A machine with an empty disk asks to be taken in.
-    Join { place: Place },
+    Join { place: MachineIndex },
     /// A member is taken out, and its disk wiped.
-    Remove { place: Place },
+    Remove { place: MachineIndex },
     /// A member stops voting, or votes again.
-    Vote { place: Place, votes: bool },
+    Vote { place: MachineIndex, votes: bool },
 }
 
 impl Fault {
     /// The machines that it names.
-    pub(crate) fn places(&mut self) -> Vec<&mut Place> {
+    pub(crate) fn places(&mut self) -> Vec<&mut MachineIndex> {
         match self {
             Self::Kill { place, .. }
             | Self::Restart { place, .. }
@@ -148,9 +148,9 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) steps: u64,
     pub(crate) settings: Settings,
-    pub(crate) weather: Weather,
-    pub(crate) mood: DiskMood,
-    pub(crate) store: StoreMood,
+    pub(crate) weather: LinkConditions,
+    pub(crate) mood: DiskBehaviour,
+    pub(crate) store: StoreBehaviour,
     pub(crate) clients: usize,
     pub(crate) keys: usize,
     /// The kinds of faults there are.
@@ -227,9 +227,9 @@ impl Plan {
             archive: random.random_bool(0.5).then(|| archiving(&mut random)),
         };
         let far = near + random.random_range(0..6);
-        let weather = Weather { delay: (near, far), lost: 0, doubled: random.random_range(0..10), late: 2 };
-        let mood = DiskMood { sync: (0, random.random_range(0..=3)), work: random.random_range(0..=5) };
-        let store = StoreMood { delay: (1, random.random_range(1..40)), refused: 1, unanswered: 1 };
+        let weather = LinkConditions { delay: (near, far), lost: 0, doubled: random.random_range(0..10), late: 2 };
+        let mood = DiskBehaviour { sync: (0, random.random_range(0..=3)), work: random.random_range(0..=5) };
+        let store = StoreBehaviour { delay: (1, random.random_range(1..40)), refused: 1, unanswered: 1 };
         let clients = random.random_range(2..=8);
         let keys = *[3, 8, 40].choose(&mut random).expect("not empty");
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| random.random_bool(0.4)).collect();
@@ -313,7 +313,7 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Blackout => Fault::Blackout { kept: random.random_range(0..=1_000), back_after },
         Kind::Pause => Fault::Pause { place, steps },
         Kind::Partition => {
-            let mut side: Vec<Place> = (0..MACHINES).filter(|_| random.random_bool(0.25)).collect();
+            let mut side: Vec<MachineIndex> = (0..MACHINES).filter(|_| random.random_bool(0.25)).collect();
             if side.is_empty() {
                 side.push(if random.random_bool(0.7) { LEADER } else { member });
             }
@@ -331,11 +331,11 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Storm => {
             let delay = (1, random.random_range(2..60));
             let (lost, doubled) = (random.random_range(0..300), random.random_range(0..100));
-            Fault::Storm { weather: Weather { delay, lost, doubled, late: random.random_range(0..100) }, steps }
+            Fault::Storm { weather: LinkConditions { delay, lost, doubled, late: random.random_range(0..100) }, steps }
         }
         Kind::SlowDisk => {
             let slow = random.random_range(10..400);
-            let mood = DiskMood { sync: (slow / 4, slow), work: random.random_range(0..300) };
+            let mood = DiskBehaviour { sync: (slow / 4, slow), work: random.random_range(0..300) };
             Fault::SlowDisk { place, mood, steps }
         }
         Kind::DiskFailure => Fault::DiskFailure { place, back_after },
@@ -358,7 +358,7 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Store if random.random_bool(0.5) => Fault::StoreCut { place, steps },
         Kind::Store => {
             let (refused, unanswered) = (random.random_range(0..400), random.random_range(0..200));
-            let mood = StoreMood { delay: (1, random.random_range(2..400)), refused, unanswered };
+            let mood = StoreBehaviour { delay: (1, random.random_range(2..400)), refused, unanswered };
             Fault::Store { mood: *[mood, AWAY].choose(random).expect("not empty"), steps }
         }
         Kind::Members => match random.random_range(0..4) {

@@ -1,13 +1,13 @@
-//! Processes: they start, end by themselves, are ended, and come back.
+//! Starts, stops and restarts the simulated processes.
 //!
-//! Guarantees: one that ends by itself is a violation, unless its disk has failed or is damaged. Leaves out: why they are ended
-//! (`faults`), and what becomes of a node that refuses a damaged disk (`repair`).
+//! A process that exits by itself is a violation, unless its disk has failed or is corrupt. `faults` decides when to
+//! stop one, and `repair` handles a node that rejects a corrupt disk.
 
 use rand::Rng;
 
 use crate::invariants::Violation;
 use crate::machine::Crash;
-use crate::wire::Place;
+use crate::network::MachineIndex;
 use crate::world::World;
 
 impl World {
@@ -43,7 +43,7 @@ impl World {
     }
 
     /// Starts a process on a machine.
-    pub(crate) fn boot(&mut self, place: Place) -> Result<(), Violation> {
+    pub(crate) fn boot(&mut self, place: MachineIndex) -> Result<(), Violation> {
         self.trace.tell(self.now, format!("machine {place} starts"));
         self.members[place] = true;
         let booted = self.machines[place].boot(self.now, &self.plan.settings, &self.wire.outbox);
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Ends a process, and has it start again at a moment.
-    pub(crate) fn crash(&mut self, place: Place, how: Crash, back_at: Option<u64>) -> Result<(), Violation> {
+    pub(crate) fn crash(&mut self, place: MachineIndex, how: Crash, back_at: Option<u64>) -> Result<(), Violation> {
         if self.machines[place].runs() {
             self.crashes += 1;
             self.machines[place].crash(how);

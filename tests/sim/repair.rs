@@ -1,15 +1,14 @@
-//! Damage to a disk, and how the cluster comes out of it: a node that refuses to serve with what is there begins anew on an
-//! empty disk, and is taken in by itself in its own place.
+//! Disk corruption and recovery: a node that rejects its data starts again on an empty disk, and rejoins automatically.
 //!
-//! Guarantees: one disk is damaged in a run at most, and only while the members can do without it. Leaves out: damage that a
-//! log or an engine in files would have to notice by itself (`raft::log_store`, `storage`), and putting files aside, which
-//! needs some (`node::datadir::quarantine`): here the disk is emptied instead.
+//! At most one disk is corrupted in a run, and only while the cluster can do without it. Corruption inside log and
+//! engine files is tested in `raft::log_store` and `storage`. Quarantine (`node::datadir::quarantine`) needs real
+//! files, so the disk is emptied instead.
 
 use rand::Rng;
 
 use crate::invariants::Violation;
 use crate::machine::{Crash, Damage};
-use crate::wire::Place;
+use crate::network::MachineIndex;
 use crate::world::World;
 
 /// A node that ended because nobody took it in, or that lost its disk, is started again after so many steps at most.
@@ -20,7 +19,7 @@ const VOTERS_MIN: usize = 3;
 
 impl World {
     /// Whether the members can do without what is on the disk of a machine.
-    pub(crate) fn may_lose(&self, place: Place) -> bool {
+    pub(crate) fn may_lose(&self, place: MachineIndex) -> bool {
         let Some(members) = self.checks.members() else { return false };
         let [voters] = &members.get_joint_config()[..] else { return false };
         let is_voter = self.checks.id_of(place).is_some_and(|id| voters.contains(&id));
@@ -28,7 +27,7 @@ impl World {
     }
 
     /// A process is killed, and its disk damaged.
-    pub(crate) fn damage(&mut self, place: Place, what: Damage, back_after: u64) -> Result<(), Violation> {
+    pub(crate) fn damage(&mut self, place: MachineIndex, what: Damage, back_after: u64) -> Result<(), Violation> {
         self.crash(place, Crash::Kill, Some(self.now + back_after))?;
         if !self.machines[place].damage(what, self.now) {
             return Ok(());
@@ -39,7 +38,7 @@ impl World {
     }
 
     /// A node refuses to serve with what is on its disk: it begins anew with nothing.
-    pub(crate) fn empty(&mut self, place: Place) -> Result<(), Violation> {
+    pub(crate) fn empty(&mut self, place: MachineIndex) -> Result<(), Violation> {
         self.crash(place, Crash::Kill, None)?;
         let machine = &mut self.machines[place];
         machine.wipe(self.now);
@@ -53,7 +52,7 @@ impl World {
     }
 
     /// A node that lost its disk may end because nobody has taken it in yet; it is started again and asks on.
-    pub(crate) fn may_ask_again(&mut self, place: Place) -> Option<u64> {
+    pub(crate) fn may_ask_again(&mut self, place: MachineIndex) -> Option<u64> {
         let is_lost = self.lost.is_some_and(|(lost, _)| lost == place);
         is_lost.then(|| self.now + self.random.random_range(1..BACK_AFTER))
     }

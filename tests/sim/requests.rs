@@ -9,9 +9,9 @@ use rand::seq::IndexedRandom;
 use serde_json::json;
 
 use crate::jwt::{self, GROUPS, GUEST};
+use crate::network::MachineIndex;
 use crate::syncs::{FEED, MIRROR, MIRROR_PREFIX};
 use crate::users::bearer;
-use crate::wire::Place;
 
 /// The users besides root.
 pub(crate) const USERS: [&str; 2] = ["ada", "bob"];
@@ -63,7 +63,7 @@ pub(crate) enum Effect {
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) id: u64,
-    pub(crate) place: Place,
+    pub(crate) place: MachineIndex,
     pub(crate) method: &'static str,
     pub(crate) uri: String,
     pub(crate) body: Option<String>,
@@ -104,18 +104,18 @@ fn set_user(name: &str, roles: &[&str]) -> Request {
 }
 
 /// An anonymous client creates an administrator; the body arrives once the node is ready.
-pub(crate) fn anonymous_admin(id: u64, place: Place) -> Request {
+pub(crate) fn anonymous_admin(id: u64, place: MachineIndex) -> Request {
     Request { id, place, body_delay: 600, ..set_user(&format!("stranger{id}"), &["admin"]) }
 }
 
 /// An anonymous client reads whatever the node has.
-pub(crate) fn anonymous_stale_read(id: u64, place: Place) -> Request {
+pub(crate) fn anonymous_stale_read(id: u64, place: MachineIndex) -> Request {
     let read = Request::new("GET", "/v1/kv/a/0?consistency=stale".into(), Need::Keys(Right::Read, "a/0".into()));
     Request { id, place, ..read }
 }
 
 /// Draws a request. `tokens` are all that were issued, root's first.
-pub(crate) fn draw(random: &mut SmallRng, id: u64, place: Place, tokens: &[Credential]) -> Request {
+pub(crate) fn draw(random: &mut SmallRng, id: u64, place: MachineIndex, tokens: &[Credential]) -> Request {
     let is_admin = random.random_bool(0.3);
     let request = if is_admin { admin(random, tokens) } else { data(random, id) };
     let user = pick(random, &USERS);
@@ -131,7 +131,7 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, place: Place, tokens: &[Crede
 }
 
 /// Draws a request with a JWT, or one with which `root` changes a claim mapping.
-pub(crate) fn draw_with_claims(random: &mut SmallRng, id: u64, place: Place, tokens: &[Credential]) -> Request {
+pub(crate) fn draw_with_claims(random: &mut SmallRng, id: u64, place: MachineIndex, tokens: &[Credential]) -> Request {
     if random.random_bool(0.25) {
         let name = jwt::mapping(pick(random, &GROUPS[..2]));
         let request = if random.random_bool(0.25) {

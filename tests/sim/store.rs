@@ -1,8 +1,8 @@
-//! The simulated object store: one for all machines, with a line to each.
+//! The simulated object store, which all machines share.
 //!
-//! Every request takes the time that is drawn for it, and may be refused, or done without an answer. Guarantees: what it does
-//! follows from the seed; times of objects are by the true clock of the simulation; whoever replaces or changes an object is
-//! noted, for nobody may. Leaves out: objects that rot, and listings that lag behind.
+//! Every request has a random delay, and may be rejected or executed without a response. All of this follows from the
+//! seed. Objects are dated by the simulation's true clock. Replacing or changing an object is recorded as a violation.
+//! Bit rot and lagging listings are not simulated.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,14 +22,14 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 /// Of so many pieces of the log one is lost if that bug is planted.
 const FORGETS_EACH: u64 = 4;
 
-/// How the store is.
+/// The simulated behaviour of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StoreMood {
+pub(crate) struct StoreBehaviour {
     /// A request takes from the first to the second, in steps, each way.
     pub(crate) delay: (u64, u64),
     /// Requests in a thousand that are refused.
@@ -38,15 +38,15 @@ pub(crate) struct StoreMood {
     pub(crate) unanswered: u32,
 }
 
-struct Inside {
-    mood: StoreMood,
+struct StoreState {
+    mood: StoreBehaviour,
     random: SmallRng,
     /// The true time, in milliseconds since the epoch.
     now: u64,
     /// When each object was stored.
     stored: BTreeMap<Path, u64>,
     /// Lines that are cut, with how many cuts lie over each.
-    cuts: BTreeMap<Place, u32>,
+    cuts: BTreeMap<MachineIndex, u32>,
     /// A planted bug: every so many pieces of the log are not kept.
     forgets: bool,
     puts: u64,
@@ -58,7 +58,7 @@ struct Inside {
 #[derive(Clone)]
 pub(crate) struct Store {
     objects: Arc<InMemory>,
-    inside: Arc<Mutex<Inside>>,
+    inside: Arc<Mutex<StoreState>>,
 }
 
 /// What becomes of a request.
@@ -70,8 +70,8 @@ enum Fate {
 }
 
 impl Store {
-    pub(crate) fn new(random: SmallRng, mood: StoreMood) -> Self {
-        let inside = Inside {
+    pub(crate) fn new(random: SmallRng, mood: StoreBehaviour) -> Self {
+        let inside = StoreState {
             mood,
             random,
             now: 0,
@@ -85,7 +85,7 @@ impl Store {
     }
 
     /// The store as a machine reaches it.
-    pub(crate) fn line(&self, from: Place) -> Arc<dyn ObjectStore> {
+    pub(crate) fn line(&self, from: MachineIndex) -> Arc<dyn ObjectStore> {
         Arc::new(Line { store: self.clone(), from })
     }
 
@@ -112,12 +112,12 @@ impl Store {
         inside.puts.is_multiple_of(FORGETS_EACH)
     }
 
-    pub(crate) fn set_mood(&self, mood: StoreMood) {
+    pub(crate) fn set_mood(&self, mood: StoreBehaviour) {
         self.inside.lock().mood = mood;
     }
 
     /// Lays a cut over a line, or takes one away.
-    pub(crate) fn cut(&self, place: Place, on: bool) {
+    pub(crate) fn cut(&self, place: MachineIndex, on: bool) {
         let mut inside = self.inside.lock();
         let cuts = inside.cuts.entry(place).or_default();
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
@@ -128,9 +128,9 @@ impl Store {
         self.inside.lock().offences.pop()
     }
 
-    fn draw(&self, from: Place) -> (Fate, Duration, Duration) {
+    fn draw(&self, from: MachineIndex) -> (Fate, Duration, Duration) {
         let mut inside = self.inside.lock();
-        let StoreMood { delay, refused, unanswered } = inside.mood;
+        let StoreBehaviour { delay, refused, unanswered } = inside.mood;
         let drawn = inside.random.random_range(0..1_000);
         let mut one_way = || Duration::from_millis(inside.random.random_range(delay.0..=delay.1));
         let (there, back) = (one_way(), one_way());
@@ -145,7 +145,7 @@ impl Store {
     }
 
     /// Carries out a request from a machine.
-    async fn ask<T>(&self, from: Place, request: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn ask<T>(&self, from: MachineIndex, request: impl Future<Output = Result<T>>) -> Result<T> {
         let (fate, there, back) = self.draw(from);
         tokio::time::sleep(there).await;
         if fate == Fate::Refused {
@@ -182,7 +182,7 @@ fn failed(why: &'static str) -> Error {
 /// The store as one machine reaches it.
 struct Line {
     store: Store,
-    from: Place,
+    from: MachineIndex,
 }
 
 impl fmt::Debug for Line {
@@ -262,7 +262,7 @@ impl ObjectStore for Line {
 struct LineUpload {
     upload: Box<dyn MultipartUpload>,
     store: Store,
-    from: Place,
+    from: MachineIndex,
     location: Path,
 }
 

@@ -1,7 +1,7 @@
-//! What happened, as one number and, where asked for, as text.
+//! The trace of a run, as a hash and optionally as text.
 //!
-//! Guarantees: two runs with the same hash delivered the same parcels, wrote the same records and gave the same answers at
-//! the same steps. Leaves out: what no other node and no client ever hears of.
+//! Two runs with the same hash delivered the same packets, wrote the same records and gave the same responses at the
+//! same steps. Events that no other node or client observes are not traced.
 
 use std::collections::VecDeque;
 

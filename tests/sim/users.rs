@@ -26,9 +26,9 @@ use tower::ServiceExt as _;
 
 use crate::invariants::{Moment, Violation};
 use crate::machine::WALL_BEGIN;
+use crate::network::MachineIndex;
 use crate::plan::{Kind, MACHINES, random_for};
 use crate::requests::{self, Credential, Request, USERS};
-use crate::wire::Place;
 use crate::world::{Planted, World};
 use crate::{jwt, syncs};
 
@@ -120,7 +120,7 @@ impl World {
             }
         }
         if active && self.users.random.random_ratio(1, REQUEST_INTERVAL) {
-            let running: Vec<Place> = (0..MACHINES).filter(|place| self.machines[*place].runs()).collect();
+            let running: Vec<MachineIndex> = (0..MACHINES).filter(|place| self.machines[*place].runs()).collect();
             // A claim mapping would raise the format level.
             let has_mappings = self.checks.level() >= Level::CHECKED_APPLY;
             let Users { random, tokens, sent, .. } = &mut self.users;
@@ -178,7 +178,7 @@ impl World {
         Some(UserChange::AddToken { id, token: Token { user: user.to_owned(), digest, expires, note: String::new() } })
     }
 
-    fn moment(&self, place: Place) -> Moment {
+    fn moment(&self, place: MachineIndex) -> Moment {
         let applied = self.machines[place].within(|node, _| node.status().applied_index).flatten();
         let applied = applied.map_or(0, |index| index.get() + 1);
         Moment { step: self.now, committed: self.checks.committed(), applied }

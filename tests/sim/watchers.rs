@@ -1,7 +1,7 @@
-//! Watchers: each follows the changes of some keys, at one machine after another.
+//! Simulated watchers. Each watches some keys, on one machine after another.
 //!
-//! Guarantees: a watcher goes on behind what it has heard, whatever became of the machine before. Leaves out: what a service adds,
-//! signs of life and the end of a watch.
+//! A watcher resumes after the last revision that it received, whatever happened to the previous machine. Progress
+//! notifications and the closing of watches belong to `service`, and are not simulated.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use rand::Rng;
 
 use crate::clients::key;
 use crate::invariants::Violation;
+use crate::network::MachineIndex;
 use crate::plan::MACHINES;
-use crate::wire::Place;
 use crate::world::World;
 
 /// A watcher stays at a machine for so many steps at most.
@@ -26,9 +26,9 @@ const ASK_AGAIN: u64 = 40;
 /// A change, and what the key was before.
 pub(crate) type Seen = (VersionedRecord, Option<Record>);
 
-/// What a watcher is told.
+/// An event that a watcher receives.
 #[derive(Debug, Clone)]
-pub(crate) enum News {
+pub(crate) enum WatchEvent {
     /// These, which are all up to a revision.
     Changes(Vec<Seen>, Revision),
     /// What follows is given up, up to this revision.
@@ -41,9 +41,9 @@ pub(crate) struct Watcher {
     /// What it wants, behind what it has heard.
     pub(crate) wanted: Wanted,
     /// The machine, and which of its processes.
-    at: Option<(Place, u64)>,
+    at: Option<(MachineIndex, u64)>,
     until: u64,
-    news: Arc<Mutex<Vec<News>>>,
+    news: Arc<Mutex<Vec<WatchEvent>>>,
 }
 
 impl Watcher {
@@ -70,7 +70,7 @@ impl World {
                 watcher.wanted.behind = self.checks.watched(&watcher.wanted, &news)?;
                 let behind = watcher.wanted.behind.get();
                 let mut why: &[u8] = b"watched";
-                if let News::Nothing(error) = &news {
+                if let WatchEvent::Nothing(error) = &news {
                     watcher.until = watcher.until.min(self.now + ASK_AGAIN);
                     why = error.as_bytes();
                 }
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// A watcher goes to a machine, if a process runs there.
-    fn follow(&mut self, number: usize, place: Place) {
+    fn follow(&mut self, number: usize, place: MachineIndex) {
         let (watcher, machine) = (&mut self.watchers[number], &self.machines[place]);
         // Whatever the machine before still says is not heard.
         watcher.news = Arc::default();
@@ -97,7 +97,7 @@ impl World {
             runtime.spawn(async move {
                 let mut follower = match node.follow(wanted) {
                     Ok(follower) => follower,
-                    Err(error) => return news.lock().push(News::Nothing(error.to_string())),
+                    Err(error) => return news.lock().push(WatchEvent::Nothing(error.to_string())),
                 };
                 // Until nobody hears it any more.
                 while Arc::strong_count(&news) > 1 {
@@ -106,12 +106,12 @@ impl World {
                             let seen = |(change, previous): (&quorate::node::KeyChange, Option<&Record>)| {
                                 (change.record.clone(), previous.cloned())
                             };
-                            News::Changes(found.iter().map(seen).collect(), follower.given())
+                            WatchEvent::Changes(found.iter().map(seen).collect(), follower.given())
                         }
-                        Err(Lost::Compacted { oldest }) => News::Compacted(oldest),
-                        Err(Lost::Failed(error)) => News::Nothing(error.to_string()),
+                        Err(Lost::Compacted { oldest }) => WatchEvent::Compacted(oldest),
+                        Err(Lost::Failed(error)) => WatchEvent::Nothing(error.to_string()),
                     };
-                    let is_last = !matches!(told, News::Changes(..));
+                    let is_last = !matches!(told, WatchEvent::Changes(..));
                     news.lock().push(told);
                     if is_last {
                         return;

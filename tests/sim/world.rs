@@ -1,8 +1,8 @@
-//! One run: machines, wire, clients and faults, step by step, with the invariants after each step.
+//! One run: machines, network, clients and faults, step by step, with the invariants checked after each step.
 //!
-//! A step is a millisecond for every machine. First the plan's faults have their time (safety phase); then all is mended, and
-//! every node must come to the same and serve (liveness phase). Guarantees: a run is a function of its plan; it ends with
-//! the first violation. Leaves out: drawing plans (`plan`), and finding the smallest that fails (`shrink`).
+//! A step is one millisecond on every machine. In the safety phase the plan's faults are injected. In the liveness
+//! phase all faults have ended, and every node must converge and serve. A run depends only on its plan, and ends at the
+//! first violation. `plan` draws plans, and `shrink` minimizes one that fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,16 +20,16 @@ use rand::rngs::SmallRng;
 use tempfile::TempDir;
 
 use crate::clients::{self, End, Ends, Op};
-use crate::faults::Under;
+use crate::faults::ActiveFault;
 use crate::invariants::{Checks, Events, Violation, check_converged, is_converged};
 use crate::machine::{Crash, Machine, WALL_BEGIN};
+use crate::network::{Load, MachineIndex, Network};
 use crate::plan::{Kind, MACHINES, Plan, random_for};
 use crate::store::Store;
 use crate::syncs::Outside;
 use crate::trace::Trace;
 use crate::users::Users;
 use crate::watchers::Watcher;
-use crate::wire::{Load, Place, Wire};
 
 /// How often nodes are asked for their status, in steps.
 const LOOK: u64 = 16;
@@ -181,18 +181,18 @@ pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) now: u64,
     pub(crate) machines: Vec<Machine>,
-    pub(crate) wire: Wire,
+    pub(crate) wire: Network,
     pub(crate) store: Store,
     pub(crate) trace: Trace,
     pub(crate) checks: Checks,
     pub(crate) random: SmallRng,
     pub(crate) options: Options,
     /// Faults that end later.
-    pub(crate) under: Vec<Under>,
+    pub(crate) under: Vec<ActiveFault>,
     /// How long machines stay down whose process was told to end.
     pub(crate) back_after: Vec<u64>,
     /// A node whose disk was emptied, until a new one has taken its place on this machine.
-    pub(crate) lost: Option<(Place, NodeId)>,
+    pub(crate) lost: Option<(MachineIndex, NodeId)>,
     /// Set once a disk was damaged: another one must not be.
     pub(crate) was_damaged: bool,
     /// Machines whose node is or was to be a member.
@@ -268,7 +268,7 @@ impl World {
             machine.advertise_level(access.level);
         }
         store.set_forgets(options.planted == Some(Planted::LostObject));
-        let wire = Wire::new(random_for(plan.seed, 2), plan.weather);
+        let wire = Network::new(random_for(plan.seed, 2), plan.weather);
         let clients = (0..plan.clients).map(|_| Client { busy: None, again: None, next_at: 600 }).collect();
         let founders = plan.settings.founders;
         Self {
@@ -439,13 +439,13 @@ impl World {
         self.checks.restores(&mut self.random)
     }
 
-    fn members_all_run(&self, nodes: &[(Place, NodeStatus)]) -> bool {
+    fn members_all_run(&self, nodes: &[(MachineIndex, NodeStatus)]) -> bool {
         let expected = self.members.iter().filter(|member| **member).count();
         nodes.len() == expected
     }
 
     /// What the nodes that are members say of themselves.
-    fn statuses(&self) -> Vec<(Place, NodeStatus)> {
+    fn statuses(&self) -> Vec<(MachineIndex, NodeStatus)> {
         let of = |machine: &Machine| machine.within(|node, _| (machine.place, node.status()));
         let told = self.machines.iter().filter(|machine| self.members[machine.place]).filter_map(of);
         told.filter(|(_, status)| status.role != Role::Removed).collect()
@@ -498,22 +498,22 @@ impl World {
 
     fn deliver(&mut self) {
         self.wire.post(self.now);
-        while let Some(parcel) = self.wire.next_due(self.now) {
-            let (kind, bytes) = match &parcel.load {
+        while let Some(packet) = self.wire.next_due(self.now) {
+            let (kind, bytes) = match &packet.load {
                 Load::Request(channel, bytes) => (u64::from(channel.code()), &bytes[..]),
                 Load::Answer(bytes) => (100, &bytes[..]),
                 Load::NoAnswer(may_be_done) => (101 + u64::from(*may_be_done), &[][..]),
             };
-            self.trace.note(&[self.now, parcel.from as u64, parcel.to as u64, kind, bytes.len() as u64], bytes);
-            if !matches!(parcel.load, Load::Request(..)) {
-                self.wire.hand_over(parcel);
-            } else if !self.machines[parcel.to].receive(&parcel, &self.wire.outbox) {
-                self.wire.refuse(self.now, &parcel);
+            self.trace.note(&[self.now, packet.from as u64, packet.to as u64, kind, bytes.len() as u64], bytes);
+            if !matches!(packet.load, Load::Request(..)) {
+                self.wire.hand_over(packet);
+            } else if !self.machines[packet.to].receive(&packet, &self.wire.outbox) {
+                self.wire.refuse(self.now, &packet);
             }
         }
     }
 
-    pub(crate) fn look_at_log(&mut self, place: Place) -> Result<(), Violation> {
+    pub(crate) fn look_at_log(&mut self, place: MachineIndex) -> Result<(), Violation> {
         let records = self.machines[place].log.take_records();
         records.iter().for_each(|record| self.trace.record(self.now, place as u64, record));
         self.checks.written(place, &records)?;
@@ -523,7 +523,7 @@ impl World {
         Ok(())
     }
 
-    fn look_at_status(&mut self, place: Place) -> Result<(), Violation> {
+    fn look_at_status(&mut self, place: MachineIndex) -> Result<(), Violation> {
         let both = self.machines[place].within(|node, _| (node.status(), node.quotas_here()));
         let Some((status, quotas)) = both else { return Ok(()) };
         if status.role == Role::Removed && self.members[place] {

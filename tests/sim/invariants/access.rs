@@ -16,9 +16,9 @@ use super::permissions::Permissions;
 use super::reference::Accepted;
 use crate::jwt::GUEST;
 use crate::machine::WALL_BEGIN;
+use crate::network::MachineIndex;
 use crate::requests::{Effect, Need, PREFIXES, Request, SECRET};
 use crate::users::Received;
-use crate::wire::Place;
 
 pub(crate) const NO_EFFECT: &str = "no effect without permission";
 pub(crate) const NO_DISCLOSURE: &str = "no disclosure without permission";
@@ -73,7 +73,7 @@ pub(super) struct Access {
     /// The entries with which each value was written.
     values: BTreeMap<String, u64>,
     /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in force.
-    enabled_at: BTreeMap<Place, (u64, u64)>,
+    enabled_at: BTreeMap<MachineIndex, (u64, u64)>,
     pub(super) events: AccessEvents,
 }
 

@@ -1,18 +1,18 @@
-//! No acknowledged write is lost, none is answered wrongly, and none that was refused is done.
+//! No acknowledged write is lost or gets a wrong response, and no rejected write is applied.
 //!
-//! An acknowledged write is committed, its answer is what the committed log comes to, its revision is above all that anybody
-//! knew of when it was asked for, and a majority has it on disk. Guarantees: judged when the answer comes; what was refused, once
-//! more when nothing moves any more. That what was committed is there at the end is `Checks::all_applied`. Leaves out: writes of which nobody knows the outcome; they may be done or not, but once
-//! (`reference`).
+//! An acknowledged write is committed and on the disks of a majority. Its response matches the reference, and its
+//! revision is above all revisions known when it was sent. This is checked when the response arrives, and for rejected
+//! writes again at the end. `Checks::all_applied` checks that committed writes survive. A write with unknown outcome
+//! may be applied at most once (`reference`).
 
 use std::collections::BTreeMap;
 
 use quorate::types::{LogPosition, Revision};
 
 use super::Violation;
-use super::chosen::Chosen;
+use super::committed_log::CommittedLog;
 use super::reference::Reference;
-use crate::clients::{End, Op, What};
+use crate::clients::{End, Op, OpKind};
 use crate::machine::Machine;
 
 #[derive(Default)]
@@ -51,10 +51,10 @@ impl Acknowledged {
         op: &Op,
         end: &End,
         reference: &Reference,
-        chosen: &Chosen,
+        committed_log: &CommittedLog,
         machines: &[Machine],
     ) -> Result<(), Violation> {
-        let What::Write(_) = op.what else { return Ok(()) };
+        let OpKind::Write(_) = op.what else { return Ok(()) };
         let reply = match end {
             End::Written(reply) => reply,
             End::Refused(why) => {
@@ -76,7 +76,7 @@ impl Acknowledged {
             return Err(Violation::new("linearizable writes", what));
         }
         self.written += 1;
-        self.outlived += u64::from(on_a_majority(op, applied.index, chosen, machines)?);
+        self.outlived += u64::from(on_a_majority(op, applied.index, committed_log, machines)?);
         Ok(())
     }
 
@@ -105,12 +105,12 @@ impl Acknowledged {
 }
 
 /// What was answered must be on the disks of a majority of those who vote. Tells whether it takes a disk that has lost it since.
-fn on_a_majority(op: &Op, index: u64, chosen: &Chosen, machines: &[Machine]) -> Result<bool, Violation> {
-    let Some(entry) = chosen.get(index) else { return Ok(false) };
+fn on_a_majority(op: &Op, index: u64, committed_log: &CommittedLog, machines: &[Machine]) -> Result<bool, Violation> {
+    let Some(entry) = committed_log.get(index) else { return Ok(false) };
     let position = LogPosition::from(entry.log_id);
     let holders = machines.iter().filter(|machine| machine.log.durably_holds(position)).count();
     // Machines are not told from each other: a learner counts too, so this is a lower bound for what must be.
-    let needed = chosen.membership_at(index).map_or(1, |membership| {
+    let needed = committed_log.membership_at(index).map_or(1, |membership| {
         let sizes = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1);
         sizes.min().unwrap_or(1)
     });

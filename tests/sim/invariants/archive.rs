@@ -1,9 +1,9 @@
-//! The archive is the log: what is in it is what was committed, and restoring it gives the state that was there.
+//! The backup archive matches the committed log, and restoring it gives the state at that point.
 //!
-//! Guarantees: every piece of the log that ever belonged to the archive holds the committed entries, one behind the other,
-//! and begins behind the one that it says; each full snapshot, and each state that is told behind a piece, is that of the
-//! reference; there is a gap only where no node could have the entries any more; no object was replaced. At the end points
-//! of the archive are restored by the product's own hands, and the archive goes on until it holds all. Leaves out: objects that belong to no manifest.
+//! Every log object that was ever in the archive holds consecutive committed entries, starting after the entry that it
+//! names. Each full snapshot, and each state recorded after a log object, matches the reference. A gap is allowed only
+//! where no node could still have the entries. No object is replaced. At the end the product restores several points,
+//! and the archive must catch up. Objects outside any manifest are not checked.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use rand::rngs::SmallRng;
 use tokio::runtime::{Builder, Runtime};
 
 use super::Violation;
-use super::chosen::Chosen;
+use super::committed_log::CommittedLog;
 use super::reference::{Reference, Summary};
 use crate::store::Store;
 
@@ -72,7 +72,7 @@ impl Archive {
     }
 
     /// Reads what has come to belong to the archive.
-    pub(super) fn follow(&mut self, chosen: &Chosen, reference: &Reference) -> Result<(), Violation> {
+    pub(super) fn follow(&mut self, committed_log: &CommittedLog, reference: &Reference) -> Result<(), Violation> {
         if let Some(offence) = self.store.offence() {
             return Err(Violation::new("nothing archived is replaced", offence));
         }
@@ -82,8 +82,8 @@ impl Archive {
         let cluster = catalogue.cluster();
         for object in new {
             match object.kind {
-                Kind::Full => is_chosen(&object, object.last.into(), chosen)?,
-                Kind::Log => self.entries += self.piece(&object, cluster, chosen)?,
+                Kind::Full => is_committed(&object, object.last.into(), committed_log)?,
+                Kind::Log => self.entries += self.piece(&object, cluster, committed_log)?,
             }
             let told = object.state.map(StateMark::from).map(|state| (state.revision, state.hash));
             let expected = reference.behind(object.last.index).map(|state| (state.revision, state.hash));
@@ -116,7 +116,7 @@ impl Archive {
     }
 
     /// Reads a piece of the log; returns how many entries it has.
-    fn piece(&self, object: &Object, cluster: ClusterId, chosen: &Chosen) -> Result<u64, Violation> {
+    fn piece(&self, object: &Object, cluster: ClusterId, committed_log: &CommittedLog) -> Result<u64, Violation> {
         let damaged = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", object.name));
         let file = self.scratch.join("piece");
         let nobody = Identities::default();
@@ -129,13 +129,13 @@ impl Archive {
             return Err(damaged(&"its header says something else than the manifest"));
         }
         if let Some(previous) = previous {
-            is_chosen(object, previous, chosen)?;
+            is_committed(object, previous, committed_log)?;
         }
         let mut next = previous.map_or(0, |previous| previous.index.get() + 1);
         let first = next;
         while let Some(entry) = reader.next_entry().map_err(|error| damaged(&error))? {
-            if entry.position.index.get() != next || !is_entry(&entry, chosen) {
-                let expected = chosen.get(next).map(|entry| LogPosition::from(entry.log_id));
+            if entry.position.index.get() != next || !is_entry(&entry, committed_log) {
+                let expected = committed_log.get(next).map(|entry| LogPosition::from(entry.log_id));
                 return Err(damaged(&format!("{} stands where {expected:?} was committed", entry.position)));
             }
             next += 1;
@@ -148,7 +148,7 @@ impl Archive {
 
     /// That everything is in the archive that was committed. `purged` is the farthest up to where any node has removed its log:
     /// there is a gap only where the log of some node has one. Until what lies before a full snapshot is sent as well there may be others.
-    pub(super) fn is_complete(&self, chosen: &Chosen, purged: u64) -> Result<(), Violation> {
+    pub(super) fn is_complete(&self, committed_log: &CommittedLog, purged: u64) -> Result<(), Violation> {
         let windows = self.known.as_ref().map(windows).unwrap_or_default();
         for pair in windows.windows(2) {
             let (end, begin) = (pair[0].to.index.get(), pair[1].from.index.get());
@@ -157,7 +157,7 @@ impl Archive {
                 return Err(wrong(what));
             }
         }
-        let (end, last) = (self.known.as_ref().and_then(Catalogue::end), chosen.last());
+        let (end, last) = (self.known.as_ref().and_then(Catalogue::end), committed_log.last());
         if end == last { Ok(()) } else { Err(wrong(format!("it ends at {end:?}, but {last:?} is committed"))) }
     }
 
@@ -204,8 +204,8 @@ impl Archive {
     }
 }
 
-fn is_chosen(object: &Object, position: LogPosition, chosen: &Chosen) -> Result<(), Violation> {
-    let found = chosen.get(position.index.get()).map(|entry| LogPosition::from(entry.log_id));
+fn is_committed(object: &Object, position: LogPosition, committed_log: &CommittedLog) -> Result<(), Violation> {
+    let found = committed_log.get(position.index.get()).map(|entry| LogPosition::from(entry.log_id));
     if found == Some(position) {
         return Ok(());
     }
@@ -213,8 +213,8 @@ fn is_chosen(object: &Object, position: LogPosition, chosen: &Chosen) -> Result<
 }
 
 /// Whether this is what was committed there.
-fn is_entry(entry: &LogEntry, chosen: &Chosen) -> bool {
-    let Some(expected) = chosen.get(entry.position.index.get()) else { return false };
+fn is_entry(entry: &LogEntry, committed_log: &CommittedLog) -> bool {
+    let Some(expected) = committed_log.get(entry.position.index.get()) else { return false };
     let same = match (&entry.content, &expected.payload) {
         (LogContent::Blank, Payload::Blank) | (LogContent::Membership(_), Payload::Membership(_)) => true,
         (LogContent::Commands(one), Payload::Normal(other)) => one == other,

@@ -1,14 +1,14 @@
-//! Once nothing goes wrong any more, all nodes serve, have applied the same, and have the same state.
+//! Once all faults have ended, all members serve, have applied the same entries, and have the same state.
 //!
-//! Guarantees: told by name who does not. Leaves out: machines that are not members.
+//! A violation names the member. Machines that are not members are ignored.
 
 use quorate::node::{NodeStatus, Role};
 
 use super::Violation;
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 /// Whether these nodes have come to the same.
-pub(crate) fn is_converged(nodes: &[(Place, NodeStatus)]) -> bool {
+pub(crate) fn is_converged(nodes: &[(MachineIndex, NodeStatus)]) -> bool {
     let Some((_, first)) = nodes.first() else { return false };
     let leaders = nodes.iter().filter(|(_, status)| status.role == Role::Leader).count();
     leaders == 1
@@ -21,7 +21,7 @@ pub(crate) fn is_converged(nodes: &[(Place, NodeStatus)]) -> bool {
 }
 
 /// That they have.
-pub(crate) fn check_converged(nodes: &[(Place, NodeStatus)], steps: u64) -> Result<(), Violation> {
+pub(crate) fn check_converged(nodes: &[(MachineIndex, NodeStatus)], steps: u64) -> Result<(), Violation> {
     if is_converged(nodes) {
         return Ok(());
     }

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use quorate::raft::types::Entry;
 use quorate::types::{LogPosition, NodeId};
 
-use super::chosen::Chosen;
+use super::committed_log::CommittedLog;
 use super::{NodeLog, Violation};
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 /// The reigns that were seen, each with the machine of its leader.
 #[derive(Default)]
 pub(super) struct Election {
-    reigns: BTreeMap<(u64, NodeId), Place>,
+    reigns: BTreeMap<(u64, NodeId), MachineIndex>,
 }
 
 impl Election {
@@ -29,11 +29,11 @@ impl Election {
     /// An entry is about to stand behind this log.
     pub(super) fn appended(
         &mut self,
-        place: Place,
+        place: MachineIndex,
         id: Option<NodeId>,
         log: &NodeLog,
         entry: &Entry,
-        chosen: &Chosen,
+        committed_log: &CommittedLog,
     ) -> Result<(), Violation> {
         let position = LogPosition::from(entry.log_id);
         let reign = (position.term.get(), position.leader);
@@ -48,7 +48,7 @@ impl Election {
         }
         self.reigns.insert(reign, place);
         // The first entry of a reign, on its leader: what was committed before must be there.
-        let Some(last) = chosen.last() else { return Ok(()) };
+        let Some(last) = committed_log.last() else { return Ok(()) };
         let index = last.index.get();
         let has = log.entries.get(&index).map(|entry| LogPosition::from(entry.log_id)) == Some(last)
             || log.purged.is_some_and(|purged| purged.index.get() >= index);

@@ -1,8 +1,8 @@
-//! History begins where an operator ordered it to, and from there on all of it stays.
+//! History is compacted only as an operator requested, and everything after that stays readable.
 //!
-//! Only a read of what is older may be refused for it, and once an operator was told that it is given up, no linearizable read
-//! finds it any more. Guarantees: judged by the committed log, in which only orders let history begin later; in the end every node
-//! is read at the oldest revision, at the newest and at some between. Leaves out: that the rest goes from the disks (`World::remove_all`).
+//! Only a read of an older revision may be rejected as compacted. Once a compaction is acknowledged, no linearizable
+//! read finds older history. At the end, every node is read at the oldest revision, the newest, and some between.
+//! `World::remove_all` checks that compacted data leaves the disks.
 
 use futures::FutureExt;
 use quorate::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 
 use super::Violation;
 use super::reference::Reference;
-use crate::clients::{End, Op, What, everything};
+use crate::clients::{End, Op, OpKind, everything};
 
 const NAME: &str = "history begins where it was ordered to";
 
@@ -75,7 +75,7 @@ impl History {
     }
 
     pub(super) fn ended(&mut self, op: &Op, end: &End, reference: &Reference) -> Result<(), Violation> {
-        let What::Read { consistency, at, .. } = &op.what else { return Ok(()) };
+        let OpKind::Read { consistency, at, .. } = &op.what else { return Ok(()) };
         let is_before = |oldest: Revision| at.is_some_and(|at| at < oldest);
         match end {
             End::Found { .. } if *consistency == Consistency::Linearizable && is_before(op.oldest) => {

@@ -1,7 +1,7 @@
-//! No lease ends before all of its time has passed since somebody was told that it was renewed or kept alive.
+//! No lease expires before its full TTL has passed since an acknowledged renewal or keep-alive.
 //!
-//! Guarantees: judged when its end is committed, by the time at which that somebody asked. Leaves out: leases of which nobody was
-//! told, and how soon one ends, but for the end of a run.
+//! This is checked when the expiry is committed, against the time at which the renewal was sent. Unacknowledged leases
+//! are not checked. How soon a lease expires is checked only at the end of a run.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use quorate::types::LeaseId;
 
 use super::Violation;
 use super::reference::Reference;
-use crate::clients::{End, LEASE_MS, Op, What};
+use crate::clients::{End, LEASE_MS, Op, OpKind};
 
 #[derive(Default)]
 pub(super) struct Leases {
@@ -33,8 +33,8 @@ impl Leases {
     /// What a client was told.
     pub(super) fn told(&mut self, op: &Op, end: &End) {
         let lease = match (&op.what, end) {
-            (What::Keep(lease), End::Kept) => *lease,
-            (What::Write(txn), End::Written(reply)) if matches!(txn.success[..], [TxnOp::PutFor { .. }]) => {
+            (OpKind::Keep(lease), End::Kept) => *lease,
+            (OpKind::Write(txn), End::Written(reply)) if matches!(txn.success[..], [TxnOp::PutFor { .. }]) => {
                 match &reply.responses[..] {
                     [OpReply::Put { meta, .. }] => meta.lease,
                     _ => return,

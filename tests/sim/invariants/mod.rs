@@ -1,12 +1,12 @@
-//! What must hold after every step, one file each, and what they look at together.
+//! The invariants that must hold after every step, one per file, and the data that they share.
 //!
-//! Guarantees: each check sees every record that any node wrote to its log, in the order in which it was written, and every
-//! answer that a client got. Leaves out: how a run comes about (`world`).
+//! Each check sees every record that any node wrote to its log, in order, and every response that a client got. `world`
+//! drives the run.
 
 mod access;
 mod acknowledged;
 mod archive;
-mod chosen;
+mod committed_log;
 mod converged;
 mod election;
 mod history;
@@ -37,7 +37,7 @@ use self::access::Access;
 pub(crate) use self::access::{AccessEvents, Moment, NO_DISCLOSURE, NO_EFFECT};
 use self::acknowledged::Acknowledged;
 use self::archive::Archive;
-use self::chosen::Chosen;
+use self::committed_log::CommittedLog;
 pub(crate) use self::converged::{check_converged, is_converged};
 use self::election::Election;
 use self::history::History;
@@ -52,11 +52,11 @@ pub(crate) use self::syncs::{FEED_DELIVERS, MIRROR_IS_SOURCE};
 use self::votes::Votes;
 use crate::clients::{End, Op};
 use crate::machine::Machine;
+use crate::network::MachineIndex;
 use crate::requests::Request;
 use crate::store::Store;
 use crate::users::Received;
-use crate::watchers::{News, Watcher};
-use crate::wire::Place;
+use crate::watchers::{WatchEvent, Watcher};
 
 /// Something that must not be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -154,7 +154,7 @@ pub(crate) struct Checks {
     ids: Vec<Option<NodeId>>,
     matching: LogMatching,
     election: Election,
-    chosen: Chosen,
+    committed_log: CommittedLog,
     reference: Reference,
     acknowledged: Acknowledged,
     reads: Reads,
@@ -178,7 +178,7 @@ impl Checks {
             ids: vec![None; machines],
             matching: LogMatching::default(),
             election: Election::default(),
-            chosen: Chosen::default(),
+            committed_log: CommittedLog::default(),
             reference: Reference::new(),
             acknowledged: Acknowledged::default(),
             reads: Reads::default(),
@@ -206,12 +206,12 @@ impl Checks {
 
     /// Entries that are known to be committed.
     pub(crate) fn committed(&self) -> u64 {
-        self.chosen.len()
+        self.committed_log.len()
     }
 
     /// What came about: reigns of leaders, changes of members, logs cut behind and in front, and snapshots that nodes got.
     pub(crate) fn came_about(&self) -> Events {
-        let (reigns, memberships) = (self.election.reigns(), self.chosen.memberships());
+        let (reigns, memberships) = (self.election.reigns(), self.committed_log.memberships());
         let archived = self.archive.as_ref().map(Archive::figures).unwrap_or_default();
         Events {
             reigns,
@@ -233,17 +233,17 @@ impl Checks {
     }
 
     /// The node on a machine, if that is known.
-    pub(crate) fn id_of(&self, place: Place) -> Option<NodeId> {
+    pub(crate) fn id_of(&self, place: MachineIndex) -> Option<NodeId> {
         self.ids[place]
     }
 
     /// The members by the last change that was committed.
     pub(crate) fn members(&self) -> Option<&Membership> {
-        self.chosen.membership_at(self.chosen.len().checked_sub(1)?)
+        self.committed_log.membership_at(self.committed_log.len().checked_sub(1)?)
     }
 
     /// The snapshots of a node, which is gone, are damaged.
-    pub(crate) fn snapshots_damaged(&mut self, place: Place) {
+    pub(crate) fn snapshots_damaged(&mut self, place: MachineIndex) {
         self.order.snapshots_damaged(place);
     }
 
@@ -253,15 +253,15 @@ impl Checks {
     }
 
     /// The records that a node wrote since the last step.
-    pub(crate) fn written(&mut self, place: Place, records: &[LogRecord]) -> Result<(), Violation> {
+    pub(crate) fn written(&mut self, place: MachineIndex, records: &[LogRecord]) -> Result<(), Violation> {
         for record in records {
             let log = &mut self.logs[place];
             if let LogRecord::Append(entry) = record {
                 self.matching.appended(log.last(), entry)?;
-                self.election.appended(place, self.ids[place], log, entry, &self.chosen)?;
+                self.election.appended(place, self.ids[place], log, entry, &self.committed_log)?;
             }
             if let LogRecord::Truncate(keep) = record {
-                self.chosen.truncated(place, log, *keep)?;
+                self.committed_log.truncated(place, log, *keep)?;
             }
             self.votes.wrote(place, record);
             if let LogRecord::Purge(upto) = record {
@@ -275,10 +275,10 @@ impl Checks {
             }
             log.apply(record);
             if let LogRecord::Commit(upto) = record {
-                self.chosen.committed(place, &self.logs, *upto)?;
+                self.committed_log.committed(place, &self.logs, *upto)?;
             }
         }
-        self.reference.follow(&self.chosen)?;
+        self.reference.follow(&self.committed_log)?;
         for accepted in self.reference.take_accepted() {
             self.access.accepted(&accepted)?;
             self.syncs.accepted(&accepted, &self.reference)?;
@@ -327,19 +327,19 @@ impl Checks {
     }
 
     /// A node answers that it has voted so, or follows so.
-    pub(crate) fn given(&mut self, place: Place, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
+    pub(crate) fn given(&mut self, place: MachineIndex, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
         self.votes.given(place, vote, log)
     }
 
     /// What has come to be archived is looked at.
     pub(crate) fn archived(&mut self) -> Result<(), Violation> {
-        let Self { archive, chosen, reference, .. } = self;
-        archive.as_mut().map_or(Ok(()), |archive| archive.follow(chosen, reference))
+        let Self { archive, committed_log, reference, .. } = self;
+        archive.as_mut().map_or(Ok(()), |archive| archive.follow(committed_log, reference))
     }
 
     /// That everything is archived, where anything is.
     pub(crate) fn all_archived(&self) -> Result<(), Violation> {
-        self.archive.as_ref().map_or(Ok(()), |archive| archive.is_complete(&self.chosen, self.purged))
+        self.archive.as_ref().map_or(Ok(()), |archive| archive.is_complete(&self.committed_log, self.purged))
     }
 
     /// Restores the archive.
@@ -349,7 +349,7 @@ impl Checks {
     }
 
     /// A node is gone, and its disk holds this now.
-    pub(crate) fn crashed(&mut self, place: Place, image: &[LogRecord]) {
+    pub(crate) fn crashed(&mut self, place: MachineIndex, image: &[LogRecord]) {
         let log = &mut self.logs[place];
         *log = NodeLog::default();
         image.iter().for_each(|record| log.apply(record));
@@ -357,7 +357,7 @@ impl Checks {
     }
 
     /// A disk was wiped: what stands on it next is another node.
-    pub(crate) fn wiped(&mut self, place: Place) {
+    pub(crate) fn wiped(&mut self, place: MachineIndex) {
         self.crashed(place, &[]);
         self.votes.wiped(place);
         self.order.wiped(place);
@@ -365,7 +365,7 @@ impl Checks {
     }
 
     /// What a node says of itself.
-    pub(crate) fn status(&mut self, place: Place, status: &NodeStatus) -> Result<(), Violation> {
+    pub(crate) fn status(&mut self, place: MachineIndex, status: &NodeStatus) -> Result<(), Violation> {
         if status.id.get() != 0 {
             self.ids[place] = Some(status.id);
         }
@@ -375,7 +375,7 @@ impl Checks {
 
     /// What a client was told.
     pub(crate) fn ended(&mut self, op: &Op, end: &End, step: u64, machines: &[Machine]) -> Result<(), Violation> {
-        self.acknowledged.ended(op, end, &self.reference, &self.chosen, machines)?;
+        self.acknowledged.ended(op, end, &self.reference, &self.committed_log, machines)?;
         self.reads.ended(op, end, &self.reference, &self.acknowledged)?;
         self.history.ended(op, end, &self.reference)?;
         self.acknowledged.told(step, end);
@@ -400,8 +400,8 @@ impl Checks {
     }
 
     /// What somebody was told who follows keys; gives where that one goes on.
-    pub(crate) fn watched(&mut self, wanted: &Wanted, news: &News) -> Result<Revision, Violation> {
-        if let News::Changes(seen, _) = news {
+    pub(crate) fn watched(&mut self, wanted: &Wanted, news: &WatchEvent) -> Result<Revision, Violation> {
+        if let WatchEvent::Changes(seen, _) = news {
             self.events.watched += seen.len() as u64;
         }
         watches::check(wanted, news, &self.reference)
@@ -432,7 +432,7 @@ impl Checks {
     }
 
     /// How the quotas of a node stand.
-    pub(crate) fn quotas(&self, place: Place, status: &NodeStatus, quotas: &Quotas) -> Result<(), Violation> {
+    pub(crate) fn quotas(&self, place: MachineIndex, status: &NodeStatus, quotas: &Quotas) -> Result<(), Violation> {
         quotas::check(place, status, quotas, &self.reference)
     }
 
@@ -457,7 +457,7 @@ impl Checks {
     }
 
     /// A node says that it was taken out.
-    pub(crate) fn removed(&self, place: Place, status: &NodeStatus) -> Result<(), Violation> {
+    pub(crate) fn removed(&self, place: MachineIndex, status: &NodeStatus) -> Result<(), Violation> {
         match self.members() {
             Some(membership) if membership.get_node(&status.id).is_some() => {
                 let what =
@@ -469,8 +469,8 @@ impl Checks {
     }
 
     /// That these nodes have applied all that was ever committed, by whichever node.
-    pub(crate) fn all_applied(&self, nodes: &[(Place, NodeStatus)]) -> Result<(), Violation> {
-        let end = self.chosen.last().map(|last| last.index);
+    pub(crate) fn all_applied(&self, nodes: &[(MachineIndex, NodeStatus)]) -> Result<(), Violation> {
+        let end = self.committed_log.last().map(|last| last.index);
         match nodes.iter().find(|(_, status)| status.applied_index != end) {
             Some((place, status)) => {
                 let what = format!("machine {place} has applied {:?} at the end, of {end:?}", status.applied_index);

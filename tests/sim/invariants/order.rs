@@ -1,14 +1,14 @@
-//! purged ≤ snapshot ≤ applied ≤ committed ≤ last on every node, and none of a node's figures goes back while it lives.
+//! purged ≤ snapshot ≤ applied ≤ committed ≤ last on every node, and none of these decreases while a process runs.
 //!
-//! Guarantees: looked at wherever a node is asked for its status. Leaves out: snapshots between two looks.
+//! This is checked whenever a node's status is read, so snapshots between two checks are missed.
 
 use quorate::node::NodeStatus;
 use quorate::types::{LogIndex, Revision};
 
 use super::{NodeLog, Violation};
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
-/// The highest figures of a life.
+/// The highest indexes that one process has reported.
 #[derive(Debug, Clone, Copy, Default)]
 struct Seen {
     applied: Option<LogIndex>,
@@ -28,19 +28,19 @@ impl Order {
         Self { seen: vec![Seen::default(); machines], damaged: vec![false; machines] }
     }
 
-    pub(super) fn crashed(&mut self, place: Place) {
+    pub(super) fn crashed(&mut self, place: MachineIndex) {
         self.seen[place] = Seen::default();
     }
 
-    pub(super) fn snapshots_damaged(&mut self, place: Place) {
+    pub(super) fn snapshots_damaged(&mut self, place: MachineIndex) {
         self.damaged[place] = true;
     }
 
-    pub(super) fn wiped(&mut self, place: Place) {
+    pub(super) fn wiped(&mut self, place: MachineIndex) {
         self.damaged[place] = false;
     }
 
-    pub(super) fn check(&mut self, place: Place, status: &NodeStatus, log: &NodeLog) -> Result<(), Violation> {
+    pub(super) fn check(&mut self, place: MachineIndex, status: &NodeStatus, log: &NodeLog) -> Result<(), Violation> {
         let wrong = |what: String| Err(Violation::new("order of indexes", format!("machine {place}: {what}")));
         let purged = log.purged.map(|purged| purged.index);
         let (snapshot, applied) = (status.snapshot_index, status.applied_index);

@@ -1,8 +1,7 @@
 //! Quotas count exactly what is there, and the same on every node.
 //!
-//! Guarantees: a node's quotas are compared wherever it is asked for its status, with those that the committed log comes to; once
-//! nothing moves any more, these with a listing. Leaves out: which writes are refused for them; the answers of writes tell
-//! (`acknowledged`).
+//! Whenever a node's status is read, its quotas are compared with the reference. At the end, the reference is compared
+//! with a listing. `acknowledged` checks which writes a quota rejects.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +12,7 @@ use quorate::types::{KeyRange, LogPosition, Term};
 
 use super::Violation;
 use super::reference::Reference;
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 const NAME: &str = "quotas count what is there";
 
@@ -61,7 +60,7 @@ impl QuotaEvents {
 }
 
 pub(super) fn check(
-    place: Place,
+    place: MachineIndex,
     status: &NodeStatus,
     quotas: &Quotas,
     reference: &Reference,

@@ -1,10 +1,10 @@
-//! Reads find what the committed log comes to at the revision they name, and that revision is as new as was asked for.
+//! A read matches the reference at the revision that it names, and that revision is as fresh as requested.
 //!
-//! A linearizable read is at least at the newest revision that anybody was told of before it was called; a bounded one at
-//! least at what was known so long before, and one that names a least revision at that. With writes ordered by revision, and each above what was known when it was asked
-//! for, this is linearizability (and strict serializability of transactions and listings), judged without a search.
-//! Guarantees: exact, with the revisions as witness. A second judge, which is told nothing of revisions here, is that of
-//! `workload::history` on single keys. Leaves out: order among stale reads, which is not promised.
+//! A linearizable read is at least at the newest revision acknowledged before it was sent. A bounded read is at least
+//! at the revision acknowledged that long before, and a read with `min_revision` at that. Writes are ordered by
+//! revision, each above all revisions known when it was sent. Together this proves linearizability, and strict
+//! serializability of transactions and listings, without a search. `workload::history` checks single keys again without
+//! the revisions. The order among stale reads is not promised and not checked.
 
 use quorate::node::Consistency;
 use quorate::state::{Record, TxnOp};
@@ -16,7 +16,7 @@ use quorate::workload::history::{
 use super::Violation;
 use super::acknowledged::Acknowledged;
 use super::reference::Reference;
-use crate::clients::{End, Of, Op, PLAIN, What, everything, min_revision};
+use crate::clients::{End, Op, OpKind, PLAIN, ReadScope, everything, min_revision};
 
 #[derive(Default)]
 pub(super) struct Reads {
@@ -36,7 +36,7 @@ impl Reads {
         reference: &Reference,
         known: &Acknowledged,
     ) -> Result<(), Violation> {
-        let (What::Read { consistency, at, of }, End::Found { revision, records }) = (&op.what, end) else {
+        let (OpKind::Read { consistency, at, of }, End::Found { revision, records }) = (&op.what, end) else {
             return Ok(());
         };
         self.count += 1;
@@ -63,8 +63,8 @@ impl Reads {
             return Err(Violation::new("reads see what is committed", what));
         };
         let expected: Vec<Record> = match of {
-            Of::Key(key) => view.get(key).expect("memory does not fail").into_iter().collect(),
-            Of::All => view.range(&everything()).expect("memory does not fail").records,
+            ReadScope::Key(key) => view.get(key).expect("memory does not fail").into_iter().collect(),
+            ReadScope::All => view.range(&everything()).expect("memory does not fail").records,
         };
         if *records == expected {
             return Ok(());
@@ -113,12 +113,12 @@ impl Reads {
 /// The key of a put or a linearizable read of a key that is only put and read, and the value that is put.
 fn plain(op: &Op) -> Option<(String, Option<String>)> {
     let (key, put) = match &op.what {
-        What::Write(txn) => match &txn.success[..] {
+        OpKind::Write(txn) => match &txn.success[..] {
             [TxnOp::Put { key, value, .. }] => (key, Some(text(value))),
             _ => return None,
         },
-        What::Read { consistency: Consistency::Linearizable, at: None, of: Of::Key(key) } => (key, None),
-        What::Read { .. } | What::Keep(_) => return None,
+        OpKind::Read { consistency: Consistency::Linearizable, at: None, of: ReadScope::Key(key) } => (key, None),
+        OpKind::Read { .. } | OpKind::Keep(_) => return None,
     };
     let name = text(key.as_bytes());
     name.starts_with(PLAIN).then_some((name, put))

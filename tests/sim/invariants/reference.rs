@@ -1,9 +1,9 @@
-//! What the committed log comes to: the product's state machine, fed with it entry by entry, by one hand and without faults.
+//! The reference state: the product's state machine, applied to the committed log without faults.
 //!
-//! Guarantees: outcome, revision and hash behind every committed entry, and the state at every revision. No write is applied
-//! twice: one that stands in the committed log again does nothing, and is answered as before. History is never given up here, but it is known where it begins:
-//! so nothing else may change by that. Leaves out: whether the state machine itself is right, which its golden scripts and its
-//! model test hold.
+//! It gives the outcome, revision and hash after every committed entry, and the state at every revision. A write that
+//! appears in the log again must change nothing and get its first response. The reference tracks the compacted revision
+//! but keeps all history, so compaction must change nothing else. The state machine itself is tested by its golden
+//! scripts and its model test.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -19,7 +19,7 @@ use quorate::storage::MemoryEngine;
 use quorate::types::{LeaseId, LogPosition, Revision};
 
 use super::Violation;
-use super::chosen::Chosen;
+use super::committed_log::CommittedLog;
 use super::quotas::QuotaEvents;
 
 /// A write in the committed log.
@@ -88,8 +88,8 @@ impl Reference {
     }
 
     /// Applies what was committed since.
-    pub(super) fn follow(&mut self, chosen: &Chosen) -> Result<(), Violation> {
-        while let Some(entry) = chosen.get(self.behind.len() as u64) {
+    pub(super) fn follow(&mut self, committed_log: &CommittedLog) -> Result<(), Violation> {
+        while let Some(entry) = committed_log.get(self.behind.len() as u64) {
             let position = LogPosition::from(entry.log_id);
             match &entry.payload {
                 Payload::Blank => self.machine.apply_blank(position),

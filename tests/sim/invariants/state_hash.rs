@@ -1,15 +1,16 @@
-//! Every node's state hash at an entry is that of the reference, and so is where its history begins: no silent divergence.
+//! Every node's state hash and compacted revision match the reference at the same entry, so no replica diverges
+//! silently.
 //!
-//! Guarantees: compared wherever a node is asked for its status. Leaves out: nodes that have applied what no node has yet
-//! noted as committed; they are compared later.
+//! This is checked whenever a node's status is read. A node that has applied entries not yet recorded as committed is
+//! compared later.
 
 use quorate::node::NodeStatus;
 
 use super::Violation;
 use super::reference::{Reference, Summary};
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
-pub(super) fn check(place: Place, status: &NodeStatus, reference: &Reference) -> Result<(), Violation> {
+pub(super) fn check(place: MachineIndex, status: &NodeStatus, reference: &Reference) -> Result<(), Violation> {
     let Some(applied) = status.applied_index else { return Ok(()) };
     let Some(Summary { revision, hash, oldest, level }) = reference.behind(applied.get()) else {
         let what = format!("machine {place} has applied {applied}, but only {} entries are committed", reference.len());

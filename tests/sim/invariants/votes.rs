@@ -1,16 +1,16 @@
-//! A node never goes back behind whom it has voted for or followed, not even across a crash: what it answers with stands on
-//! its disk before it answers, and it answers with nothing that it never wrote there.
+//! A node's vote never goes back, even across a crash. Every vote in a response is on its disk before the response is
+//! sent.
 //!
-//! With the log refusing votes that go back (`MemoryLog`), this is what keeps a node from voting for two candidates in one
-//! term. A term here is a pair of number and node, of which the greater one wins (`raft::types`): a node may vote for 5/n2
-//! and then for 5/n3, as for two terms, but never the other way. Guarantees: judged by the answers on the wire, whether
-//! they arrive or not. Leaves out: snapshots that a node takes from a leader, which are not answered with a vote.
+//! Together with `MemoryLog`, which rejects an earlier vote, this keeps a node from voting for two candidates in one
+//! term. A term here is a pair of number and node, and the greater pair wins (`raft::types`). A node may vote for 5/n2
+//! and then for 5/n3, but never the other way round. All responses are checked, whether or not they arrive. Responses
+//! to snapshots carry no vote.
 
 use quorate::raft::types::Vote;
 use quorate::raft::{LogRecord, MemoryLog};
 
 use super::Violation;
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 const NAME: &str = "a vote is on disk before it counts";
 
@@ -30,7 +30,7 @@ impl Votes {
         self.answers
     }
 
-    pub(super) fn wrote(&mut self, place: Place, record: &LogRecord) {
+    pub(super) fn wrote(&mut self, place: MachineIndex, record: &LogRecord) {
         if let LogRecord::Vote(vote) = record
             && !self.written[place].contains(vote)
         {
@@ -38,12 +38,12 @@ impl Votes {
         }
     }
 
-    pub(super) fn wiped(&mut self, place: Place) {
+    pub(super) fn wiped(&mut self, place: MachineIndex) {
         self.written[place].clear();
     }
 
     /// A node answers that it has voted so, or follows so.
-    pub(super) fn given(&mut self, place: Place, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
+    pub(super) fn given(&mut self, place: MachineIndex, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
         self.answers += 1;
         let durable = log.durable_vote();
         if durable < Some(vote) {

@@ -1,7 +1,7 @@
-//! Whoever follows keys is told of every change, once, in order, and with what was there before; or that history was given up.
+//! A watcher receives every change once, in order and with the previous value, or learns that history was compacted.
 //!
-//! Guarantees: judged by the changes of the committed log, also that there is nothing else up to where a watcher was told it has
-//! all. Leaves out: how soon it is told, but for the end of a run.
+//! Events are compared with the committed log. No change may be missing up to the revision that a watcher was reported
+//! to have reached. Delivery time is checked only at the end of a run.
 
 use quorate::node::Wanted;
 use quorate::state::VersionedRecord;
@@ -9,7 +9,7 @@ use quorate::types::{Revision, Selector};
 
 use super::Violation;
 use super::reference::Reference;
-use crate::watchers::{News, Seen};
+use crate::watchers::{Seen, WatchEvent};
 
 fn wrong(what: String) -> Violation {
     Violation::new("every change is told once", what)
@@ -25,10 +25,10 @@ pub(super) fn unheard(wanted: &Wanted, to: Revision, reference: &Reference) -> V
 }
 
 /// Judges what a watcher is told; gives where it goes on.
-pub(super) fn check(wanted: &Wanted, news: &News, reference: &Reference) -> Result<Revision, Violation> {
+pub(super) fn check(wanted: &Wanted, news: &WatchEvent, reference: &Reference) -> Result<Revision, Violation> {
     let behind = wanted.behind;
     match news {
-        News::Changes(seen, upto) => {
+        WatchEvent::Changes(seen, upto) => {
             let told: Vec<_> = seen.iter().map(|(change, _)| change.clone()).collect();
             let expected = unheard(wanted, *upto, reference);
             if told != expected {
@@ -39,11 +39,11 @@ pub(super) fn check(wanted: &Wanted, news: &News, reference: &Reference) -> Resu
             }
             Ok(*upto)
         }
-        News::Compacted(oldest) if behind < *oldest && *oldest <= reference.oldest() => Ok(*oldest),
-        News::Compacted(oldest) => {
+        WatchEvent::Compacted(oldest) if behind < *oldest && *oldest <= reference.oldest() => Ok(*oldest),
+        WatchEvent::Compacted(oldest) => {
             Err(wrong(format!("{oldest} is told to be the oldest behind {behind}, and {} is", reference.oldest())))
         }
-        News::Nothing(_) => Ok(behind),
+        WatchEvent::Nothing(_) => Ok(behind),
     }
 }
 

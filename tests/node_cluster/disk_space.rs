@@ -1,4 +1,4 @@
-//! Members whose disks are nearly full: nothing is written that may grow once no majority has room.
+//! Members with nearly full disks: writes that add data are rejected once no majority has free space.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

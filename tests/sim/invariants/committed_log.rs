@@ -1,24 +1,24 @@
-//! State machine safety: what one node takes for committed at an index, every node does, and for ever.
+//! State machine safety: an entry that one node commits at an index is the committed entry on every node, forever.
 //!
-//! Guarantees: the entries here are those of the one log that all nodes must apply. Leaves out: applying them (`reference`).
+//! This file collects the log that all nodes must apply. `reference` applies it.
 
 use quorate::raft::types::{Entry, Membership, Payload};
 use quorate::types::LogPosition;
 
 use super::{NodeLog, Violation, next};
-use crate::wire::Place;
+use crate::network::MachineIndex;
 
 const NAME: &str = "state machine safety";
 
 /// The committed log, from index 0.
 #[derive(Default)]
-pub(super) struct Chosen {
+pub(super) struct CommittedLog {
     entries: Vec<Entry>,
     /// The indexes of those that changed the members.
     memberships: Vec<usize>,
 }
 
-impl Chosen {
+impl CommittedLog {
     pub(super) fn len(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -47,7 +47,12 @@ impl Chosen {
     }
 
     /// A node takes all up to a position for committed.
-    pub(super) fn committed(&mut self, place: Place, logs: &[NodeLog], upto: LogPosition) -> Result<(), Violation> {
+    pub(super) fn committed(
+        &mut self,
+        place: MachineIndex,
+        logs: &[NodeLog],
+        upto: LogPosition,
+    ) -> Result<(), Violation> {
         for index in self.len()..next(Some(upto)) {
             // A node that was given a snapshot does not have the entries itself.
             let of = |log: &NodeLog| log.entries.get(&index).cloned();
@@ -71,7 +76,12 @@ impl Chosen {
     }
 
     /// A node is about to remove what stands behind a position.
-    pub(super) fn truncated(&self, place: Place, log: &NodeLog, keep: Option<LogPosition>) -> Result<(), Violation> {
+    pub(super) fn truncated(
+        &self,
+        place: MachineIndex,
+        log: &NodeLog,
+        keep: Option<LogPosition>,
+    ) -> Result<(), Violation> {
         // Only what the node itself took for committed: the others' news may be younger than its own log.
         let Some(committed) = log.committed.filter(|committed| Some(*committed) > keep) else { return Ok(()) };
         let what = format!("machine {place} removes what is behind {keep:?}, but {committed} is committed");

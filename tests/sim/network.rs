@@ -1,10 +1,9 @@
-//! The simulated network: every request and every answer is a parcel whose fate is drawn from the seed.
+//! The simulated network. Every request and response is a packet whose delay or loss follows from the seed.
 //!
-//! Guarantees: what a link does (delay, loss, a cut of one direction) is decided parcel by parcel in an order that follows
-//! from the seed alone; a call ends by its deadline, and earlier if its connection is dead; one to a process that is not
-//! there is refused when the link is whole. Requests of Raft itself may arrive twice and in another order, which a
-//! connection would not do. Leaves out: bytes on a wire, and duplicates of forwarded commands and snapshot parts, which no
-//! connection makes either.
+//! A link decides on each packet in an order that depends only on the seed. A call ends by its deadline, or earlier if
+//! its connection is dead. A call to a stopped process is refused if the link is intact. Raft's own requests may be
+//! duplicated and reordered, which a real connection would not do. Forwarded commands and snapshot parts are never
+//! duplicated. Byte streams are not simulated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,20 +27,20 @@ use tokio::time::timeout_at;
 const LOSS_NOTICED: u64 = 2_000;
 
 /// A machine's number; its address follows from it.
-pub(crate) type Place = usize;
+pub(crate) type MachineIndex = usize;
 
 /// The address of a machine.
-pub(crate) fn address(place: Place) -> String {
+pub(crate) fn address(place: MachineIndex) -> String {
     format!("n{}:1", place + 1)
 }
 
-fn place_of(address: &str) -> Option<Place> {
-    address.strip_prefix('n')?.strip_suffix(":1")?.parse::<Place>().ok()?.checked_sub(1)
+fn place_of(address: &str) -> Option<MachineIndex> {
+    address.strip_prefix('n')?.strip_suffix(":1")?.parse::<MachineIndex>().ok()?.checked_sub(1)
 }
 
-/// How links behave when nothing is wrong with them, and how much is.
+/// The delays and fault rates of links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Weather {
+pub(crate) struct LinkConditions {
     /// A parcel takes from the first to the second, in steps.
     pub(crate) delay: (u64, u64),
     /// Parcels in a thousand that are lost.
@@ -64,22 +63,35 @@ enum Lost {
 type Answered = oneshot::Sender<Result<Bytes, Lost>>;
 
 enum Sent {
-    Call { from: Place, to: Place, channel: Channel, request: Bytes, answered: Answered, pipe: Option<u64> },
-    Answer { id: u64, from: Place, to: Place, pipe: Option<u64>, answer: Option<Bytes> },
+    Call {
+        from: MachineIndex,
+        to: MachineIndex,
+        channel: Channel,
+        request: Bytes,
+        answered: Answered,
+        pipe: Option<u64>,
+    },
+    Answer {
+        id: u64,
+        from: MachineIndex,
+        to: MachineIndex,
+        pipe: Option<u64>,
+        answer: Option<Bytes>,
+    },
 }
 
-/// What is on its way.
+/// A request or response in transit.
 #[derive(Clone)]
-pub(crate) struct Parcel {
+pub(crate) struct Packet {
     pub(crate) id: u64,
-    pub(crate) from: Place,
-    pub(crate) to: Place,
+    pub(crate) from: MachineIndex,
+    pub(crate) to: MachineIndex,
     /// The pipe it goes through, if it does: parcels there keep their order, and one that is lost breaks it.
     pub(crate) pipe: Option<u64>,
     pub(crate) load: Load,
 }
 
-/// What a parcel holds.
+/// The contents of a packet.
 #[derive(Clone)]
 pub(crate) enum Load {
     Request(Channel, Bytes),
@@ -94,18 +106,18 @@ pub(crate) struct Outbox {
     sent: Arc<Mutex<Vec<Sent>>>,
     pipes: Arc<AtomicU64>,
     /// Whom nodes have voted for or followed by their answers.
-    given: Arc<Mutex<Vec<(Place, Vote)>>>,
+    given: Arc<Mutex<Vec<(MachineIndex, Vote)>>>,
 }
 
 impl Outbox {
     /// The transport of a machine.
-    pub(crate) fn transport(&self, from: Place) -> Arc<dyn Transport> {
+    pub(crate) fn transport(&self, from: MachineIndex) -> Arc<dyn Transport> {
         Arc::new(Line { outbox: self.clone(), from })
     }
 
     /// Sends the answer to a request; `None` closes the connection.
-    pub(crate) fn answer(&self, request: &Parcel, answer: Option<Bytes>) {
-        let Parcel { id, from, to, pipe, .. } = *request;
+    pub(crate) fn answer(&self, request: &Packet, answer: Option<Bytes>) {
+        let Packet { id, from, to, pipe, .. } = *request;
         if let (Load::Request(Channel::Heartbeat | Channel::Append | Channel::Control, asked), Some(answer)) =
             (&request.load, &answer)
             && let Some(vote) = vote_given(asked, answer)
@@ -117,14 +129,14 @@ impl Outbox {
     }
 
     /// What was answered since the last call, and by whom.
-    pub(crate) fn take_given(&self) -> Vec<(Place, Vote)> {
+    pub(crate) fn take_given(&self) -> Vec<(MachineIndex, Vote)> {
         std::mem::take(&mut self.given.lock())
     }
 }
 
 struct Line {
     outbox: Outbox,
-    from: Place,
+    from: MachineIndex,
 }
 
 impl Line {
@@ -191,8 +203,8 @@ impl Transport for Line {
 struct LinePipe {
     outbox: Outbox,
     peer: String,
-    from: Place,
-    to: Place,
+    from: MachineIndex,
+    to: MachineIndex,
     channel: Channel,
     id: u64,
     under_way: VecDeque<oneshot::Receiver<Result<Bytes, Lost>>>,
@@ -232,28 +244,28 @@ struct PipeState {
     requests_until: u64,
     answers_until: u64,
     broken: bool,
-    ends: Option<(Place, Place)>,
+    ends: Option<(MachineIndex, MachineIndex)>,
     /// Its requests that have no answer yet.
     calls: Vec<u64>,
 }
 
 /// The network with all that is under way.
-pub(crate) struct Wire {
+pub(crate) struct Network {
     pub(crate) outbox: Outbox,
     random: SmallRng,
-    weather: Weather,
+    weather: LinkConditions,
     /// Directions in which nothing passes, with how many cuts lie over each.
-    cuts: BTreeMap<(Place, Place), u32>,
-    under_way: BTreeMap<(u64, u64), Parcel>,
-    waiting: BTreeMap<u64, (Place, Place, Answered)>,
+    cuts: BTreeMap<(MachineIndex, MachineIndex), u32>,
+    under_way: BTreeMap<(u64, u64), Packet>,
+    waiting: BTreeMap<u64, (MachineIndex, MachineIndex, Answered)>,
     /// Calls that will have no answer, by when their callers hear so.
     dead: BTreeSet<(u64, u64)>,
     pipes: BTreeMap<u64, PipeState>,
     numbers: u64,
 }
 
-impl Wire {
-    pub(crate) fn new(random: SmallRng, weather: Weather) -> Self {
+impl Network {
+    pub(crate) fn new(random: SmallRng, weather: LinkConditions) -> Self {
         Self {
             outbox: Outbox::default(),
             random,
@@ -267,22 +279,22 @@ impl Wire {
         }
     }
 
-    pub(crate) fn set_weather(&mut self, weather: Weather) {
+    pub(crate) fn set_weather(&mut self, weather: LinkConditions) {
         self.weather = weather;
     }
 
     /// Lays a cut over a direction, or takes one away.
-    pub(crate) fn cut(&mut self, from: Place, to: Place, on: bool) {
+    pub(crate) fn cut(&mut self, from: MachineIndex, to: MachineIndex, on: bool) {
         let cuts = self.cuts.entry((from, to)).or_default();
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
-    fn is_cut(&self, from: Place, to: Place) -> bool {
+    fn is_cut(&self, from: MachineIndex, to: MachineIndex) -> bool {
         self.cuts.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
     }
 
     /// A process is gone: its calls are nobody's, and those to it break: at once if the machine is there to say so.
-    pub(crate) fn gone(&mut self, now: u64, place: Place, says_so: bool) {
+    pub(crate) fn gone(&mut self, now: u64, place: MachineIndex, says_so: bool) {
         let touches = |state: &PipeState| state.ends.is_some_and(|(from, to)| from == place || to == place);
         let torn: Vec<u64> = self.pipes.iter().filter(|(_, state)| touches(state)).map(|(pipe, _)| *pipe).collect();
         torn.into_iter().for_each(|pipe| self.break_pipe(pipe));
@@ -333,15 +345,15 @@ impl Wire {
                         _ => 0,
                     };
                     let twice = self.random.random_range(0..1_000) < doubled;
-                    let parcel = Parcel { id, from, to, pipe, load: Load::Request(channel, request) };
+                    let packet = Packet { id, from, to, pipe, load: Load::Request(channel, request) };
                     if twice {
-                        self.dispatch(now, parcel.clone());
+                        self.dispatch(now, packet.clone());
                     }
-                    self.dispatch(now, parcel);
+                    self.dispatch(now, packet);
                 }
                 Sent::Answer { id, from, to, pipe, answer } => {
                     let load = answer.map_or(Load::NoAnswer(true), Load::Answer);
-                    self.dispatch(now, Parcel { id, from, to, pipe, load });
+                    self.dispatch(now, Packet { id, from, to, pipe, load });
                 }
             }
         }
@@ -356,27 +368,27 @@ impl Wire {
         }
     }
 
-    fn dispatch(&mut self, now: u64, parcel: Parcel) {
-        let Weather { delay, lost, late, .. } = self.weather;
+    fn dispatch(&mut self, now: u64, packet: Packet) {
+        let LinkConditions { delay, lost, late, .. } = self.weather;
         let is_lost = self.random.random_range(0..1_000) < lost;
         let factor = if self.random.random_range(0..1_000) < late { 10 } else { 1 };
         let mut at = now + self.random.random_range(delay.0..=delay.1) * factor;
-        let goes = !is_lost && !self.is_cut(parcel.from, parcel.to);
-        if let Some(pipe) = parcel.pipe {
+        let goes = !is_lost && !self.is_cut(packet.from, packet.to);
+        if let Some(pipe) = packet.pipe {
             let state = self.pipes.entry(pipe).or_default();
             if state.broken || !goes {
                 return self.break_pipe(pipe);
             }
-            let is_request = matches!(parcel.load, Load::Request(..));
+            let is_request = matches!(packet.load, Load::Request(..));
             let until = if is_request { &mut state.requests_until } else { &mut state.answers_until };
             at = at.max(*until);
             *until = at;
         }
         if goes {
             self.numbers += 1;
-            self.under_way.insert((at, self.numbers), parcel);
+            self.under_way.insert((at, self.numbers), packet);
         } else {
-            self.dead.insert((now + LOSS_NOTICED, parcel.id));
+            self.dead.insert((now + LOSS_NOTICED, packet.id));
         }
     }
 
@@ -393,27 +405,27 @@ impl Wire {
     }
 
     /// The next parcel that arrives by `now`.
-    pub(crate) fn next_due(&mut self, now: u64) -> Option<Parcel> {
+    pub(crate) fn next_due(&mut self, now: u64) -> Option<Packet> {
         loop {
             let first = self.under_way.first_entry().filter(|first| first.key().0 <= now)?;
-            let parcel = first.remove();
+            let packet = first.remove();
             let broken = |pipe: u64| self.pipes.get(&pipe).is_some_and(|state| state.broken);
-            let cut = self.is_cut(parcel.from, parcel.to);
-            if !cut && !parcel.pipe.is_some_and(broken) {
-                return Some(parcel);
+            let cut = self.is_cut(packet.from, packet.to);
+            if !cut && !packet.pipe.is_some_and(broken) {
+                return Some(packet);
             }
-            match parcel.pipe {
+            match packet.pipe {
                 Some(pipe) => self.break_pipe(pipe),
-                None => drop(self.dead.insert((now + LOSS_NOTICED, parcel.id))),
+                None => drop(self.dead.insert((now + LOSS_NOTICED, packet.id))),
             }
         }
     }
 
     /// Hands an answer to who waits for it, if anybody does.
-    pub(crate) fn hand_over(&mut self, parcel: Parcel) {
-        let Some((_, _, answered)) = self.waiting.remove(&parcel.id) else { return };
+    pub(crate) fn hand_over(&mut self, packet: Packet) {
+        let Some((_, _, answered)) = self.waiting.remove(&packet.id) else { return };
         // A caller that has given up hears nothing.
-        let _ = answered.send(match parcel.load {
+        let _ = answered.send(match packet.load {
             Load::Answer(answer) => Ok(answer),
             Load::NoAnswer(may_be_done) => Err(if may_be_done { Lost::Broken } else { Lost::Refused }),
             Load::Request(..) => unreachable!("a request is no answer"),
@@ -421,10 +433,10 @@ impl Wire {
     }
 
     /// Nobody listens where this request arrived.
-    pub(crate) fn refuse(&mut self, now: u64, request: &Parcel) {
-        let Parcel { id, from, to, pipe, .. } = *request;
-        let parcel = Parcel { id, from: to, to: from, pipe, load: Load::NoAnswer(false) };
-        self.dispatch(now, parcel);
+    pub(crate) fn refuse(&mut self, now: u64, request: &Packet) {
+        let Packet { id, from, to, pipe, .. } = *request;
+        let packet = Packet { id, from: to, to: from, pipe, load: Load::NoAnswer(false) };
+        self.dispatch(now, packet);
     }
 }
 
@@ -438,12 +450,12 @@ mod tests {
 
     use super::*;
 
-    const FINE: Weather = Weather { delay: (1, 1), lost: 0, doubled: 0, late: 0 };
-    const LOSING: Weather = Weather { lost: 1_000, ..FINE };
+    const FINE: LinkConditions = LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 };
+    const LOSING: LinkConditions = LinkConditions { lost: 1_000, ..FINE };
 
     /// After how many steps a call ends that has a quarter of an hour, where this happens to the network.
-    async fn ends_after(happens: fn(&mut Wire, u64), is_answered: bool) -> u64 {
-        let mut wire = Wire::new(SmallRng::seed_from_u64(1), FINE);
+    async fn ends_after(happens: fn(&mut Network, u64), is_answered: bool) -> u64 {
+        let mut wire = Network::new(SmallRng::seed_from_u64(1), FINE);
         let (line, deadline) = (wire.outbox.transport(0), quorate::clock::now() + Duration::from_secs(15 * 60));
         let mut call = line.call("n2:1", Channel::Snapshot, Bytes::new(), deadline);
         let mut now = 0;
@@ -464,7 +476,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_that_gets_no_answer_ends_soon_after_the_machines_can_reach_each_other() {
-        type Case = (&'static str, fn(&mut Wire, u64), bool, Range<u64>);
+        type Case = (&'static str, fn(&mut Network, u64), bool, Range<u64>);
         let noticed = LOSS_NOTICED..LOSS_NOTICED + 5;
         let cases: [Case; 4] = [
             ("the request is lost", |wire, _| wire.set_weather(LOSING), false, noticed.clone()),

@@ -13,7 +13,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Response, ResponseBuilder};
 use super::query::shown;
 use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
 use crate::service::{LockError, OverloadReason, ServiceError};
-use crate::state::{Denial, MirrorRefusal, Rejection};
+use crate::state::{Denial, MirrorRejection, Rejection};
 use crate::types::Revision;
 use crate::wire::{Code, Invalid, OutcomeKind, Reason};
 
@@ -198,8 +198,8 @@ fn of_write(error: &WriteError) -> Class {
 fn of_rejection(rejection: &Rejection) -> Class {
     match rejection {
         Rejection::Denied(denial) => of_denial(denial),
-        Rejection::Mirror(MirrorRefusal::Unknown { .. }) => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
-        Rejection::Mirror(MirrorRefusal::Invalid(_)) => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        Rejection::Mirror(MirrorRejection::Unknown { .. }) => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
+        Rejection::Mirror(MirrorRejection::Invalid(_)) => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
         Rejection::Mirror(_) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
         Rejection::ReplyTooLarge { .. }
         | Rejection::TooManyKeys { .. }

@@ -22,7 +22,7 @@ use super::query::Query;
 use crate::clock;
 use crate::node::ChangeBatch;
 use crate::service::{ServiceError, Watch, WatchStatus, WatchUpdate, Watcher};
-use crate::state::Right;
+use crate::state::Permission;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
 use crate::wire::{Invalid, Problem, Selector, WatchMessage};
@@ -167,7 +167,7 @@ fn parse(query: &Query<'_>, headers: &HeaderMap, idle_timeout: Duration) -> Resu
     }
     Ok(Watch {
         selector: selector.unwrap_or_else(|| types::Selector::Range(KeyRange::all())),
-        rights: &[Right::Watch],
+        rights: &[Permission::Watch],
         after_revision: last.or(from),
         previous: query.flag("prev")?.unwrap_or(false),
         deletes,

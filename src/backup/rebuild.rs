@@ -335,7 +335,7 @@ impl Replay {
         position: LogPosition,
         commands: &[Command],
     ) -> Result<Flow, RebuildError> {
-        if !machine.wait_for_room() {
+        if !machine.wait_for_capacity() {
             // Why, the thread that makes room tells.
             return Ok(Flow::Stop);
         }
@@ -453,7 +453,7 @@ impl ScratchReplay {
         if position == last || position.index < last.index {
             return Ok(false);
         }
-        if !self.machine.has_room() {
+        if !self.machine.has_capacity() {
             self.machine.checkpointer().run()?;
         }
         let step = decoded(Step::Entry(entry.clone()))?;

@@ -30,7 +30,7 @@ use crate::clock::{self, Instant};
 use crate::host;
 use crate::net::Limiter;
 use crate::rate_limit::{KeyedRateLimiter, client_network};
-use crate::state::{Credential, Denial, Keys, Principal, Right, Token, Users};
+use crate::state::{Credential, Denial, KeySpan, Permission, Principal, Token, Users};
 use crate::types::{UserName, WallTime};
 
 /// The prefix of this cluster's tokens. It lets secret scanners find them.
@@ -192,7 +192,7 @@ fn by_token(users: &Users, text: &str) -> Option<Principal> {
     let token = users.token(id)?;
     let is_right = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
     let principal = || Principal::authenticated(token.user.clone(), Credential::Token { id: id.to_owned() });
-    (is_right && token.is_good(clock::wall())).then(principal)
+    (is_right && token.is_valid_at(clock::wall())).then(principal)
 }
 
 /// The hash of a password, in its stored form.
@@ -360,7 +360,7 @@ impl Service {
     }
 
     /// Refuses unless the caller has one of these permissions on all of these keys, in the state applied here now.
-    pub(crate) fn check(&self, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {
+    pub(crate) fn check(&self, caller: &Caller, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), ServiceError> {
         if let Some(trail) = &caller.trail {
             trail.note(rights, keys);
         }
@@ -377,7 +377,7 @@ impl Service {
     /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it still is.
     pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ServiceError> {
         if let Some(trail) = &caller.trail {
-            trail.note(&[Right::Admin], Keys::ALL);
+            trail.note(&[Permission::Admin], KeySpan::ALL);
         }
         Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
     }

@@ -8,7 +8,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::{Caller, Permit, Request, Service, ServiceError};
-use crate::audit::{AuditLog, Place};
+use crate::audit::{AuditLog, ReadPosition};
 use crate::clock::{self, Instant};
 use crate::node::{
     BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Change, ChangeOptions,
@@ -31,7 +31,7 @@ pub(crate) struct AuditReader {
     node: Node,
     caller: Caller,
     log: AuditLog,
-    next: Place,
+    next: ReadPosition,
     _pass: Permit,
 }
 
@@ -183,7 +183,7 @@ impl Service {
         let pass = self.admission.streams.enter(1)?;
         let log = self.audit_log().ok_or_else(|| ReadError::NotReady("it keeps no audit log".to_owned()))?.clone();
         let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
-        let next = log.behind(after).await.map_err(unreadable)?;
+        let next = log.position_after(after).await.map_err(unreadable)?;
         Ok(AuditReader { node: self.node.clone(), caller, log, next, _pass: pass })
     }
 }

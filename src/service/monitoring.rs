@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Caller, Service, ServiceError};
 use crate::clock::Instant;
 use crate::node::{Alarm, ClusterStatus, NodeStatus, ReadError};
-use crate::state::{Keys, Right, Users};
+use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId, Revision};
 
 /// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden by default.
@@ -47,7 +47,7 @@ fn quota_label(prefix: &[u8]) -> String {
 
 fn may_read_prefix(users: &Users, caller: &Caller, prefix: &Bytes) -> bool {
     KeyRange::prefix(prefix.clone())
-        .is_ok_and(|range| users.check(&caller.principal, Right::Read, (&range).into()).is_ok())
+        .is_ok_and(|range| users.check(&caller.principal, Permission::Read, (&range).into()).is_ok())
 }
 
 impl Visibility {
@@ -165,13 +165,13 @@ impl Service {
     /// To be called after the data was collected, so that the permissions are at least as new.
     fn visibility(&self, caller: &Caller) -> Result<Visibility, ServiceError> {
         let users = self.node.users();
-        if !users.are_asked() {
+        if !users.auth_enabled() {
             // A joining node replays states from before authentication was enabled.
             let is_open = self.node.has_member_state();
             return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
         }
         caller.check(&users)?;
-        if users.check(&caller.principal, Right::Admin, Keys::ALL).is_ok() {
+        if users.check(&caller.principal, Permission::Admin, KeySpan::ALL).is_ok() {
             return Ok(Visibility::All);
         }
         let quotas = self.node.local_quotas();

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
 use crate::clock::Instant;
 use crate::node::Node;
-use crate::state::{ADMIN_ROLE, Denial, Grant, Keys, Level, Principal, Right, Token, User, UserChange, Users};
+use crate::state::{ADMIN_ROLE, Denial, Grant, KeySpan, Level, Permission, Principal, Token, User, UserChange, Users};
 
 /// The shortest password, in characters.
 const PASSWORD_CHARS_MIN: usize = 8;
@@ -88,7 +88,7 @@ fn user_in(users: &Users, name: &str) -> Result<User, ServiceError> {
 }
 
 fn admin_grants() -> Vec<Grant> {
-    vec![Grant { right: Right::Admin, prefix: Bytes::new() }]
+    vec![Grant { right: Permission::Admin, prefix: Bytes::new() }]
 }
 
 fn role_in(users: &Users, name: &str) -> Result<Vec<Grant>, ServiceError> {
@@ -124,7 +124,8 @@ impl Service {
         self.check_level(&change)?;
         self.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
         let users = self.node.users();
-        let is_admin = |name: &str| users.check(&Principal::User(name.to_owned()), Right::Admin, Keys::ALL).is_ok();
+        let is_admin =
+            |name: &str| users.check(&Principal::User(name.to_owned()), Permission::Admin, KeySpan::ALL).is_ok();
         let others = users.users().map(|(name, _)| name).filter(|name| *name != user && is_admin(name));
         Ok((new, others.map(str::to_owned).collect()))
     }

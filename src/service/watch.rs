@@ -15,7 +15,7 @@ use super::admission::Permit;
 use super::{Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, Consistency, ReadError, ReadOptions, WatchError, WatchSpec};
-use crate::state::Right;
+use crate::state::Permission;
 use crate::types::{Revision, Selector};
 
 /// The reason with which a node that shuts down ends its watches.
@@ -26,7 +26,7 @@ const STOPPING: &str = "this node stops";
 pub(crate) struct Watch {
     pub(crate) selector: Selector,
     /// One of these rights is enough for it.
-    pub(crate) rights: &'static [Right],
+    pub(crate) rights: &'static [Permission],
     /// Everything behind this revision; only what comes if it is not given.
     pub(crate) after_revision: Option<Revision>,
     /// Whether each change comes with what was there before.

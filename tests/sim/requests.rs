@@ -2,7 +2,7 @@
 //!
 //! Leaves out: sending them (`users`), and checking the results (`invariants::access`).
 
-use quorate::state::{Grant, Right, UserChange};
+use quorate::state::{Grant, Permission, UserChange};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -44,7 +44,7 @@ impl Credential {
 pub(crate) enum Need {
     Admin,
     /// A right on a key, or on all keys with a prefix.
-    Keys(Right, String),
+    Keys(Permission, String),
     /// To be this user, or an administrator.
     OwnerOrAdmin(&'static str),
 }
@@ -110,7 +110,7 @@ pub(crate) fn anonymous_admin(id: u64, place: MachineIndex) -> Request {
 
 /// An anonymous client reads whatever the node has.
 pub(crate) fn anonymous_stale_read(id: u64, place: MachineIndex) -> Request {
-    let read = Request::new("GET", "/v1/kv/a/0?consistency=stale".into(), Need::Keys(Right::Read, "a/0".into()));
+    let read = Request::new("GET", "/v1/kv/a/0?consistency=stale".into(), Need::Keys(Permission::Read, "a/0".into()));
     Request { id, place, ..read }
 }
 
@@ -157,16 +157,18 @@ fn data(random: &mut SmallRng, id: u64) -> Request {
     let value = format!("{SECRET}{id}");
     let put = Effect::Put { key: key.clone(), value: value.clone() };
     match random.random_range(0..20) {
-        0..7 => Request::new("PUT", path, on_key(Right::Write)).asking(put, Some(value)),
+        0..7 => Request::new("PUT", path, on_key(Permission::Write)).asking(put, Some(value)),
         7..9 => {
             let body = json!({ "success": [{ "put": { "key": key, "value": value } }] }).to_string();
-            Request::new("POST", "/v1/txn".into(), on_key(Right::Write)).asking(put, Some(body))
+            Request::new("POST", "/v1/txn".into(), on_key(Permission::Write)).asking(put, Some(body))
         }
-        9..11 => Request::new("DELETE", path, on_key(Right::Write)).asking(Effect::Delete { key: key.clone() }, None),
-        11..14 => linearizable(Request::new("GET", path, on_key(Right::Read))),
-        14..16 => Request::new("GET", format!("{path}?consistency=stale"), on_key(Right::Read)),
-        16..18 => linearizable(Request::new("GET", format!("/v1/kv?prefix={prefix}"), on_prefix(Right::Read))),
-        _ => linearizable(Request::new("GET", format!("/v1/watch?prefix={prefix}"), on_prefix(Right::Watch))),
+        9..11 => {
+            Request::new("DELETE", path, on_key(Permission::Write)).asking(Effect::Delete { key: key.clone() }, None)
+        }
+        11..14 => linearizable(Request::new("GET", path, on_key(Permission::Read))),
+        14..16 => Request::new("GET", format!("{path}?consistency=stale"), on_key(Permission::Read)),
+        16..18 => linearizable(Request::new("GET", format!("/v1/kv?prefix={prefix}"), on_prefix(Permission::Read))),
+        _ => linearizable(Request::new("GET", format!("/v1/watch?prefix={prefix}"), on_prefix(Permission::Watch))),
     }
 }
 
@@ -203,10 +205,13 @@ fn admin(random: &mut SmallRng, tokens: &[Credential]) -> Request {
 
 fn set_role(random: &mut SmallRng, name: &str) -> Request {
     let mut draw = |_| {
-        let right = pick(random, &[Right::Read, Right::Write, Right::Write, Right::Watch, Right::Lock]);
+        let right = pick(
+            random,
+            &[Permission::Read, Permission::Write, Permission::Write, Permission::Watch, Permission::Lock],
+        );
         (right, pick(random, &["", PREFIXES[0], PREFIXES[1], "a/1"]))
     };
-    let drawn: Vec<(Right, &'static str)> = (0..3).map(&mut draw).collect();
+    let drawn: Vec<(Permission, &'static str)> = (0..3).map(&mut draw).collect();
     let rights: Vec<_> =
         drawn.iter().map(|(right, prefix)| json!({ "right": right.name(), "prefix": prefix })).collect();
     let grants = drawn.into_iter().map(|(right, prefix)| Grant { right, prefix: prefix.into() }).collect();

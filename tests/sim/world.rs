@@ -416,7 +416,7 @@ impl World {
     /// What can't be read any more goes everywhere, and nothing else does.
     fn remove_all(&mut self) -> Result<(), Violation> {
         let enough = self.now + REMOVED_WITHIN;
-        let has_work = |state: StateMachine| state.checkpointer().work_now() == Some(Some(Work::Compaction));
+        let has_work = |state: StateMachine| state.checkpointer().poll_work() == Some(Some(Work::Compaction));
         while let Some(behind) = self.machines.iter().find(|machine| machine.states().any(has_work)) {
             if self.now >= enough {
                 let what = format!("machine {} still has some after {REMOVED_WITHIN} steps", behind.place);

@@ -230,8 +230,8 @@ fn an_unknown_outcome_is_never_called_retryable() {
 #[test]
 fn rejections_with_a_reason_keep_the_words_that_older_clients_match() {
     let mut failures = every_failure();
-    let too_low = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::OUTCOMES };
-    let held_back = WriteError::LevelHeldBack { newest: Level::OUTCOMES, why: "n2 is down".to_owned() };
+    let too_low = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::STORED_RESPONSES };
+    let held_back = WriteError::LevelHeldBack { newest: Level::STORED_RESPONSES, why: "n2 is down".to_owned() };
     failures.extend([("level too low", WriteError::Rejected(too_low).into()), ("level held back", held_back.into())]);
     for (reason, code, words) in [
         (Reason::FormatLevelTooLow, Code::Conflict, "format level"),

@@ -70,7 +70,7 @@ async fn copy(
             there.iter().filter_map(|object| Layout::audited(&object.name)).max().unwrap_or_default()
         }
     };
-    let mut cursor = log.behind(last).await.map_err(|error| to_text(&error))?;
+    let mut cursor = log.position_after(last).await.map_err(|error| to_text(&error))?;
     loop {
         let mut text = BytesMut::new();
         while text.len() < OBJECT_BYTES {
@@ -87,10 +87,10 @@ async fn copy(
             return Ok(());
         }
         // Older ones may be gone.
-        let first = crate::audit::number(&text).unwrap_or(last + 1);
+        let first = crate::audit::first_seq(&text).unwrap_or(last + 1);
         // So may some in between, if a file was removed.
         let last_line = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-        last = last_line.and_then(crate::audit::number).unwrap_or(first + count - 1);
+        last = last_line.and_then(crate::audit::first_seq).unwrap_or(first + count - 1);
         let keys_of = keys.clone();
         let sealing = host::blocking(move || {
             let mut writer = SealWriter::new(Vec::new(), &keys_of)?;
@@ -108,7 +108,7 @@ mod tests {
     use std::io::Read as _;
 
     use super::*;
-    use crate::audit::{Chain, Record};
+    use crate::audit::{ChainVerifier, Record};
     use crate::backup::seal::{Identities, OpenReader};
     use crate::backup::target::{self, Options};
 
@@ -124,14 +124,14 @@ mod tests {
         assert_eq!(repository.top().await.unwrap(), (vec![], vec![]), "it is no repository yet");
         marker::ensure(&repository).await.unwrap();
         for request in ["one", "two"] {
-            log.tell(Record { request: request.into(), ..Record::default() }, true).await;
+            log.append(Record { request: request.into(), ..Record::default() }, true).await;
             copy(&log, folder, &keys, &repository, &mut copied).await.unwrap();
         }
         // As after a restart.
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
-        log.end().await;
+        log.close().await;
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
-        let (mut chain, mut told) = (Chain::default(), Vec::new());
+        let (mut chain, mut told) = (ChainVerifier::default(), Vec::new());
         for object in repository.list(folder, None).await.unwrap() {
             let (sealed, mut text) = (repository.get(&object.name, 1 << 20).await.unwrap(), String::new());
             OpenReader::new(&sealed[..], true, &opens).unwrap().read_to_string(&mut text).unwrap();
@@ -146,11 +146,11 @@ mod tests {
         // So small that each long record ends a file.
         let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
         for _ in 0..2 {
-            log.tell(Record { request: "x".repeat(2_048), ..Record::default() }, true).await;
+            log.append(Record { request: "x".repeat(2_048), ..Record::default() }, true).await;
         }
         let files = std::fs::read_dir(dir.path().join("audit")).unwrap().map(|entry| entry.unwrap().path());
         std::fs::remove_file(files.max().unwrap()).unwrap();
-        log.end().await;
+        log.close().await;
         let repository = target::open(&format!("file://{}", store.path().display()), &Options::new()).unwrap();
         marker::ensure(&repository).await.unwrap();
         let (folder, mut copied) = ("00000000000000ab/audit/n1/0000000000000001", None);

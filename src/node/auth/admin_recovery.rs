@@ -205,7 +205,7 @@ impl AdminRecovery {
 
     async fn record_recovery(&self, record: Record) {
         if let Some(audit) = &self.audit {
-            audit.tell(record, true).await;
+            audit.append(record, true).await;
         }
     }
 
@@ -217,7 +217,7 @@ impl AdminRecovery {
         let deadline = clock::now() + left;
         self.await_quorum(deadline).await?;
         let (users, name) = (self.auth.users(), &request.token.user);
-        if !users.are_asked() {
+        if !users.auth_enabled() {
             return Err(RecoveryError::Refused("authentication is disabled, so no token is needed".to_owned()));
         }
         match users.user(name) {

@@ -55,7 +55,7 @@ impl AuthState {
     fn auth_status(&self) -> AuthStatus {
         let Some(raft) = self.context.started() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
         let applied = raft.reader().applied();
-        if applied.users.are_asked() {
+        if applied.users.auth_enabled() {
             AuthStatus::Enabled
         } else if raft.enables_auth_after(applied.position) {
             AuthStatus::Unknown(Uncertainty::BeingEnabled)
@@ -173,7 +173,7 @@ impl AuthState {
             }
             auth.confirmed.send_replace(true);
             let mut users = raft.users().clone();
-            while users.wait_for(crate::state::Users::are_asked).await.is_ok() {
+            while users.wait_for(crate::state::Users::auth_enabled).await.is_ok() {
                 if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
                     // A failure shows as a growing age.
                     let _ = raft.read_barrier(clock::now() + patience).await;

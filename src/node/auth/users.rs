@@ -20,7 +20,7 @@ impl AuthState {
 
     /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide access.
     pub(in crate::node) fn is_enabled_locally(&self) -> bool {
-        self.context.started().is_some_and(|raft| raft.users().borrow().are_asked())
+        self.context.started().is_some_and(|raft| raft.users().borrow().auth_enabled())
     }
 
     /// The users that requests are authorized against. Unlike [`Self::users`], refuses while the node starts.

@@ -319,7 +319,7 @@ impl Changes {
         let wants_previous = is_new && !self.0.dispatch.lock().wanting_previous.is_empty();
         // Taken first: the view keeps the previous values readable if a compaction is applied meanwhile.
         let base = wants_previous.then(|| reader.view_at(behind).ok()).flatten();
-        let read = reader.changes_behind(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
+        let read = reader.changes_after(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
         let (records, to) = read.map_err(|gone| match gone {
             ViewError::Compacted { oldest, .. } => WatchError::Compacted { oldest },
             ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest }.into(),

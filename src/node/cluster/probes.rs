@@ -190,7 +190,7 @@ impl Prober {
     }
 
     pub(super) fn measure_fsyncs(&self, raft: &RaftNode) {
-        self.fsyncs.note(raft.syncs());
+        self.fsyncs.note(raft.fsync_totals());
     }
 
     /// Probes all other members once. Waits for one election timeout, or until `deadline` if that is earlier.

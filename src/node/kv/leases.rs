@@ -129,7 +129,7 @@ impl LeaseTable {
     /// Takes note of what became of leases since the last look.
     fn catch_up(&mut self, raft: &RaftNode, now: Instant) -> Result<(), storage::Error> {
         let reader = raft.reader();
-        let turn = reader.turn();
+        let turn = reader.internal_revision();
         if turn > self.turn {
             self.note(&reader.lease_changes(self.turn, turn)?, now);
             self.turn = turn;
@@ -273,7 +273,7 @@ impl LeaseManager {
             // Behind it all is applied that earlier leaders have done.
             raft.read_barrier(clock::now() + TIMEOUT).await.map_err(|error| error.to_string())?;
             let view = raft.reader().view();
-            let turn = view.turn();
+            let turn = view.internal_revision();
             let reading = host::blocking(move || {
                 let mut leases: Vec<(LeaseId, Lease)> = Vec::new();
                 loop {
@@ -358,7 +358,7 @@ impl LeaseManager {
     pub(in crate::node) fn spawn_expiry(&self, tasks: &Tasks, submitter: Submitter) {
         let manager = self.clone();
         let work = async move {
-            let (mut turns, mut looked) = (manager.raft.turns(), clock::now());
+            let (mut turns, mut looked) = (manager.raft.internal_revisions(), clock::now());
             loop {
                 turns.borrow_and_update();
                 let next = match manager.find_expired(&mut looked).await {

@@ -39,7 +39,7 @@ impl Writer {
     ) -> Result<TxnReply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         self.space.check(raft, &txn, request.is_some())?;
-        if txn.is_wide() || txn.names_lease() || request.is_some() {
+        if txn.is_extended() || txn.uses_lease() || request.is_some() {
             self.prepare_wide(submitter, raft, &txn, deadline).await?;
         }
         // The leader stamps the time when it proposes.
@@ -58,7 +58,7 @@ impl Writer {
         deadline: Instant,
     ) -> Result<Arc<StateReader>, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        if txn.is_wide() {
+        if txn.is_extended() {
             self.prepare_wide(submitter, raft, txn, deadline).await?;
         }
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
@@ -74,8 +74,8 @@ impl Writer {
         deadline: Instant,
     ) -> Result<(), WriteError> {
         txn.check().map_err(Rejection::Malformed)?;
-        if raft.reader().applied().level < Level::WIDE_TXNS {
-            Box::pin(self.level.raise(submitter, Level::WIDE_TXNS, deadline)).await?;
+        if raft.reader().applied().level < Level::EXTENDED_TXNS {
+            Box::pin(self.level.raise(submitter, Level::EXTENDED_TXNS, deadline)).await?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::latest_value;
 use crate::node::Node;
 use crate::service::{Caller, Service, ServiceError};
-use crate::state::{Keys, Right, Users};
+use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Revision, Selector};
 
 /// How often an idle stream checks that the node's permissions are still current.
@@ -21,12 +21,12 @@ pub(in crate::service) struct StreamAccess {
     node: Node,
     caller: Caller,
     /// One of these is enough.
-    rights: &'static [Right],
+    rights: &'static [Permission],
     selector: Selector,
     users: Option<latest_value::Receiver<Users>>,
 }
 
-fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> Result<(), ServiceError> {
+fn authorize(node: &Node, caller: &Caller, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), ServiceError> {
     node.check_permissions_current()?;
     let users = node.users();
     caller.check(&users)?;
@@ -34,7 +34,12 @@ fn authorize(node: &Node, caller: &Caller, rights: &[Right], keys: Keys<'_>) -> 
 }
 
 impl StreamAccess {
-    pub(in crate::service) fn new(node: &Node, caller: Caller, rights: &'static [Right], selector: Selector) -> Self {
+    pub(in crate::service) fn new(
+        node: &Node,
+        caller: Caller,
+        rights: &'static [Permission],
+        selector: Selector,
+    ) -> Self {
         Self { node: node.clone(), caller, rights, selector, users: node.subscribe_users() }
     }
 
@@ -65,7 +70,7 @@ impl StreamAccess {
     /// When access can be lost without a change of permissions; never while authentication is disabled.
     fn recheck_after(&self) -> Option<Duration> {
         let users = self.node.users();
-        users.are_asked().then(|| {
+        users.auth_enabled().then(|| {
             let left = self.caller.expires(&users).map(|expiry| expiry.get().saturating_sub(clock::wall().get()));
             left.map_or(RECHECK_INTERVAL, |left| Duration::from_millis(left.max(1)).min(RECHECK_INTERVAL))
         })
@@ -87,6 +92,6 @@ impl Service {
         revision: Revision,
     ) -> Result<(), ServiceError> {
         self.node.check_pinned(revision)?;
-        authorize(&self.node, caller, &[Right::Read], range.into())
+        authorize(&self.node, caller, &[Permission::Read], range.into())
     }
 }

@@ -386,7 +386,7 @@ impl Checks {
 
     /// Whether a write that is asked for now is done once, however often it is.
     pub(crate) fn keeps_answers(&self) -> bool {
-        self.reference.newest().1 >= Level::OUTCOMES
+        self.reference.newest().1 >= Level::STORED_RESPONSES
     }
 
     /// A lease that somebody was told of.

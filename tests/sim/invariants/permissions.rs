@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::state::{Grant, Right, UserChange};
+use quorate::state::{Grant, Permission, UserChange};
 
 use crate::jwt;
 use crate::requests::{Credential, Need};
@@ -94,7 +94,7 @@ impl Permissions {
             Need::Admin => false,
             Need::OwnerOrAdmin(owner) => name == *owner,
             Need::Keys(right, keys) => roles.iter().filter_map(|role| self.roles.get(role)).flatten().any(|grant| {
-                let includes = grant.right == *right || (grant.right, *right) == (Right::Read, Right::Watch);
+                let includes = grant.right == *right || (grant.right, *right) == (Permission::Read, Permission::Watch);
                 includes && keys.as_bytes().starts_with(&grant.prefix)
             }),
         }

@@ -75,7 +75,7 @@ impl Reads {
 
     /// Judges what was done to keys that are only put and read.
     pub(super) fn settled(&self) -> Result<(), Violation> {
-        let judgement = history::judge(&self.history);
+        let judgement = history::check_history(&self.history);
         // Without revisions there may be more orders than can be tried; then the judge above is the only one.
         match judgement.violations.first() {
             Some(violation) if judgement.verdict == Verdict::Violated => {

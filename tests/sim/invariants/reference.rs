@@ -108,7 +108,7 @@ impl Reference {
             let (oldest, level) = (self.oldest, applied.level);
             self.quotas.push(applied.quotas.clone());
             self.behind.push(Summary { revision: applied.revision, hash: applied.hash, oldest, level });
-            if !self.machine.has_room() {
+            if !self.machine.has_capacity() {
                 self.machine.checkpointer().run().expect("memory does not fail");
             }
         }

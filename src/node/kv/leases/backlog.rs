@@ -20,7 +20,7 @@ impl LeaseManager {
         let _only_one = self.reducing_backlog.lock().await;
         let Some((term, after)) = self.backlog_start() else { return };
         let reader = self.raft.reader();
-        let to = reader.turn();
+        let to = reader.internal_revision();
         let Ok(Ok(changes)) = host::blocking(move || reader.lease_changes(after, to)).await else { return };
         let mut steps = changes.chunks(STEP_CHANGES);
         loop {

@@ -42,7 +42,7 @@ impl ChainVerifier {
     pub fn read(&mut self, line: &str) -> Result<Record, ChainError> {
         self.records += 1;
         let Some((record, hash)) = Record::open(line) else {
-            // What follows is compared with the hash that stands there, which may well be the right one.
+            // The next record is compared with the hash in this line, which may well be correct.
             self.last = self.last.take().map(|(seq, _)| (seq + 1, String::new()));
             return Err(ChainError::Changed);
         };

@@ -120,7 +120,7 @@ impl AuditLog {
             let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
             was_cut |= whole < text.len();
             if whole == 0 {
-                // It was begun, and nothing came to it: the log goes on behind the one before.
+                // The newest file is empty, so the log continues after the previous one.
                 fs::remove_file(newest.path(folder))?;
                 parts.pop();
                 continue;
@@ -357,7 +357,7 @@ impl Writer {
         }
         let Some(file) = &mut self.file else { return Ok(()) };
         if let Err(error) = file.write_all(text.as_bytes()) {
-            // What went of it would stand before the next try.
+            // A partial write would precede the next attempt.
             let cut = file.set_len(part.bytes);
             // It may be a new file, which is not among the parts yet.
             self.file = None;

@@ -19,9 +19,9 @@ pub enum FrameError {
     /// Another kind of data.
     #[error("wrong magic number: found \"{}\", expected \"{}\"", .found.escape_ascii(), .expected.escape_ascii())]
     Magic {
-        /// What was looked for.
+        /// The expected bytes.
         expected: [u8; 4],
-        /// What stood there.
+        /// The bytes that were found.
         found: [u8; 4],
     },
     /// The data is corrupt.

@@ -29,7 +29,8 @@ enum Encoding<'a> {
 }
 
 impl<'a> Encoding<'a> {
-    /// By its mark, or by the zeros that UTF-16 has where letters stand: whatever is read here begins with one, a bracket or a space.
+    /// Detects the encoding by its mark, or by the zero bytes of UTF-16. All input here starts with a letter, a bracket
+    /// or a space.
     fn of(bytes: &'a [u8]) -> Self {
         let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
             let (pairs, rest) = bytes.as_chunks::<2>();
@@ -62,7 +63,7 @@ pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-/// The text, with U+FFFD for whatever is none: where that is in a comment, nobody minds.
+/// The text, with U+FFFD for invalid bytes, which are harmless in a comment.
 #[must_use]
 pub fn read_in_part(bytes: &[u8]) -> Cow<'_, str> {
     match Encoding::of(bytes) {

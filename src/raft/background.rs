@@ -27,7 +27,7 @@ pub fn lower_thread_priority() {
     }
 }
 
-/// Runs blocking work to its end on such a thread, also if nobody waits for it any more.
+/// Runs blocking work to completion on such a thread, even if the caller is cancelled.
 ///
 /// # Errors
 /// There is no thread to be had, or the work panicked.

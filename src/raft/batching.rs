@@ -17,7 +17,7 @@ const TURNS_MAX: usize = 8;
 /// ... and no further one after this time: the other tasks may be busy with what fills no round.
 const TIME_MAX: Duration = Duration::from_millis(1);
 
-/// Lets others join the next round, behind one that served so many.
+/// Lets other requests join the next round, depending on how many the last round served.
 pub(super) async fn let_batch_fill(served: usize) {
     let until = clock::now() + TIME_MAX;
     for _ in (0..(served / REQUESTS_PER_TURN).min(TURNS_MAX)).take_while(|_| clock::now() < until) {

@@ -123,7 +123,7 @@ impl RaftConfig {
         }
     }
 
-    /// What openraft is told.
+    /// The configuration for openraft.
     ///
     /// # Errors
     /// openraft's own check of the relations, which hold for every [`Timers`].

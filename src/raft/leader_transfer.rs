@@ -30,7 +30,7 @@ pub enum LeaderTransferError {
     /// Another transfer has not ended.
     #[error("another leadership transfer is in progress")]
     Busy,
-    /// The voters were told, but no leader was elected within the deadline, as far as this node knows.
+    /// The voters were notified, but no leader was elected within the deadline, as far as this node knows.
     #[error("no leader was elected within the deadline")]
     Unknown,
     /// The node stops.
@@ -38,7 +38,7 @@ pub enum LeaderTransferError {
     Stopping,
 }
 
-/// Figures of transfers that this node began as the leader.
+/// Metrics of the transfers that this node started as leader.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TransferMetrics {
     moved: Counter,

@@ -29,18 +29,18 @@ pub enum Leader {
     Me,
     /// Another member.
     Other(NodeId, Member),
-    /// Nobody that this node knows of.
+    /// This node knows of no leader.
     None,
 }
 
 /// It has not happened yet.
 const NEVER: u64 = u64::MAX;
 
-/// A leader has lost its quorum once it was found without one so many times in a row: one that slept is given the time to
-/// hear from the others before it turns anybody away.
+/// A leader has lost its quorum after this many consecutive checks without one. A leader that was suspended thus has
+/// time to hear from the others before it rejects requests.
 const LOST_LOOKS: u32 = 2;
 
-/// The time in leases within which somebody is elected behind a hand-over that failed: writes wait for that.
+/// The time, in leases, within which a leader is elected after a failed leadership transfer. Writes wait that long.
 const TRANSFER_LEASES: u32 = 3;
 
 /// Asks openraft's metrics. Cheap to clone.
@@ -100,11 +100,11 @@ impl Leadership {
         loop {
             let news = tokio::time::timeout(pause, changes.changed());
             let Some(news) = shutdown.run_until_cancelled(news).await else { return };
-            // A change can only end it: it is counted as often as it was looked for.
+            // A change can only end the streak, because only the periodic checks count towards it.
             let looked = u32::from(news.is_err());
             let begin_transfer = self.since(&self.handed_ms).is_some_and(|begun| begun < lease * TRANSFER_LEASES);
             let age = match confirmed_age(&raft.borrow_watched()) {
-                // Elected, and nobody has answered since.
+                // Elected, and no member has responded since.
                 Some(None) => Some(unconfirmed.get_or_insert_with(clock::now).elapsed()),
                 known => {
                     unconfirmed = None;
@@ -143,7 +143,7 @@ impl Leadership {
         }
     }
 
-    /// Tells the log who leads, whenever that changes, until `shutdown`.
+    /// Logs each change of leader, until `shutdown`.
     pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
         let mut changes = self.subscribe();
         let mut told = None;
@@ -157,7 +157,7 @@ impl Leadership {
                 }
                 told = leader.is_known().then_some(leader);
             }
-            // Silence brings no news by itself, so it is looked for.
+            // Silence causes no notification, so it is polled.
             let news = tokio::time::timeout(silence, changes.changed());
             if shutdown.run_until_cancelled(news).await.is_none() {
                 return;
@@ -239,7 +239,7 @@ impl Leader {
     }
 }
 
-/// Waits for news of the leadership (and a few other things that change as rarely).
+/// Waits for a change of leadership, or of a few other things that change as rarely.
 pub struct LeadershipChanges(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
 
 impl LeadershipChanges {

@@ -32,16 +32,16 @@ use crate::clock;
 use crate::host;
 use crate::types::NodeId;
 
-/// How often the size of the log is looked at.
+/// The interval between checks of the log's size.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the size of the state is looked at: that takes a look at each of its files.
+/// The interval between checks of the state's size, each of which examines all its files.
 const STATE_CHECK_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(10) };
 
-/// How often is looked for what is left of transfers.
+/// The interval between checks for leftovers of snapshot transfers.
 const LEFTOVERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often at most it is looked whether consensus has stopped: its figures change several times for each write.
+/// The least interval between checks whether Raft has stopped, because its metrics change several times per write.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How old the proof of freshness may grow before it is renewed in the background.
@@ -85,7 +85,7 @@ impl Maintenance {
     }
 }
 
-/// Bounds the log: asks for snapshots, and removes what stands behind them.
+/// Limits the size of the log: triggers snapshots, and purges the entries that they cover.
 struct LogKeeper {
     raft: openraft::Raft<TypeConfig, StateStore>,
     log: LogStore,
@@ -138,7 +138,7 @@ impl LogKeeper {
         }
     }
 
-    /// Whether a new snapshot would be much smaller than the newest, and may take its place.
+    /// Whether a new snapshot would be much smaller than the newest, and may replace it.
     fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
         let today = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
         let is_outgrown = |today| retention::is_outgrown(newest.file_bytes(), today);
@@ -162,7 +162,7 @@ impl LogKeeper {
     }
 }
 
-/// Tells the log who leads, finds out whether this node still has a quorum if it does, and keeps up where members are.
+/// Logs changes of leader, checks whether this node still has a quorum if it leads, and tracks the members' addresses.
 pub(super) fn watch_leadership(
     leadership: &Leadership,
     raft: &openraft::Raft<TypeConfig, StateStore>,
@@ -184,7 +184,7 @@ fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
     replication.map(|(id, matched)| Follower { matched: matched.map(|id| id.index), heard: heard(id) }).collect()
 }
 
-/// Removes what is left of snapshots that were on their way here, once nobody goes on with them.
+/// Removes partly received snapshots once their transfer will not be resumed.
 async fn remove_leftovers(receiver: Arc<Mutex<Receiver>>, state: StateAccess) {
     let mut ticks = tokio::time::interval(LEFTOVERS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -226,7 +226,8 @@ async fn watch_for_fatal_errors(raft: openraft::Raft<TypeConfig, StateStore>, lo
             }
             tokio::time::sleep(END_CHECK_INTERVAL).await;
             if metrics.changed().await.is_err() {
-                // It tells before it ends in order; otherwise it has panicked, and nobody leads or follows here any more.
+                // Raft reports an orderly stop first. Otherwise it has panicked, and this node neither leads nor
+                // follows any more.
                 return match metrics.borrow_and_update().running_state.clone() {
                     Ok(()) => Some("it panicked".to_owned()),
                     Err(openraft::error::Fatal::Stopped) => None,

@@ -88,9 +88,9 @@ pub(super) async fn change(
     let aim =
         ChangeMembers::Batch(vec![ChangeMembers::ReplaceAllNodes(members), ChangeMembers::ReplaceAllVoters(voters)]);
     let as_seen = Precondition::LastMembershipLogId { last_membership_log_id: seen.map(LogId::from) };
-    // In a task of its own: dropped at the deadline between two steps it would leave a joint membership behind.
+    // In a separate task, because cancelling it between two steps would leave a joint membership.
     let changing = raft.clone();
-    // Who lost the vote stays as a learner, so that it hears of it.
+    // A demoted voter stays as a learner, so that it learns of the change.
     let steps = tasks.spawn(async move { changing.change_membership_if(aim, true, [as_seen]).await });
     match tokio::time::timeout_at(deadline, steps).await {
         Ok(Ok(Ok(_))) => Ok(()),
@@ -116,7 +116,7 @@ fn roster(raft: &openraft::Raft<TypeConfig, StateStore>) -> Roster {
     Roster::of(&metrics.membership_config, &metrics.committed_membership_config)
 }
 
-/// Writes an entry without content and returns its index once it is committed: a number that nobody else ever gets.
+/// Writes an empty entry and returns its index once it is committed. No other caller ever gets that number.
 pub(super) async fn fresh_index(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     deadline: Instant,

@@ -8,14 +8,14 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::telemetry::{count_buckets, latency_buckets};
 
-/// Figures of proposing.
+/// Metrics of proposals.
 #[derive(Debug, Clone)]
 pub(super) struct ProposerMetrics {
     pub(super) commands_per_round: Histogram,
     pub(super) round_seconds: Histogram,
 }
 
-/// Figures of applying.
+/// Metrics of applying entries.
 #[derive(Debug, Clone)]
 pub(super) struct StateMetrics {
     pub(super) commands: Counter,

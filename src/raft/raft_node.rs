@@ -42,7 +42,7 @@ use crate::state::{Command, Level, Mirrors, Outcome, Quotas, StateReader, Target
 use crate::transport::PeerHandler;
 use crate::types::{LogPosition, Member, NodeId, Term, Turn};
 
-/// How often a wanted snapshot is looked for where no news comes.
+/// The interval at which a requested snapshot is polled for.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
 
 /// Consensus and the replicated state on this node. A cheap handle.
@@ -156,7 +156,7 @@ impl RaftNode {
         self.0.state.levels()
     }
 
-    /// The quotas, as of when one was last declared, counted or removed; [`Self::reader`] tells what is used.
+    /// The quotas as of their last declaration, count or removal. [`Self::reader`] has the current usage.
     #[must_use]
     pub fn quotas(&self) -> latest_value::Receiver<Quotas> {
         self.0.state.quotas()
@@ -193,7 +193,8 @@ impl RaftNode {
         self.0.leadership.leader_heard(silence)
     }
 
-    /// The current term, no older than what [`Self::leader`] tells; that of [`Self::status`] may be, for a moment.
+    /// The current term, which is no older than the result of [`Self::leader`]. That of [`Self::status`] may briefly be
+    /// older.
     #[must_use]
     pub fn term(&self) -> Term {
         self.0.leadership.term()
@@ -248,8 +249,8 @@ impl RaftNode {
         membership_change::change(&self.0.raft, &self.0.tasks, seen, members, voters, deadline).await
     }
 
-    /// Writes an entry without content and returns its index once it is committed: a number that nobody else in this
-    /// cluster ever gets.
+    /// Writes an empty entry and returns its index once it is committed. No other caller in this cluster ever gets that
+    /// number.
     ///
     /// # Errors
     /// [`ChangeError`], all but `Unknown`.

@@ -158,7 +158,7 @@ impl Checkpointer {
         if **applied != **durable {
             let [users, internal] = self.store.spaces();
             let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision)?;
-            // Of internal records long values stand in rows, too.
+            // Long values of internal records are stored in rows, not in files.
             let (beside, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision())?;
             let uses = self.store.compaction.lock().files.with(&added)?;
             let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, uses.rows())?;
@@ -173,7 +173,7 @@ impl Checkpointer {
             space.release(frozen);
         }
         drop(durable);
-        // Room was made.
+        // The overlay has capacity again.
         self.store.wake();
         Ok(CheckpointReport { records, bytes, applied: Arc::clone(applied) })
     }
@@ -185,7 +185,7 @@ fn write_layer(engine: &dyn Engine, frozen: &FrozenLayer, newest: Revision) -> R
     let level = frozen.applied.level;
     let (mut writer, mut value_writer) =
         (BatchWriter::new(|batch| engine.commit(batch)), ValueWriter::new(engine, level));
-    // What it has from above its marker was left behind by an interrupted checkpoint.
+    // Versions above the engine's marker were left by an interrupted checkpoint.
     let chain = |key: &Bytes| history::chain_at(engine, key, newest);
     let filed = value_writer.file(frozen.layer.long_values())?;
     let pointers = write_records(&mut writer, &frozen.layer, level, chain, &filed)?;

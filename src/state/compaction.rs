@@ -257,7 +257,7 @@ impl Store {
     /// Allows old versions of internal records to be removed, once newer ones are both durable and published. Either
     /// can happen first.
     pub(super) fn release_internal_history(self: &Arc<Self>) {
-        // A reader that begins after this sees no older turn.
+        // A reader that starts after this sees no older internal revision.
         let published = self.published.load().internal.revision();
         let compaction = self.compaction.lock();
         let turn = compaction.removals[1].durable.min(published);
@@ -334,7 +334,7 @@ impl Checkpointer {
                     let removed = compaction.removals.iter().map(|removal| removal.progress);
                     let removed = removed.zip(self.store.spaces()).find(|(progress, _)| !progress.removed.is_nothing());
                     if let Some((progress, space)) = removed {
-                        // As it stands there already: so that there is something to write.
+                        // Rewrites the row unchanged, so that the flush has something to write.
                         space.engine.commit(vec![progress.row()])?;
                     }
                     drop(compaction);

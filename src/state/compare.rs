@@ -54,7 +54,7 @@ fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOper
         CompareTarget::CreateRevision(operand) => meta.create_revision.cmp(operand),
         CompareTarget::ModRevision(operand) => meta.mod_revision.cmp(operand),
         CompareTarget::Lease(operand) => meta.lease.cmp(operand),
-        // The value of an absent key compares to nothing; and no range stands in another.
+        // A comparison with the value of an absent key never holds. Ranges can't be nested.
         CompareTarget::Value(_) | CompareTarget::Every { .. } => return false,
     })
 }

@@ -149,7 +149,7 @@ pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<
     if chain.newest().is_none_or(|newest| newest.revision <= at) {
         return Ok(chain);
     }
-    // An interrupted checkpoint was here. How the older versions hang together, their own links tell.
+    // A checkpoint was interrupted here. The links of the older versions give their chain.
     Ok(search(engine, key, &chain, at)?.map_or_else(VersionChain::default, VersionChain::starting_at))
 }
 

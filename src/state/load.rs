@@ -211,7 +211,7 @@ fn read<E>(
         sum.newest = sum.newest.max(record.revision);
         layer.insert(record, hash);
         if layer.bytes() >= CHUNK_BYTES && ready.send(std::mem::take(&mut layer)).is_err() {
-            // Why, the writing thread tells.
+            // The writing thread reports the reason.
             return Ok(sum);
         }
     }
@@ -253,7 +253,7 @@ fn make_rows(
     chunks: &Receiver<ChunkWithRefs>,
     full: &SyncSender<WriterMessage>,
 ) -> Result<(), LayerError> {
-    // Why it has stopped, the writing thread tells.
+    // The writing thread reports why it stopped.
     let stopped = || Error::Damaged("the row writer has stopped".into());
     let hand_on = |rows| full.send(rows).map_err(|_| stopped());
     let mut writer = BatchWriter::new(|batch| hand_on(WriterMessage::Batch(batch)));
@@ -345,7 +345,7 @@ fn write(engine: &dyn Engine, rows: &Receiver<WriterMessage>) -> Result<(), Erro
                     unflushed = 0;
                 }
             }
-            // Whoever waited may have ended.
+            // The waiter may have exited.
             WriterMessage::Drain(tell) => tell.send(()).unwrap_or(()),
         }
     }

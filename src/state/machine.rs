@@ -213,7 +213,7 @@ impl StateMachine {
     /// The disk failed, or the marker is corrupt or from an older or newer program.
     pub fn open(engine: Arc<dyn Engine>, mut config: StateConfig) -> Result<Self, Error> {
         let mut applied = Applied::of(&*engine)?.unwrap_or_default();
-        // Below the soft limit no checkpoint would ever make room.
+        // With a hard limit below the soft one, no checkpoint would ever free memory.
         config.overlay_bytes_hard = config.overlay_bytes_hard.max(config.overlay_bytes_soft);
         let section = Arc::new(Section::new(Arc::clone(&engine), internal::SECTION));
         let spaces = [
@@ -259,7 +259,8 @@ impl StateMachine {
         let soft = self.store.config.overlay_bytes_soft;
         let mut outcomes = Vec::with_capacity(commands.len());
         let mut boundary = self.store.boundary.lock();
-        // Looked at behind the lock: a layer that is frozen in between would be outgrown without a word to the checkpointer.
+        // Checked after taking the lock. Otherwise a layer could be frozen in between, and the next one outgrow its
+        // limit without waking the checkpointer.
         let had_room = self.store.active_bytes() < soft;
         for command in commands {
             outcomes.push(apply_command(&self.store, &mut self.applied, position.term, command)?);

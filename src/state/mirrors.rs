@@ -420,7 +420,7 @@ impl Mirrors {
                 if mirror.is_feed() && applied.level < Level::FEEDS {
                     return Err(no_prefixes());
                 }
-                // What changes behind the answer is told, whenever somebody begins to.
+                // A feed delivers every change after this command, whenever it starts running.
                 let is_new = mirror.is_feed() && self.get(name).is_none();
                 let revision = if is_new { applied.revision } else { mirror.progress.revision };
                 (name, Some(Mirror { progress: MirrorProgress { revision, ..mirror.progress }, ..mirror }))

@@ -291,7 +291,7 @@ impl Txn {
                 TxnOp::Update { key, value, previous, .. } => {
                     let key = KeySpan::one(key.as_ref());
                     check(Permission::Write, key, None)?;
-                    // Whoever keeps what is there learns by the refusal whether anything is.
+                    // An update that keeps the value reveals, by its rejection, whether the key exists.
                     if *previous || value.is_none() {
                         check(Permission::Read, key, None)?;
                     }
@@ -304,7 +304,7 @@ impl Txn {
                     check(Permission::Read, selector.into(), None)?;
                 }
                 TxnOp::Txn(inner) => inner.try_for_each_access(check)?,
-                // Whose leases they are is asked where they are looked up.
+                // The owners of leases are checked where the leases are looked up.
                 TxnOp::Grant { .. } | TxnOp::Revoke { .. } => {}
             }
         }

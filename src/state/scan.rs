@@ -308,7 +308,7 @@ impl<'a> ChangeScan<'a> {
         };
         self.next = match end {
             None => next,
-            // Behind the engine's records come those of the overlay.
+            // The overlay's records follow those of the engine.
             Some(end) => self.read_engine(from, end, &mut chunk)?.or(Some(end)),
         };
         self.ready = chunk.into_iter();
@@ -372,7 +372,7 @@ impl<'a> ChangeScan<'a> {
                 return Ok(last);
             }
         }
-        // The engine may have ended early by the same bound, counted with what stands around the records.
+        // The engine may have stopped early at the same limit, because it also counts the records' overhead.
         let scanned: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
         let is_cut = pairs.len() >= CHUNK_KEYS_MAX || scanned >= RECORD_CHUNK_BYTES_MAX;
         Ok(last.filter(|_| is_cut))

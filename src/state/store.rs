@@ -30,8 +30,8 @@ use super::version_chain::RecordId;
 use crate::storage::{Engine, Error, Order};
 use crate::types::Revision;
 
-/// The writer lets readers into the overlay after so many records: a point read on the serving thread must not wait for all of a
-/// large command.
+/// The writer lets readers into the overlay after this many records, so that a point read on the serving thread does
+/// not wait for a large command.
 const INSERT_STEP: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Everything that writer, readers and checkpointer share.
@@ -404,7 +404,7 @@ impl RecordSpace {
                 Some(_) | None => self.cache.remove(key),
             }
         }
-        // Taken out under the lock, but freed behind it: that takes a while.
+        // Removed under the lock, but freed after it, because that is slow.
         let mut layers = self.layers.write();
         layers.complete_after = layers.complete_after.max(frozen.layer.last_revision());
         let released = layers.frozen.take();

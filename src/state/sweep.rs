@@ -17,7 +17,7 @@ use super::store::{RecordSpace, Store};
 use crate::storage::Error;
 use crate::types::Revision;
 
-/// A pass is due after so many deletes. Fewer rows than that are read in about a millisecond.
+/// A pass is due after this many deletes. Fewer rows than that are read in about a millisecond.
 const DELETES_MIN: usize = if cfg!(test) { 4 } else { 4_096 };
 
 /// Deletes that are scattered among many live keys must not keep the sweep running.

@@ -198,7 +198,7 @@ impl TxnContext<'_> {
     pub(super) fn put(&mut self, key: &Key, value: &Bytes, lease: LeaseId) -> Result<OpReply, TxnAbort> {
         self.count_reply_bytes(key.as_bytes().len())?;
         let (create_revision, version, has) = match self.changes.get(key.as_ref()) {
-            // Only one version a revision: the second put takes the place of the first.
+            // A key has one version per revision, so the second put replaces the first.
             Some(Change::Put { create_revision, version, lease, .. }) => (*create_revision, *version, *lease),
             Some(Change::Delete) => (self.next, 1, LeaseId::ZERO),
             None => match self.store.find(key.as_bytes(), self.current)? {

@@ -110,8 +110,8 @@ type Db = ::sled::Db<LEAF_FANOUT>;
 pub struct SledConfig {
     /// Memory for leaves that were only read, in bytes.
     pub cache_bytes: usize,
-    /// Memory for leaves that were written since the store was opened, in bytes, by estimate. sled never lets go of them,
-    /// so a flush that finds more closes the store and opens it again.
+    /// The estimated memory for leaves written since the store was opened, in bytes. sled never evicts them, so a flush
+    /// above this limit reopens the store.
     pub pinned_bytes: u64,
     /// Whether opening reads every record once (about 0.6 µs each), within `open_timeout`. sled reads leaves on demand,
     /// and some corruption then makes it spin forever, where no timeout applies. Worthwhile after an unclean stop.
@@ -176,7 +176,7 @@ impl FlushTotals {
         self.compressed_bytes += stats.write_batch.heap_bytes_written;
     }
 
-    /// Memory of so many compressed bytes, as an estimate with the mean leaf of the flushes.
+    /// Estimates the memory for `compressed_bytes` from the mean leaf of the flushes.
     fn memory_bytes(&self, compressed_bytes: u64) -> u64 {
         let mean = (self.compressed_bytes / self.leaves.max(1)).max(1);
         let expansion = (self.plain_bytes / self.compressed_bytes.max(1)).max(EXPANSION);
@@ -327,7 +327,7 @@ impl SledEngine {
             .map_err(|source| Error::Io { action: format!("measure {}", self.path.display()), source })
     }
 
-    /// Closes the flushed store and opens it again, so that sled lets go of its memory. Calls wait meanwhile.
+    /// Closes the flushed store and reopens it, so that sled releases its memory. Calls wait meanwhile.
     fn reopen(&self) -> Result<(), Error> {
         let mut handles = self.handles.write();
         let old = handles.take();
@@ -347,7 +347,7 @@ impl Drop for SledEngine {
         let flushed = self.before_flush().and_then(|()| self.call("flush", flush));
         let handles = self.handles.get_mut().take();
         if flushed.is_err() {
-            // Dropping sled behind a failure waits for ever or aborts the process.
+            // Dropping sled after a failure waits forever or aborts the process.
             #[expect(clippy::mem_forget, reason = "see above")]
             std::mem::forget(handles);
             tracing::warn!(path = %self.path.display(), "the store was abandoned without being closed");
@@ -435,7 +435,7 @@ fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
                 }
                 Ok::<Db, io::Error>(db)
             }));
-            // Nobody waits any more after a timeout; the handle, if there is one, is closed here.
+            // After a timeout the receiver is gone, and the handle, if any, is closed here.
             let _ = result_in.send(result.map_err(|panic| panic_text(&*panic)));
         })
         .map_err(|source| Error::Io { action: "start the thread that opens the store".to_owned(), source })?;

@@ -32,7 +32,7 @@ const HEAD_BYTES: usize = 12;
 /// The longest entry, in bytes. Longer values are already in value files.
 const ENTRY_BYTES_MAX: usize = 1024;
 
-/// So many bytes are written at once. No entry lies in two blocks.
+/// The size of one write. No entry spans two blocks.
 const BLOCK_BYTES: usize = 64 * 1024;
 
 /// No entries are accepted while this many bytes wait to be written.
@@ -84,7 +84,7 @@ struct Ring {
     /// The position at which `waiting` starts.
     written: u64,
     waiting: Vec<u8>,
-    /// Bytes of the entries that the table leads to.
+    /// The bytes of the entries that the table refers to.
     live: u64,
     /// No entries are accepted until [`Spill::maintain`] runs.
     is_stopped: bool,
@@ -111,7 +111,7 @@ pub struct Spill {
     capacity: u64,
     /// Bytes of the disk that must stay free, by its size.
     reserve: fn(u64) -> u64,
-    /// Held while the file is written or given up. Taken before `ring`.
+    /// Held while the file is written or discarded. Locked before `ring`.
     writing: Mutex<()>,
     ring: Mutex<Ring>,
 }
@@ -142,7 +142,7 @@ impl Spill {
         } else {
             let file = ring.file.clone().filter(|_| ring.written - slot.position() <= self.capacity)?;
             drop(ring);
-            // What is overwritten meanwhile has the sum of another place.
+            // An entry that is overwritten meanwhile has the checksum of another position.
             file.read_exact_at(&mut entry, slot.position() % self.capacity).ok()?;
         }
         let (sum, summed) = entry.split_first_chunk()?;
@@ -216,7 +216,7 @@ impl Spill {
         }
     }
 
-    /// Whether a file of so many bytes may grow to its capacity.
+    /// Whether the disk has enough free space for a file of `taken` bytes to grow to its capacity.
     fn has_free_space(&self, taken: u64) -> bool {
         rustix::fs::statvfs(&self.folder).is_ok_and(|disk| {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
@@ -237,7 +237,7 @@ impl Spill {
         let is_spent = has_failed || ring.is_stopped || ring.live < taken / LIVE_DIVISOR;
         drop(ring);
         if is_spent || (taken > 0 && !self.has_free_space(taken)) {
-            // Freed behind the lock: that takes a while.
+            // Freed after the lock is released, because that is slow.
             let spent = std::mem::take(&mut *self.ring.lock());
             drop(spent);
         }

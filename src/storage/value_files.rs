@@ -33,7 +33,7 @@ const NAME: &str = "values";
 /// Magic, version, and zeros.
 const PREAMBLE: [u8; PREAMBLE_BYTES as usize] = *b"QVAL\x01\0\0\0";
 
-/// A file that has so many bytes takes no further value.
+/// A file of this size takes no more values.
 const FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Values are written and fsynced in steps of this size, because the log's fsyncs on the same disk wait for them.
@@ -212,7 +212,7 @@ impl Values for ValueFiles {
         let mut writing = self.writing.lock();
         let mut locations: Vec<Location> = Vec::with_capacity(values.len());
         while locations.len() < values.len() {
-            // Behind a failure the end of the file is not known: the next value begins another one.
+            // After a failure the end of the file is unknown, so the next value starts a new file.
             let mut current = match writing.current.take().filter(|current| current.end < FILE_BYTES) {
                 Some(current) => current,
                 None => {
@@ -302,7 +302,7 @@ impl Values for ValueFiles {
         self.writing.lock().close(file);
         let paths = [self.path(file), linked::heads_of(&self.path(file))];
         let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
-        // Now nobody can open it again. Closed behind the lock: that frees its room, and takes a while.
+        // No reader can open it again now. It is closed after the lock is released, because freeing its space is slow.
         let _open = self.last_read.lock().take_if(|last| last.number == file);
         removed.map_err(|source| self.error("remove", file, source))
     }

@@ -14,7 +14,7 @@ pub fn plain_text(open_metrics: &str) -> String {
     let mut plain = String::with_capacity(open_metrics.len());
     let (mut help, mut is_left_out) = ("", false);
     for line in open_metrics.lines() {
-        // The help stands before the type, and both carry the family's name: here it is that of the series.
+        // HELP precedes TYPE, and both carry the family's name, which here is that of the series.
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ').map_or("", |(_, help)| help);
         } else if let Some((family, kind)) = line.strip_prefix("# TYPE ").and_then(|typed| typed.split_once(' ')) {

@@ -143,7 +143,7 @@ pub struct MemoryTransport {
 }
 
 impl MemoryTransport {
-    /// The call without its deadline; `sent` tells whether the handler was reached.
+    /// The call without its deadline. `sent` is set once the handler is reached.
     async fn exchange(
         &self,
         to: &str,
@@ -158,7 +158,7 @@ impl MemoryTransport {
         let served = network.state.lock().served.get(to).map(|to| (Arc::clone(&to.handler), to.stopped.clone()));
         let (handler, stopped) = served.ok_or("nothing listens at this address")?;
         *sent = true;
-        // A task of its own: a caller that gives up does not end the work of the called.
+        // A separate task, so that a cancelled call does not cancel the handler.
         #[expect(clippy::disallowed_methods, reason = "awaited right below; ends with the endpoint")]
         let work = tokio::spawn(async move {
             tokio::select! {

@@ -61,7 +61,7 @@ impl TcpPipe {
         if request.len() > FRAME_BYTES_MAX {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
         }
-        // Taken out: a write that is given up half way leaves a connection that is of no use.
+        // Taken out, because a cancelled write leaves the connection unusable.
         let Some(mut frames) = self.frames.take() else { return Err(self.fail("the connection is closed")) };
         let at = clock::now();
         match timeout_at(deadline, frames.write(&request)).await {

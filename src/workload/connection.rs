@@ -87,7 +87,7 @@ impl Connection {
                 return Poll::Ready(answer);
             }
             drive(driver, context);
-            // What the driver has just read is looked at in the same turn.
+            // What the driver has just read is handled in the same poll.
             answer.as_mut().poll(context)
         })
         .await

@@ -13,8 +13,8 @@ use crate::types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 /// What needs no escape in a path.
 pub(super) const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// Values are cut from a random text that is this much longer than one of them, in bytes: none is built, and so many differ
-/// that the pages of a store, which are compressed, hardly ever hold two that overlap.
+/// Values are slices of a random text that is this many bytes longer than one value. No value has to be built, and a
+/// store's compressed pages rarely hold two that overlap.
 const VALUE_POOL_BYTES: usize = 8 * 1024 * 1024;
 
 /// The digits of a key after its prefix.
@@ -38,7 +38,7 @@ pub(super) struct Endpoint {
 pub(super) struct Plan {
     pub(super) config: LoadConfig,
     pub(super) endpoints: Vec<Endpoint>,
-    /// The prefix as it stands in a path.
+    /// The prefix, escaped for a path.
     pub(super) path_prefix: String,
     pool: Bytes,
 }
@@ -93,7 +93,7 @@ impl Plan {
         random.random_range(0..self.config.keys)
     }
 
-    /// The key of a number, behind a prefix that may be escaped.
+    /// The key with this number, after a prefix that may be escaped.
     pub(super) fn name(prefix: &str, key: u64) -> String {
         format!("{prefix}{key:0KEY_DIGITS$}")
     }

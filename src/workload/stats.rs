@@ -15,13 +15,13 @@ use super::LoadConfig;
 use super::requests::Effect;
 use crate::clock::{self, Instant};
 
-/// The longest latency that is told apart, in microseconds.
+/// The longest latency that is recorded, in microseconds.
 const LATENCY_MAX_US: u64 = 300_000_000;
 
 /// Decimal digits to which latencies are exact.
 const LATENCY_DIGITS: u8 = 3;
 
-/// The most kinds of errors that are told apart.
+/// The most distinct kinds of errors that are counted.
 const ERROR_KINDS_MAX: usize = 64;
 
 /// The outcome of a request.
@@ -188,7 +188,7 @@ pub struct Report {
     pub writes_acknowledged: u64,
     /// Requests answered with a refusal.
     pub refused: u64,
-    /// Requests that nobody took, surely without effect.
+    /// Requests that no node accepted, and that certainly had no effect.
     pub unavailable: u64,
     /// Requests that may have had their effect.
     pub unknown: u64,

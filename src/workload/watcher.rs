@@ -18,7 +18,7 @@ use crate::clock::{self, Instant};
 /// The digits of a timestamp, in microseconds since the start of the run.
 pub(super) const TIMESTAMP_DIGITS: usize = 16;
 
-/// What stands before a value in either protocol.
+/// The text before a value in either protocol.
 const VALUE: &[u8] = b"\"value\":\"";
 
 /// Pause before a watch is begun again that has ended.

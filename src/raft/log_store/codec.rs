@@ -40,10 +40,10 @@ const VOTE_FORMAT: u8 = 1;
 /// decoder allocates.
 pub(super) const ENTRY_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// What stands before the body of a payload, in bytes.
+/// The bytes before the body of a payload.
 const HEAD_BYTES: usize = 10;
 
-/// Where the body begins in the record of an entry: behind type, log id and head.
+/// The offset of the body in an entry's record: after type, log id and head.
 pub(super) const BODY_AT: u64 = 4 + 24 + HEAD_BYTES as u64;
 
 /// An upper bound for what a record takes beside its body, in bytes: type, log id, head, checksum; a vote takes less.
@@ -66,7 +66,7 @@ impl From<CodecError> for io::Error {
     }
 }
 
-/// What raft-log is told about our types.
+/// Our types, for raft-log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WalTypes;
 
@@ -217,8 +217,8 @@ fn decode_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), CodecError> {
     }
 }
 
-/// How long the append record at the start of `record` says it is, in bytes with its checksum; `None` if it is another
-/// record, or if its head is incomplete or damaged.
+/// The declared length of the append record at the start of `record`, including its checksum. `None` for another kind
+/// of record, or if its head is incomplete or corrupt.
 pub(super) fn append_record_bytes(record: &[u8]) -> Option<u64> {
     const APPEND: [u8; 4] = [0, 0, 0, 1];
     let head = record.strip_prefix(&APPEND)?.get(24..24 + HEAD_BYTES)?;

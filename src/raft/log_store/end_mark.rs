@@ -62,7 +62,7 @@ impl EndMark {
         let path = dir.join(NAME);
         let open = || -> io::Result<File> {
             let file = File::options().create(true).truncate(false).write(true).open(&path)?;
-            // What is behind a mark makes it unreadable for ever: it is written over, not anew.
+            // Trailing bytes would keep a mark unreadable forever, because it is overwritten in place.
             if file.metadata()?.len() > BYTES {
                 file.set_len(BYTES)?;
             }

@@ -44,21 +44,21 @@ impl FlushContext {
     }
 }
 
-/// Who is told.
+/// The receiver of a flush's result.
 pub(super) enum Waiter {
     /// openraft, about appended entries.
     Entries(IOFlushed<TypeConfig>),
     /// A task.
     Task(oneshot::Sender<io::Result<()>>),
-    /// Nobody, if all goes well.
+    /// No receiver, unless the flush fails.
     Nobody,
 }
 
-/// Told by raft-log's writer when everything up to here is on the disk, or could not be brought there.
+/// Called by raft-log's writer when everything up to here is on disk, or the write has failed.
 pub(super) struct FlushCallback {
     waiter: Option<Waiter>,
     started: Instant,
-    /// Up to where the log is on the disk then, if this is told without an error; 0 where that is not known.
+    /// The offset up to which the log is on disk if the callback succeeds; 0 if unknown.
     end: u64,
     context: Arc<FlushContext>,
 }
@@ -68,13 +68,13 @@ impl FlushCallback {
         Self { waiter: Some(waiter), started: clock::now(), end: 0, context }
     }
 
-    /// Behind a sync of everything up to `end`.
+    /// For a sync of everything up to `end`.
     pub(super) fn synced_up_to(mut self, end: u64) -> Self {
         self.end = end;
         self
     }
 
-    /// Tells that the piece was refused before the writer saw it.
+    /// Reports that the write was rejected before it reached the writer.
     pub(super) fn refuse(mut self, error: &io::Error) {
         self.notify(Err(io::Error::new(error.kind(), error.to_string())));
     }
@@ -85,11 +85,11 @@ impl FlushCallback {
             self.context.origins.reach(self.end);
         }
         match (&result, &self.context.mark) {
-            // Before anything is acknowledged that hangs on it. Of pieces that one sync has served each moves the mark: which
-            // one is the last, and how far the sync went, raft-log does not tell.
+            // Before anything that depends on it is acknowledged. Each write that one sync has served moves the mark,
+            // because raft-log does not report which is the last, or how far the sync went.
             (Ok(()), Some(mark)) => mark.advance(self.end),
             (Ok(()), None) => {}
-            // Before the waiter hears of it, so that nobody sees the error without its cause.
+            // Before the waiter is notified, so that the error is never seen without its cause.
             (Err(error), _) => self.context.fail(error),
         }
         match waiter {

@@ -22,14 +22,14 @@ pub(super) enum Journal {
     Memory(MemoryLog),
 }
 
-/// Where the log begins and ends, and what stands beside its entries.
+/// The start and end of the log, and its other marks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LogMarks {
     pub(super) vote: Option<Vote>,
-    /// The last entry, or the purge mark if there is none behind it.
+    /// The last entry, or the purge mark if no entry follows it.
     ///
-    /// raft-log and [`MemoryLog`] keep the later of the two in the order of terms. That is an entry which is gone where a snapshot
-    /// took the place of a shorter log whose end was written by a leader of a newer term and never committed.
+    /// raft-log and [`MemoryLog`] keep the later of the two in term order. That is a purged entry if a snapshot
+    /// replaced a shorter log whose uncommitted end was written in a newer term.
     pub(super) last: Option<LogPosition>,
     pub(super) committed: Option<LogPosition>,
     pub(super) purged: Option<LogPosition>,
@@ -89,7 +89,7 @@ impl Journal {
         }
     }
 
-    /// `tell` hears where each stands on the disk; the open chunk begins at `chunk`.
+    /// `tell` receives the location of each entry on disk. The open chunk starts at `chunk`.
     pub(super) fn append(
         &mut self,
         entries: Vec<(LogPosition, WalPayload)>,
@@ -104,7 +104,8 @@ impl Journal {
         }
         match self {
             Self::Disk(log) => {
-                // raft-log answers with its last record: behind an entry that fills a chunk, the first of the next.
+                // raft-log returns its last record. After an entry that fills a chunk, that is the first record of the
+                // next chunk.
                 let mut offset = end(&log.append([])?);
                 for (position, payload) in entries {
                     let body_bytes = payload.len();
@@ -141,7 +142,7 @@ impl Journal {
         }
     }
 
-    /// Hands all that was written to the writer, which tells when it is done; with `sync`, when it is on disk.
+    /// Hands all pending writes to the writer, which calls back when they are written or, with `sync`, on disk.
     pub(super) fn flush(&mut self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
         match self {
             Self::Disk(log) => log.flush(sync, flush_callback),

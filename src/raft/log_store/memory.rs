@@ -31,9 +31,9 @@ pub struct MemoryLog(Arc<Mutex<Medium>>);
 pub enum LogRecord {
     /// This node's vote.
     Vote(Vote),
-    /// An entry behind the last one.
+    /// An entry after the last one.
     Append(Entry),
-    /// The entries behind this one are gone.
+    /// The entries after this one are removed.
     Truncate(Option<LogPosition>),
     /// The entries up to this one are gone.
     Purge(LogPosition),
@@ -50,7 +50,7 @@ enum Record {
     Commit(LogPosition),
 }
 
-/// What a log amounts to.
+/// The contents of a log.
 #[derive(Default, Clone)]
 struct LogImage {
     marks: LogMarks,
@@ -133,7 +133,7 @@ impl MemoryLog {
         self.0.lock().orders.len()
     }
 
-    /// Has the writer do the oldest order, and tells who waits for it.
+    /// Completes the writer's oldest job, and notifies its waiter.
     pub fn complete(&self) {
         self.finish(true);
     }
@@ -156,7 +156,7 @@ impl MemoryLog {
             }
             order.flush_callback
         };
-        // Without the lock: whoever is told may write.
+        // Without the lock, because the waiter may write.
         if let Some(flush_callback) = flush_callback {
             flush_callback.send(Ok(()));
         }
@@ -181,8 +181,8 @@ impl MemoryLog {
         self.0.lock().handed()
     }
 
-    /// What a power cut leaves: all that was synced, and the first `keep` records behind it. The node that used it must be
-    /// gone. Clears a failure.
+    /// Simulates a power cut: keeps everything that was synced, and the first `keep` records after it. The node that
+    /// used the log must be gone. Clears a failure.
     pub fn crash(&self, keep: usize) {
         let orders = {
             let mut medium = self.0.lock();
@@ -194,7 +194,7 @@ impl MemoryLog {
             medium.visible = medium.durable.clone();
             std::mem::take(&mut medium.orders)
         };
-        // They tell their waiters, which are gone.
+        // They notify their waiters, which are gone.
         drop(orders);
     }
 
@@ -218,7 +218,7 @@ impl MemoryLog {
         records.iter().map(LogRecord::try_from).collect()
     }
 
-    /// Whether a power cut would leave this entry, or the mark behind which it was purged.
+    /// Whether this entry, or a purge mark that covers it, would survive a power cut.
     #[must_use]
     pub fn durably_holds(&self, position: LogPosition) -> bool {
         let medium = self.0.lock();
@@ -332,7 +332,7 @@ impl Medium {
 
     fn make_durable(&mut self, records: usize) {
         for record in self.tail.drain(..records) {
-            // It was accepted before, behind the same records.
+            // It was accepted before, after the same records.
             let applied = self.durable.apply(&record);
             debug_assert!(applied.is_ok(), "{applied:?}");
         }

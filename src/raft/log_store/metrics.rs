@@ -16,7 +16,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::Inner;
 
-/// Figures of the log store, shared by all its handles.
+/// Metrics of the log store, shared by all its handles.
 #[derive(Debug, Clone)]
 pub struct LogMetrics {
     /// Entries appended.
@@ -69,7 +69,7 @@ impl Default for LogMetrics {
 }
 
 impl LogMetrics {
-    /// Makes the figures known to a registry, as `raft_log_*`.
+    /// Registers the metrics as `raft_log_*`.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("raft_log_appended_entries", "Entries appended", self.appended_entries.clone());
         registry.register_with_unit(
@@ -88,7 +88,7 @@ impl LogMetrics {
     }
 }
 
-/// Reads raft-log's own figures when the metrics are scraped.
+/// Reads raft-log's own statistics at each scrape.
 pub(super) struct WalCollector(pub(super) Weak<Inner>);
 
 impl fmt::Debug for WalCollector {

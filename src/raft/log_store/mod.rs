@@ -84,7 +84,7 @@ use wal::{Inner, Wal};
 /// to be applied. A single longer entry is read whole.
 pub(super) const READ_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// How often it is looked whether a committed mark still waits to be written.
+/// The interval between checks for a committed mark that is not written yet.
 pub(super) const COMMITTED_TICK: Duration = Duration::from_millis(5);
 
 /// After this time without an append, a committed mark that was written is synced.
@@ -93,7 +93,7 @@ pub(super) const COMMITTED_QUIET: Duration = Duration::from_millis(200);
 /// The smallest chunk, in bytes; a smaller setting means this.
 pub(super) const CHUNK_BYTES_MIN: u64 = 1_024;
 
-/// Between two tries for a lock that somebody holds, and how many tries there are behind the first: a second in all.
+/// The pause between attempts to take a held lock, and the number of retries: a second in total.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_TRIES: usize = 50;
 
@@ -161,7 +161,7 @@ pub enum LogError {
     Damaged {
         /// The chunk file, or the directory if entries are missing.
         file: PathBuf,
-        /// Where the damage begins, in bytes from the start of the file.
+        /// Where the corruption starts, in bytes from the start of the file.
         offset: u64,
         /// What was found.
         reason: String,
@@ -212,7 +212,7 @@ impl LogError {
         move |source| Self::Io { action, path, source }
     }
 
-    /// Whether what may have been acknowledged is damaged, rather than the machine or the request being at fault.
+    /// Whether data that may have been acknowledged is corrupt, as opposed to a fault of the machine or the request.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::LostEnd(_))
@@ -265,13 +265,13 @@ impl LogStore {
     /// may vote with it; it stays refused to the other two.
     ///
     /// # Errors
-    /// As [`Self::open`]. Other damage than at the end is refused.
+    /// As [`Self::open`]. Corruption anywhere but at the end is an error.
     pub(super) fn open_rest(dir: &Path, config: LogConfig) -> Result<(Self, Option<LostEnd>), LogError> {
         Self::open_expecting(dir, config, Expected::Rest)
     }
 
-    /// Notes that what was found when it was opened is on the disk, for whoever writes to it: others will count on that. Who
-    /// only looks leaves the files as they are.
+    /// Records that everything found at opening is on disk. A caller that writes to the log must call it, because other
+    /// members will rely on that. A caller that only reads leaves the files unchanged.
     pub(super) fn mark_end(&self) {
         if let Some(mark) = &self.inner.context.mark {
             mark.advance(self.inner.found_end);
@@ -327,24 +327,24 @@ impl LogStore {
         self.inner.created
     }
 
-    /// Tells when the log can no longer be written, and why. The process must then end.
+    /// Notifies when the log can no longer be written, with the reason. The process must then exit.
     #[must_use]
     pub fn fatal(&self) -> Fatal {
         self.inner.context.fatal.subscribe()
     }
 
-    /// Where entries stand in its files. It does not keep the log open.
+    /// The locations of entries in the log's files. It does not keep the log open.
     pub(super) fn origins(&self) -> Arc<Origins> {
         Arc::clone(&self.inner.context.origins)
     }
 
-    /// The figures.
+    /// The metrics.
     #[must_use]
     pub fn metrics(&self) -> &LogMetrics {
         &self.inner.context.metrics
     }
 
-    /// Makes the figures known to a registry, and those of raft-log itself, as `raft_log_*`.
+    /// Registers the metrics, and those of raft-log itself, as `raft_log_*`.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.metrics().register(registry);
         registry.register_collector(Box::new(metrics::WalCollector(Arc::downgrade(&self.inner))));
@@ -363,7 +363,7 @@ impl LogStore {
         self.inner.wal.read().log.size_on_disk()
     }
 
-    /// The last entry, or the purge mark if there is none behind it.
+    /// The last entry, or the purge mark if no entry follows it.
     #[must_use]
     pub fn last(&self) -> Option<LogPosition> {
         self.inner.wal.read().log.marks().last
@@ -375,8 +375,8 @@ impl LogStore {
         self.inner.wal.read().log.marks().purged
     }
 
-    /// Has the entries behind index `archived` kept for the archive, as long as there is room (`raft::store::retention`); `None` if
-    /// nothing waits to be archived. Until this is told for the first time all are kept: nobody knows better yet.
+    /// Retains the entries after index `archived` for the archive, up to a limit (`raft::store::retention`). `None`
+    /// means that nothing waits to be archived. Until the first call, all entries are retained.
     pub fn retain_after(&self, archived: Option<u64>) {
         *self.inner.archived.lock() = archived;
     }
@@ -413,8 +413,8 @@ impl LogStore {
         entries.map_err(LogError::io("read the log in", &self.inner.dir))
     }
 
-    /// Makes an empty or shorter log end at `position`, as if everything up to it had been there and was purged: what
-    /// comes next is the entry behind it. For a node whose state comes from a copy. On disk when it returns.
+    /// Makes an empty or shorter log end at `position`, as if everything up to it had been purged, so that the next
+    /// entry follows it. For a node whose state comes from a copy. On disk when it returns.
     ///
     /// # Errors
     /// [`LogError::NotBehind`] if the log reaches beyond; [`LogError::Io`] if the disk fails.
@@ -438,7 +438,8 @@ impl LogStore {
     }
 }
 
-/// raft-log's files in a directory, whether they were there, up to where they are on the disk, and what is missing behind.
+/// Opens raft-log's files in a directory. Also returns whether they existed, the offset up to which they are on disk,
+/// and what is missing after it.
 fn open_on_disk(
     dir: &Path,
     config: &LogConfig,
@@ -491,7 +492,7 @@ fn raft_config(dir: &Path, config: &LogConfig) -> Result<raft_log::Config, LogEr
         // Size alone decides when a chunk is full.
         chunk_max_records: Some(usize::MAX),
         chunk_max_size: Some(usize::try_from(config.chunk_bytes).unwrap_or(usize::MAX)),
-        // `scan` has cut off what may be; anything else is damage.
+        // `scan` has truncated what it may. Anything else is corruption.
         truncate_incomplete_record: Some(false),
         flush_batch_wait: Some(config.flush_wait),
         flush_batch_max_items: None,

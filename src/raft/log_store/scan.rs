@@ -57,7 +57,7 @@ const ZERO_TAIL_BYTES: usize = 8;
 /// What a disk writes as a whole, or not at all: the least there is.
 const SECTOR_BYTES: usize = 512;
 
-/// No record begins with so many zeros, not even with a bit of its type flipped: a term stands behind it.
+/// No record starts with this many zeros, even with a flipped bit in its type, because a term follows the type.
 const HOLE_BYTES_MIN: usize = 16;
 
 /// Record types of raft-log are below this (a checkpoint is 5).
@@ -66,12 +66,13 @@ const RECORD_TYPES: u8 = 6;
 /// The type of a vote.
 const VOTE: u8 = 0;
 
-/// What the file is called, instead of `.wal`, that keeps what stood behind the last valid record of a log whose end is lost.
+/// The extension, instead of `.wal`, of the file that keeps the bytes after the last valid record of a log whose end is
+/// lost.
 const KEPT_EXTENSION: &str = "lost-end";
 
 /// One chunk file.
 struct Chunk {
-    /// Its place in the stream of all chunks, from its name.
+    /// Its offset in the stream of all chunks, from its name.
     start: u64,
     path: PathBuf,
 }
@@ -80,15 +81,15 @@ struct Chunk {
 struct Scan {
     /// Bytes of valid records at its start.
     valid_bytes: u64,
-    /// What is wrong behind them.
+    /// What is wrong after them.
     fault: Option<Fault>,
 }
 
-/// Why a chunk does not end behind its valid records.
+/// Why a chunk does not end after its valid records.
 enum Fault {
     /// Unfinished when the process or the machine stopped.
     Torn,
-    /// The last record, and no valid one behind it.
+    /// The last record is bad, and no valid one follows it.
     BadEnd(String),
     Damaged(String),
     Newer(u8),
@@ -97,22 +98,22 @@ enum Fault {
 /// Whether there has to be a log already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expected {
-    /// One that was made before: it holds votes, so a new one must not take its place.
+    /// An existing log. It holds votes, so a new one must not replace it.
     Log,
-    /// What is left of one that was made before. Its end may be lost, since nobody will vote with it or write to it.
+    /// The remains of an existing log. Its end may be lost, because it is not used for voting or writing.
     Rest,
     /// None, or one that was being made.
     Any,
 }
 
-/// What was once on the disk behind the last valid record, and is not there any more.
+/// Data after the last valid record that was once on disk and is now missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostEnd {
     /// The chunk file that ends too early.
     pub file: PathBuf,
     /// Up to where it is whole, in bytes from its start.
     pub offset: u64,
-    /// How many bytes are missing, in this chunk and those behind it; there may have been more.
+    /// How many bytes are missing, in this chunk and later ones. There may have been more.
     pub missing_bytes: u64,
     /// What was found.
     pub reason: String,
@@ -122,7 +123,7 @@ pub struct LostEnd {
 pub(super) struct ScannedChunks {
     /// Up to where the log is on the disk now; `None` if there is none: the leavings of one that was never finished are none.
     pub(super) end: Option<u64>,
-    /// What is missing behind it; only if just the rest was expected.
+    /// What is missing after it. Set only if the remains of a log were expected.
     pub(super) lost: Option<LostEnd>,
 }
 
@@ -182,7 +183,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
             return Err(Fault::Damaged("the only chunk has lost its contents".into()).at(&path, 0));
         }
         if lost.is_some() && valid_bytes > 0 && end_of(&chunks)?.is_some_and(|end| end != start) {
-            // Told before anything is cut: this is not a log that was whole up to here.
+            // Reported before anything is truncated, because this log was not intact up to here.
             return Err(gap(&path));
         }
         let dropped = bytes.split_off(usize::try_from(valid_bytes).unwrap_or(usize::MAX).min(bytes.len()));
@@ -245,7 +246,7 @@ pub(super) fn sync_all(dir: &Path) -> Result<u64, LogError> {
 pub(super) fn diagnose(dir: &Path, error: io::Error) -> LogError {
     match (list(dir).and_then(|chunks| end_of(&chunks)), error.kind()) {
         (Err(found), _) => found,
-        // Each record is sound, but one does not follow from those before it.
+        // Each record is valid, but one does not follow from the earlier ones.
         (Ok(_), io::ErrorKind::Other | io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput) => {
             LogError::Damaged { file: dir.to_owned(), offset: 0, reason: error.to_string() }
         }
@@ -327,7 +328,7 @@ fn scan(bytes: &[u8]) -> Scan {
     Scan { valid_bytes: valid as u64, fault: None }
 }
 
-/// Decides what a bad record at `end`, behind the valid ones of a file, means.
+/// Classifies a bad record at `end`, after the valid records of a file.
 fn classify_bad_record(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
     let rest = &bytes[end..];
     if let Some(CodecError::Newer(format)) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -336,8 +337,8 @@ fn classify_bad_record(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
     if ended_at(bytes, end) && !has_synced_vote(rest) {
         return Fault::Torn;
     }
-    // Where the next record begins is known if the head of this one is sound; then what looks like a record inside its
-    // body is a client's value. Otherwise it may begin anywhere.
+    // If this record's head is valid, the start of the next is known, and anything that looks like a record in its body
+    // is a client's value. Otherwise the next may start anywhere.
     let declared = codec::append_record_bytes(rest);
     let after = declared.map_or(1, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     if let Some(at) = (after..rest.len()).find(|at| decode(&rest[*at..]).is_ok()) {
@@ -356,8 +357,8 @@ fn ended_at(bytes: &[u8], end: usize) -> bool {
     rest_of_sector.len() >= HOLE_BYTES_MIN && rest_of_sector.iter().all(|byte| *byte == 0)
 }
 
-/// Whether there is a vote with something behind it: nothing is written behind a vote before it is synced, and with it all in
-/// front of it.
+/// Whether a vote is followed by another record. Nothing is written after a vote until the vote and everything before
+/// it are synced.
 fn has_synced_vote(rest: &[u8]) -> bool {
     (0..rest.len()).any(|at| {
         let is_vote = rest[at..].starts_with(&[0, 0, 0, VOTE]);

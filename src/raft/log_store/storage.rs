@@ -105,7 +105,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // Made before anything can fail, so that the callback is told in any case.
+        // Created before anything can fail, so that the callback is always called.
         let flush_callback = self.inner.flush_callback(Waiter::Entries(callback));
         let records: io::Result<Vec<_>> = entries
             .into_iter()
@@ -157,7 +157,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.inner
             .write(wal::PURGE_BYTES, move |wal| {
                 wal.log.purge(log_id.into())?;
-                // Only a sync lets raft-log remove the chunks; nobody waits for it.
+                // Only a sync lets raft-log remove the chunks. No caller waits for it.
                 wal.flush(true, Some(flush_callback))
             })
             .await

@@ -42,7 +42,7 @@ pub(super) struct Inner {
     pub(super) chunk_bytes: u64,
     pub(super) wal: RwLock<Wal>,
     pub(super) context: Arc<FlushContext>,
-    /// What is behind this index is kept for the archive; `None` if nothing is.
+    /// Entries after this index are retained for the archive; `None` if none are.
     pub(super) archived: Mutex<Option<u64>>,
 }
 
@@ -55,12 +55,12 @@ pub(super) struct Wal {
     open_start: u64,
     /// The end of the last entry or vote, in the stream of all chunks.
     end: u64,
-    /// Entries from this index on stand in the open chunk, which raft-log keeps in memory.
+    /// Entries from this index on are in the open chunk, which raft-log keeps in memory.
     open_from: u64,
     marks: Marks,
 }
 
-/// How far records have come that nobody waits for.
+/// The progress of records that no caller waits for.
 #[derive(Debug, Default)]
 struct Marks {
     /// Counts them.
@@ -127,7 +127,7 @@ impl Wal {
         self.log.flush(sync, flush_callback)
     }
 
-    /// Appends entries, and tells `origins` where they stand.
+    /// Appends entries, and records their locations in `origins`.
     pub(super) fn append(
         &mut self,
         entries: Vec<(LogPosition, WalPayload)>,
@@ -231,7 +231,7 @@ impl Inner {
         rx.await.map_err(|_gone| io::Error::other("the log writer has stopped"))?
     }
 
-    /// Writes a record that nobody waits for: it goes along with the next append, or follows by itself shortly after.
+    /// Writes a record that no caller waits for. It is flushed with the next append, or by itself shortly after.
     pub(super) async fn write_mark(
         self: &Arc<Self>,
         bytes: u64,
@@ -255,7 +255,7 @@ impl Inner {
         FlushCallback::new(waiter, Arc::clone(&self.context))
     }
 
-    /// A write that is refused for what it says is openraft's to hear of; one that can't be handed to the writer means
+    /// A write that is rejected for its content is reported to openraft. One that can't be handed to the writer means
     /// that the writer is gone.
     fn noting_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
@@ -306,7 +306,7 @@ async fn blocking<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send 
     host::blocking(job).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-/// The index behind a position.
+/// The index after a position.
 pub(super) fn next_index(position: Option<&LogPosition>) -> u64 {
     position.map_or(0, |position| position.index.get() + 1)
 }

@@ -68,8 +68,8 @@ pub enum ProposeError {
     Unknown(String),
 }
 
-/// Where a group of commands stands. Moves from queued to proposed by the proposer, or from queued to abandoned by the
-/// waiting caller; whichever comes first decides what the caller may be told.
+/// The stage of a group of commands. The proposer moves it from queued to proposed, or the waiting caller from queued
+/// to abandoned. Whichever comes first decides which outcome the caller may get.
 #[derive(Debug, Default)]
 struct ProposalStage(AtomicU8);
 
@@ -208,7 +208,7 @@ impl Proposer {
 }
 
 impl ProposalGroup {
-    /// Whether somebody still waits for it.
+    /// Whether a caller still waits for it.
     fn is_wanted(&self, now: Instant) -> bool {
         !self.reply.is_closed() && self.deadline > now
     }

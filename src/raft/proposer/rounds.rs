@@ -53,8 +53,8 @@ const FAR_ROUNDS: u32 = 16;
 /// other: with more, full ones would be quicker.
 const FAR_ROUNDS_MAX: usize = 24;
 
-/// A further round that is not full waits for so many times what this node's own disk takes for one, so that members whose
-/// disks are as quick are not kept busy with small rounds.
+/// A further round that is not full waits for this multiple of the local flush time, so that members with similar disks
+/// are not kept busy with small rounds.
 const FAR_FLUSHES: u32 = 2;
 
 /// The same to a leader, within the two round trips that such a round takes: as many as there are connections for it.
@@ -162,7 +162,7 @@ impl InFlight {
         }
     }
 
-    /// Whether another round may begin, if so many commands wait for it.
+    /// Whether another round may start with `waiting` commands.
     fn has_capacity(&self, waiting: usize) -> bool {
         let (limits, least) = self.limits();
         let left = self.rounds.len() - self.current;
@@ -177,12 +177,12 @@ impl InFlight {
         Some(self.last_began + pause)
     }
 
-    /// Whether there would be room if more waited.
+    /// Whether a round could start if more commands waited.
     fn awaits_more(&self) -> bool {
         self.has_capacity(usize::MAX)
     }
 
-    /// Begins a round of so many commands.
+    /// Starts a round.
     fn begin(&mut self, size: usize, round: impl Future<Output = Vec<ProposalGroup>> + Send + 'static) {
         let reign = self.reign;
         (self.last, self.last_began) = (size, clock::now());
@@ -218,8 +218,8 @@ impl Queue {
         first + self.count.load(Ordering::Relaxed)
     }
 
-    /// For how many commands all counts that waits: for any number once it fills half an entry, so that a few large values are on their
-    /// way side by side, and those at a follower don't wait for a turn each.
+    /// The number of commands that the queue counts as. It counts as any number once it fills half an entry, so that a
+    /// few large values are in flight together and those at a follower do not wait for a round each.
     fn weight(&self) -> usize {
         let bytes: usize = self.first.iter().map(|group| group.size.bytes).sum();
         if bytes >= ENTRY_BYTES_TARGET / 2 { usize::MAX } else { self.commands() }
@@ -298,7 +298,7 @@ impl ProposerLoop {
         }
     }
 
-    /// Returns when nobody can submit any more.
+    /// Returns once no more commands can be submitted.
     async fn drive(&mut self) {
         let mut changes = self.leadership.subscribe();
         let mut lost = self.leadership.lost_quorum();

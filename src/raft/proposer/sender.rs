@@ -20,7 +20,7 @@ use crate::types::{Member, NodeId};
 /// What a forwarding node keeps of its callers' time for the way back, as a part of what is left ...
 const RETURN_PART: u32 = 8;
 
-/// ... and at most. Without it the leader's "not proposed" would come too late to be told.
+/// ... and at most. Without it the leader's "not proposed" would arrive too late to be reported.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Sends one round.
@@ -46,7 +46,7 @@ impl RoundSender {
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
-        // Without a quorum the answer may never come; from the last deadline on nobody waits for it.
+        // Without a quorum the response may never come. After the last deadline no caller waits for it.
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
         let write = self.raft.client_write(batch);
         let Ok(result) = tokio::time::timeout_at(deadline, write).await else { return Vec::new() };
@@ -131,7 +131,7 @@ fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<
             )
         };
         let result = if whole { Ok(share) } else { Err(missing()) };
-        // A caller that has stopped waiting has been told "unknown".
+        // A caller that has stopped waiting has already got "unknown".
         let _ = group.reply.send(result);
     }
 }

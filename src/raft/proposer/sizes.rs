@@ -13,14 +13,14 @@ use crate::types::Selector;
 /// numbers, most of them of at most ten bytes.
 const PART_OVERHEAD_BYTES: usize = 80;
 
-/// What a get of one value is expected to answer, in bytes: well above most values. What larger ones come to is only known
-/// later, and bounded by [`outcomes_that_fit`].
+/// The expected response size of a get of one value, well above most values. The size of larger ones is known only
+/// later, and limited by [`outcomes_that_fit`].
 const GET_REPLY_BYTES: usize = 256 * 1024;
 
 /// What a range counts for, in bytes: its answer, and the time it keeps the state machine busy, for a delete too.
 const RANGE_REPLY_BYTES: usize = 2 * 1024 * 1024;
 
-/// A change of users has at most so many parts that vary: the rights of a role.
+/// The most variable-length parts of a change of users: the permissions of a role.
 const USER_PARTS_MAX: usize = 256;
 
 /// What a command counts for in an entry: no less than its encoded form takes. Everything a client chooses the length of
@@ -84,8 +84,8 @@ fn branch_weight(txn: &Txn) -> usize {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// What of the outcomes goes back to a follower, in order: as many as one message carries, in `bytes_max` bytes. Those of
-/// the largest answers stay behind, so that they cost as few others as possible their answer.
+/// The outcomes that are returned to a follower, in order: as many as fit into one message of `bytes_max`. The largest
+/// are omitted, so that the fewest commands lose their response.
 pub(in crate::raft) fn outcomes_that_fit(outcomes: Vec<Outcome>, bytes_max: usize) -> Vec<Option<Outcome>> {
     let sizes: Vec<usize> = outcomes.iter().map(outcome_bytes).collect();
     let mut total: usize = sizes.iter().sum();

@@ -26,7 +26,7 @@ pub enum CommittedError {
     Diverged {
         /// The caller's last entry.
         expected: LogPosition,
-        /// What stands in its place.
+        /// The entry that is there instead.
         found: LogPosition,
     },
     /// The log can't be read.
@@ -38,8 +38,8 @@ pub enum CommittedError {
 }
 
 impl RaftNode {
-    /// Entries that are applied here, from the one behind `after` (the first of all without) to that at `upto`: about
-    /// `bytes_max` bytes of them, but at least one, if there is one.
+    /// Applied entries from after `after`, or from the first, up to `upto`. Returns about `bytes_max` bytes of them,
+    /// but at least one if there is one.
     ///
     /// # Errors
     /// [`CommittedError`].
@@ -95,8 +95,8 @@ impl RaftNode {
         self.0.log.metrics().appended_bytes.get()
     }
 
-    /// Has the log behind this index kept for the archive, up to a bound; `None` if nothing is to be archived. A node that
-    /// was not told yet keeps all, up to that bound.
+    /// Retains the log after this index for the archive, up to a limit; `None` if nothing is to be archived. Until the
+    /// first call, all entries are retained up to that limit.
     pub fn retain_log_after(&self, archived: Option<LogIndex>) {
         self.0.log.retain_after(archived.map(LogIndex::get));
     }
@@ -108,7 +108,7 @@ impl RaftNode {
     }
 }
 
-/// Whether the log has this entry, or begins right behind it.
+/// Whether the log has this entry, or starts right after it.
 async fn check_follows(log: &LogStore, after: LogPosition) -> Result<(), CommittedError> {
     let diverged = |found| Err(CommittedError::Diverged { expected: after, found });
     let by_mark = |purged: LogPosition| match purged.index.cmp(&after.index) {

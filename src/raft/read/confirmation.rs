@@ -41,7 +41,7 @@ const OTHERS_PATIENCE: u32 = 2;
 /// Whom to ask beside the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Witnesses {
-    /// No more than are needed, because a call that is given up costs its connection.
+    /// No more than are needed, because a cancelled call costs its connection.
     Needed,
     /// Every voter, for as long as a heartbeat may take.
     All,
@@ -50,8 +50,8 @@ pub(in crate::raft) enum Witnesses {
 /// Who has not answered for so long is asked last. Members ask each other for less than this (`node::cluster::probes`).
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
-/// Where this node stands, between the call and its return: asked of Raft's own task, because what is published for others
-/// to read may be older than the call.
+/// This node's leadership status at some point during the call. It asks Raft's own task, because the published status
+/// may be older than the call.
 pub(in crate::raft) async fn leadership_status(
     raft: &openraft::Raft<TypeConfig, StateStore>,
 ) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {

@@ -40,8 +40,8 @@ const DRAFT: &str = "new.snapshot.tmp";
 /// Memory for the pages of the state while it is built, in bytes, beside what an engine takes at least.
 const ENGINE_CACHE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Makes `log/`, `snapshots/` and `state/` in the folder `into`, which is empty, from what was surveyed. Revisions go on `skipped`
-/// higher, and history is given up below there; with 0 both stay.
+/// Creates `log/`, `snapshots/` and `state/` in the empty directory `into`, from the surveyed data. Revisions continue
+/// `skipped` higher, and history below that is compacted. With 0, both stay unchanged.
 ///
 /// Takes as long as the data is large, and blocks on the disk meanwhile.
 ///
@@ -86,9 +86,9 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
     Draft::create(&path).map_err(RecoverError::io("create", &path))
 }
 
-/// Makes a member in the folder `into` of a state that was built there, in the engine [`first_engine`]; of its records the
-/// oldest are in the snapshot that was begun there ([`begin_snapshot`]), or none. The members in it are replaced by the
-/// founder; where revisions are raised, history is given up below.
+/// Creates a member in the directory `into` from a state that was built there in [`first_engine`]. Its oldest records
+/// may be in the snapshot that [`begin_snapshot`] started there. The initial member replaces its membership. If
+/// revisions are bumped, earlier history is compacted.
 ///
 /// Takes as long as the data is large, and blocks on the disk meanwhile. The machine, and with it the last user of its
 /// engine, is gone on return.
@@ -204,10 +204,11 @@ fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> 
     Ok(())
 }
 
-/// Who founds the cluster from a copy of the old one's data stands where the member of its name stood, unless told otherwise.
+/// The initial member of a cluster that is recovered from a copy keeps the addresses and zone of the old member with
+/// its name, unless others are given.
 fn with_old_addresses(initial_member: &InitialMember, machine: &StateMachine) -> InitialMember {
     let mut initial_member = initial_member.clone();
-    // One that can't be read tells nothing, and is replaced anyway.
+    // An unreadable membership is ignored, and replaced anyway.
     let old = decode_membership(&machine.applied().membership).unwrap_or_default();
     let known = old.nodes().map(|(_, member)| member).find(|member| member.name == initial_member.member.name);
     if let Some(known) = known.filter(|_| initial_member.member.zone.is_empty()) {
@@ -253,7 +254,7 @@ fn write_snapshot(
     Ok(draft.finish_with::<storage::Error>(&path, &meta, keys()?, SnapshotReader::without_sha256)?)
 }
 
-/// Makes a log that begins behind `position`, and in which its leader has voted for itself in that term.
+/// Creates a log that starts after `position`, in which its leader has voted for itself in that term.
 async fn begin_log(dir: &Path, position: LogPosition, config: LogConfig) -> Result<(), RecoverError> {
     let mut log = {
         let dir = dir.to_owned();

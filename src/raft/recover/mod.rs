@@ -67,24 +67,24 @@ pub struct Survey {
     pub committed: Option<LogPosition>,
     /// The last entry. Of two survivors the one whose last entry is greater has more: by term, then leader, then index.
     pub last: LogPosition,
-    /// What the log has lost behind the last entry; writes that were acknowledged may have been there. What it had said there
-    /// to drop, entries that another leader had replaced, is found again.
+    /// What the log has lost after its last entry, which may include acknowledged writes. Entries that it had truncated
+    /// there, because another leader replaced them, reappear.
     pub lost_end: Option<LostEnd>,
     /// The greatest term that was seen here.
     pub term: Term,
-    /// What the log holds behind the snapshot.
+    /// The entries after the snapshot.
     pub logged: EntryCounts,
-    /// What of that is behind the committed mark.
+    /// Those of them that are after the committed mark.
     pub doubtful: EntryCounts,
-    /// When the last command in the log was proposed, on the clock of the leader of that time; `None` if there is none
-    /// behind the snapshot.
+    /// When the last command in the log was proposed, on the clock of the leader of that time; `None` if none follows
+    /// the snapshot.
     pub last_command_at: Option<WallTime>,
     /// The members as of the last entry: id, what is known of it, whether it votes.
     pub members: Vec<(NodeId, Member, bool)>,
 }
 
 impl Survey {
-    /// The revision of the store behind the last entry is not above this one: a command makes one at most.
+    /// An upper bound of the revision after the last entry, because a command creates at most one revision.
     #[must_use]
     pub fn revision_max(&self) -> Revision {
         let begun = self.snapshot.as_ref().map_or(0, |file| file.revision.get());
@@ -92,7 +92,7 @@ impl Survey {
     }
 }
 
-/// A snapshot file that was read to its end and found sound.
+/// A snapshot file that was read completely and verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurveyedSnapshot {
     /// Where it lies.
@@ -128,7 +128,7 @@ pub struct InitialMember {
 /// The revision from which the new cluster continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevisionBump {
-    /// So many above what the data has; with 0 history stays.
+    /// Raise the revision by this much. With 0, history stays.
     By(u64),
     /// From this one, if the data has not passed it.
     To(Revision),
@@ -184,7 +184,7 @@ pub enum RecoverError {
         /// What is wrong with it.
         reason: String,
     },
-    /// It is not what was looked at.
+    /// The data differs from what was surveyed.
     #[error("the data changed after it was inspected; check that no other process uses it, then run the command again")]
     Changed,
     /// A membership can't be decoded.
@@ -199,7 +199,7 @@ pub enum RecoverError {
     /// The new snapshot can't be written.
     #[error("can't write the snapshot: {0}")]
     Write(#[from] WriteError<storage::Error>),
-    /// So many revisions can't be left out.
+    /// The revision can't be raised by that much.
     #[error("the revision would be {revision} after skipping {skipped}; it must stay below 2^53: skip fewer revisions")]
     Revision {
         /// The revision of the data.
@@ -221,7 +221,7 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Whether the data is damaged, rather than the machine or the request being at fault.
+    /// Whether the data is corrupt, as opposed to a fault of the machine or the request.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {

@@ -233,8 +233,8 @@ fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, RecoverError> {
     Ok(files)
 }
 
-/// The entries that continue a snapshot. Where the log holds another entry at the snapshot's place, that one and all
-/// behind it were never committed, as a start finds, too (`recovery`).
+/// The entries that continue a snapshot. If the log holds another entry at the snapshot's index, that one and all later
+/// ones were never committed, as startup also concludes (`store::startup`).
 async fn continuing(begun: Option<LogPosition>, log: &mut LogStore) -> Result<Range<u64>, RecoverError> {
     let end = log.last().map_or(0, |last| last.index.get() + 1);
     let Some(begun) = begun else { return Ok(0..end) };

@@ -61,8 +61,8 @@ impl AddressBook {
         }
     }
 
-    /// Whether two members stand in data centres that are named, and not the same. With each stands what is taken for its
-    /// data centre as long as it is not known here.
+    /// Whether two members are in different named zones. Each comes with the zone to assume while the membership does
+    /// not give one.
     pub(in crate::raft) fn are_in_different_zones(
         &self,
         (one, one_zone): (NodeId, &str),
@@ -104,7 +104,7 @@ impl AddressBook {
             let location = locations.get(id).filter(|location| location.peer_addr == found.known)?;
             Some((found.peer_addr.clone(), location.name.clone()))
         });
-        // Whoever was found at an address is there, and not the one that the membership has there.
+        // The member that was found at an address takes precedence over the one that the membership has there.
         known.chain(found).collect()
     }
 

@@ -48,11 +48,11 @@ impl CommitNotices {
 struct Coalescer<S> {
     appends: stream::Fuse<S>,
     awaited: latest_value::Receiver<u64>,
-    /// The last entry that the member was told to be committed.
+    /// The last entry that was reported to the member as committed.
     told: u64,
-    /// When the first notice behind the last entries was made.
+    /// When the first notice after the last entries was created.
     noticed: Option<Instant>,
-    /// How often in a row entries came soon behind one.
+    /// How many notices in a row were soon followed by entries.
     close: u32,
 }
 

@@ -52,7 +52,7 @@ const UNPACKED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 /// Compressors that are kept for the next message: making one costs as much as packing a small message.
 const SPARE_MAX: usize = 4;
 
-/// The size of the message as it was, behind the head of a packed one, little-endian.
+/// The uncompressed size of a message, little-endian, after the head of a compressed one.
 const SIZE_BYTES: usize = 4;
 
 /// Savings and CPU time of compression.
@@ -64,7 +64,7 @@ pub(in crate::raft) struct CompressionMetrics {
 }
 
 impl CompressionMetrics {
-    /// New figures, shown by `registry`.
+    /// Registers new metrics.
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let packing = registry.sub_registry_with_prefix("peer_packing");
@@ -131,7 +131,7 @@ impl MessageCompressor {
     }
 }
 
-/// Unpacks messages. Clones share the room.
+/// Decompresses messages. Clones share one memory limit.
 #[derive(Clone)]
 pub(in crate::raft) struct MessageDecompressor {
     room: Arc<Semaphore>,
@@ -143,7 +143,7 @@ impl Default for MessageDecompressor {
     }
 }
 
-/// A message as it was before it was packed. The room it takes is free once this is dropped.
+/// A decompressed message. Dropping it releases its share of the memory limit.
 pub(in crate::raft) struct Decompressed {
     pub(in crate::raft) message: Bytes,
     _room: Option<OwnedSemaphorePermit>,
@@ -178,7 +178,7 @@ impl MessageDecompressor {
     }
 }
 
-/// The plain message of a zstd frame that holds so many bytes, neither more nor less.
+/// Decompresses a zstd frame that must hold exactly the given number of bytes.
 fn unpacked(frame: &[u8], bytes: usize) -> io::Result<Bytes> {
     let mut out = vec![0; HEAD_BYTES + bytes];
     out[..HEAD_BYTES].copy_from_slice(&head(Form::Plain));

@@ -25,7 +25,7 @@ use crate::types::{ClusterId, LogIndex, NodeId};
 /// | 2 | a message may be packed |
 const MESSAGE_VERSION: u8 = 2;
 
-/// What stands before the body of a message: version and form.
+/// The bytes before the body of a message: version and form.
 pub(in crate::raft) const HEAD_BYTES: usize = 2;
 
 /// How the body of a message is written.
@@ -69,9 +69,9 @@ pub(in crate::raft) enum Request {
     Vote(VoteRequest<TypeConfig>),
     /// Ask whether a vote would be granted.
     PreVote(VoteRequest<TypeConfig>),
-    /// Tell a follower to take over.
+    /// Asks a follower to take over the leadership.
     TransferLeader {
-        /// The leader that gives up.
+        /// The leader that steps down.
         from: Vote,
         /// The follower that takes over.
         to: NodeId,
@@ -97,7 +97,7 @@ pub(in crate::raft) enum Request {
         /// How long the leader may take, in milliseconds.
         timeout_ms: u64,
     },
-    /// Ask a member whom it follows, to prove that nobody else leads.
+    /// Asks a member for its leader, to confirm that no other node leads.
     LeadershipStatus,
 }
 
@@ -145,8 +145,8 @@ pub(in crate::raft) enum Response {
     SnapshotInstalled(SnapshotResponse<TypeConfig>),
     /// To [`Request::ReadIndex`].
     ReadIndex(Result<LogIndex, ReadIndexRefusal>),
-    /// To [`Request::Forward`]: one outcome a command, `None` where the message had no room for it, or why none was proposed
-    /// or what became of it is unknown.
+    /// To [`Request::Forward`]: one outcome per command, with `None` for those that did not fit into the message. Or
+    /// why none was proposed, or why the outcome is unknown.
     Forward(Result<Vec<Option<Outcome>>, ForwardRefusal>),
     /// The addressee could not act on the message.
     Refused(String),
@@ -281,7 +281,8 @@ pub(in crate::raft) fn decode_response(bytes: &[u8]) -> Result<Response, Message
     decode(bytes)
 }
 
-/// Whom a member has followed or voted for by answering a request so, if it has: for whoever watches what members say.
+/// The leader or candidate that a member has accepted with this response, if any. For tests that observe the members'
+/// responses.
 #[must_use]
 pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
     let (_, request): (Envelope, Request) = decode(request).ok()?;
@@ -314,7 +315,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
         Some(Form::Plain) => {
             postcard::from_bytes(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
         }
-        // Whoever takes packed messages unpacks them before.
+        // The receiver decompresses messages before it decodes them.
         Some(Form::Zstd) => Err(malformed("it is compressed")),
         None => Err(malformed("its encoding is unknown")),
     }

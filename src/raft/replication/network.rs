@@ -41,16 +41,17 @@ use crate::types::{ClusterId, Member, NodeId};
 /// An append may wait for a slow disk on the other side: it gets at least this long, whatever the heartbeat interval.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// What the way to a member carries at least, in bytes a second. An append gets the time that this takes on top: an entry
-/// that is given up before it has arrived is sent again, and would be for ever, with all that waits behind it.
+/// The least bandwidth assumed for a link, in bytes per second. An append's timeout includes its transmission time at
+/// this rate. Otherwise a large entry would time out and be resent forever, and block all later ones.
 const LINK_BYTES_PER_SECOND_MIN: u64 = 512 * 1024;
 
-/// For so many leases a leader that has lost its quorum sends no entries, so that others can be elected, also where votes are
-/// split once or twice; then it does for so many, longer than openraft pauses between attempts, and so on.
+/// A leader that has lost its quorum sends no entries for this many leases, so that another can be elected even after
+/// one or two split votes. It then sends for this many, which is longer than openraft's pause between attempts, and
+/// repeats the cycle.
 const HELD_BACK_LEASES: u32 = 4;
 const SENT_LEASES: u32 = 4;
 
-/// The time that so many bytes take on the slowest way that is made for.
+/// The transmission time of `bytes` on the slowest supported link.
 pub(in crate::raft) fn transmission_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_SECOND_MIN)
 }
@@ -63,7 +64,7 @@ pub(in crate::raft) struct Peers {
     pub(in crate::raft) me: NodeId,
     /// Where members are now: openraft keeps calling a member as it was when the call's client was made.
     pub(in crate::raft) book: AddressBook,
-    /// The data centre of this node, until the membership tells; empty if none was named.
+    /// This node's zone, until the membership provides one; empty if none is configured.
     pub(in crate::raft) zone: Arc<str>,
     pub(in crate::raft) packer: MessageCompressor,
     pub(in crate::raft) clocks: Clocks,
@@ -160,10 +161,10 @@ pub(in crate::raft) struct NetworkFactory {
 
 /// Whether a quorum answers this leader. Clones share it.
 ///
-/// A leader that hears nobody is still heard. openraft then stops its heartbeats for a while, so that its followers elect
-/// another one; but it goes on repeating entries that nobody confirms, and each of them would put the election off. So they are
-/// held back as well, and also for a while only: where a quorum needs somebody who lacks an entry that this leader has,
-/// nobody else can be elected before they have it. A leader whose hand-over has failed sends no heartbeats ever again.
+/// A leader that receives nothing can still be heard. openraft then pauses its heartbeats, so that its followers elect
+/// another leader. But it keeps resending unconfirmed entries, and each would postpone the election. So those are held
+/// back too, but only for a while: if a quorum needs a member that lacks one of this leader's entries, no other leader
+/// can be elected until that member has it. A leader whose leadership transfer has failed never sends heartbeats again.
 #[derive(Clone)]
 pub(in crate::raft) struct Quorum {
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
@@ -171,7 +172,7 @@ pub(in crate::raft) struct Quorum {
 }
 
 impl Quorum {
-    /// It counts as lost when nobody has confirmed the leadership for as long as `lease`.
+    /// The quorum counts as lost when the leadership was not confirmed for `lease`.
     pub(in crate::raft) fn new(lease: Duration) -> Self {
         Self { metrics: Arc::default(), lease }
     }

@@ -23,11 +23,11 @@ use crate::clock::{self, Instant};
 use crate::raft::types::{LogId, TypeConfig};
 use crate::transport::{FRAME_BYTES_MAX, Pipe};
 
-/// The most appends under way to one member: more than twice the rounds that a leader has in flight, because the news that
-/// one is committed is an append of its own.
+/// The most appends in flight to one member. It is more than twice a leader's rounds in flight, because each commit
+/// notice is an append of its own.
 pub(in crate::raft) const APPENDS_MAX: usize = 64;
 
-/// With so many bytes under way no further append is sent: what 150 ms hold at a gigabit a second, and more.
+/// No further append is sent while this many bytes are in flight. It is more than 150 ms at a gigabit per second.
 const BYTES_MAX: usize = FRAME_BYTES_MAX;
 
 /// What openraft takes for a stream of answers.
@@ -42,7 +42,7 @@ struct InFlightAppend {
     question: PendingAppend,
 }
 
-/// Sends what comes from `input`, and tells the answers.
+/// Sends the appends from `input`, and yields their responses.
 pub(in crate::raft) fn append<'s, S>(client: &'s mut PeerClient, input: S, option: &RPCOption) -> Answers<'s>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,

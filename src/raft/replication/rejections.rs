@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Rejections {
     latest: Mutex<BTreeMap<NodeId, RejectionRecord>>,
-    /// When it was told last that a message of another cluster has come.
+    /// When a message from another cluster was last logged.
     stranger_told: Mutex<Option<Instant>>,
 }
 

@@ -40,7 +40,7 @@ use crate::types::{ClusterId, LogPosition, NodeId};
 /// A caller that asks for longer is given this long.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
-/// The most bytes of outcomes in one answer to a forwarded round: a frame, less what stands around them.
+/// The most bytes of outcomes in the response to a forwarded round: a frame, less its overhead.
 const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 /// Answers for one node.
@@ -74,10 +74,10 @@ impl PeerHandler for PeerServer {
 }
 
 impl PeerServer {
-    /// `caller` is the name in the certificate of whoever asks, if there is one.
+    /// `caller` is the name in the peer's certificate, if it has one.
     async fn respond(&self, caller: Option<String>, request: Bytes) -> Option<Bytes> {
         let answer = async {
-            // Its room is held until it is answered.
+            // Its share of the memory limit is held until it is answered.
             let request = self.unpacker.unpack(request).await.map_err(io::Error::other)?;
             let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
             let decoded = decoded.inspect_err(|error| {
@@ -87,7 +87,7 @@ impl PeerServer {
             });
             let (envelope, decoded) = decoded.map_err(io::Error::other)?;
             let identity_mismatch = caller.and_then(|caller| {
-                // While nobody leads, the next one may have been added last, which this node need not have heard.
+                // While there is no leader, the next one may be the newest member, which this node need not know yet.
                 let is_of_group = !matches!(decoded, Request::Forward { .. } | Request::ReadIndex { .. });
                 let silence = self.read_index.timers.leader_silence();
                 let may_be_new = is_of_group && self.leadership.leader_heard(silence) == Leader::None;
@@ -211,7 +211,7 @@ async fn install(
     let handle = match background::run("snapshot-check", move || snapshots.adopt_copy(&path, sha256)).await? {
         Ok(handle) => handle,
         Err(error) => {
-            // Damaged on the way or at its source: it must not be taken for the beginning of the next transfer.
+            // Corrupted in transit or at its source. The next transfer must not resume from it.
             tokio::fs::remove_file(&incoming).await.ok();
             return Err(error.into());
         }

@@ -24,7 +24,7 @@ use crate::storage;
 /// How often a simulation, which has no threads, looks whether a checkpoint is wanted.
 const SIMULATED_LOOK: Duration = Duration::from_millis(5);
 
-/// Compaction that has time rests for so many times as long as it has worked ...
+/// Compaction that does not lag pauses for this multiple of the time that it worked ...
 const COMPACTION_RESTS: u32 = 3;
 
 /// ... and no longer than this: a checkpoint may be wanted.
@@ -58,7 +58,7 @@ struct CheckpointWorker<C> {
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     /// Does what there is to do; whether there may be more.
     fn perform(&self, work: CheckpointWork) -> bool {
-        // Without this thread the overlay fills up, and whoever waits for room waits for ever.
+        // Without this thread the overlay fills up, and the writer waits for capacity forever.
         let (what, made) = match work {
             CheckpointWork::Checkpoint => {
                 ("writing a checkpoint of the state", catch_unwind(AssertUnwindSafe(|| self.checkpoint())))
@@ -108,7 +108,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
 }
 
 impl CheckpointThread {
-    /// Starts it. `mark_corrupt` hears of the failure that ends the process.
+    /// Starts the thread. `mark_corrupt` is called with the failure that ends the process.
     pub(in crate::raft) fn spawn(
         checkpointer: Checkpointer,
         metrics: StateMetrics,
@@ -129,7 +129,7 @@ impl CheckpointThread {
                     if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
                         return;
                     }
-                    // All members compact and sweep at the same time, and as a rule nobody waits for it.
+                    // All members compact and sweep at the same time, and usually no request waits for it.
                     if work != Some(CheckpointWork::Checkpoint) {
                         let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
                         let rest = started.elapsed() * COMPACTION_RESTS * ease_percent / 100;
@@ -146,7 +146,7 @@ impl CheckpointThread {
     /// still at work would take for a failing disk.
     pub(in crate::raft) async fn end(mut self) {
         self.handle.close();
-        // A panic in it was told on the thread itself.
+        // The thread has already reported its own panic.
         match std::mem::replace(&mut self.thread, WorkerHandle::Ended) {
             WorkerHandle::Thread(thread) => drop(tokio::task::spawn_blocking(move || thread.join()).await),
             WorkerHandle::Task(task) => drop(task.await),

@@ -28,10 +28,10 @@ const READ_PART: usize = 5;
 /// What freshly written pages may take at least, in bytes: with less, every checkpoint would reopen the engine.
 const WRITTEN_MIN: u64 = 64 * 1024 * 1024;
 
-/// Behind the number of a generation: the name of a file that says why it may not be opened again.
+/// The suffix, after a generation's number, of the file that says why it must not be opened again.
 const CORRUPTION_MARKER: &str = ".condemned";
 
-/// The exit code of damaged data, which is part of the contract of the command line.
+/// The exit code for corrupt data, which is part of the command line's contract.
 const EXIT_DAMAGED: i32 = 4;
 
 /// What state engines are made of.
@@ -53,12 +53,12 @@ pub(in crate::raft) struct Generations {
     engines: Engines,
 }
 
-/// An engine with its place. The state machine holds its engine, so the last reader of a state closes it.
+/// An engine with its directory. The state machine holds its engine, so the last reader of a state closes it.
 pub(in crate::raft) struct Generation {
     path: PathBuf,
     number: u64,
     retired: AtomicBool,
-    /// Whether it was found damaged.
+    /// Whether it was found corrupt.
     corruption_marker: AtomicBool,
     /// Taken when this is dropped, and not before.
     engine: Option<Box<dyn Engine>>,
@@ -139,7 +139,7 @@ impl Generations {
         }
     }
 
-    /// Removes every other generation that nobody has open: what earlier lives of this process left behind.
+    /// Removes all other generations that are not open, which earlier runs left behind.
     pub(in crate::raft) fn remove_others(&self, keep: &Generation) {
         let Ok(numbers) = self.numbers() else { return };
         for number in numbers.into_iter().filter(|number| *number != keep.number) {
@@ -152,8 +152,8 @@ impl Generations {
     }
 }
 
-/// What can't be removed is told and left: it only takes space. The reason to condemn it goes last, or a removal that is cut
-/// short would leave something that looks sound.
+/// A failed removal is only logged, because leftovers only take space. The corruption marker is removed last, or an
+/// interrupted removal would leave something that looks valid.
 fn remove(path: &Path, engines: &Engines) {
     if let Engines::Memory(engines) = engines {
         engines.remove(path);
@@ -173,7 +173,7 @@ fn corruption_marker(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Has the next start rebuild it; told where that is not possible.
+/// Makes the next start rebuild the generation. Logs an error if that fails.
 fn write_corruption_marker(path: &Path, reason: &storage::Error) {
     let path = corruption_marker(path);
     // A reason may name a key.
@@ -190,19 +190,19 @@ fn write_corruption_marker(path: &Path, reason: &storage::Error) {
 fn exit_process(path: &Path, reason: &storage::Error) {
     write_corruption_marker(path, reason);
     tracing::error!(%reason, "fatal local failure");
-    // As the command line ends. Whoever closed standard error does not want to know.
+    // Exits as the command line does. A closed standard error is ignored.
     let _ = writeln!(io::stderr(), "quorate: exiting after a local failure: {reason}");
     std::process::exit(EXIT_DAMAGED);
 }
 
 impl Generation {
-    /// Its directory is removed once the last user has let go of it.
+    /// Its directory is removed once its last user has dropped it.
     pub(in crate::raft) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
 
-    /// Has this generation rebuilt at the next start, if the error says that it is damaged: it would be met again. For
-    /// what the engine itself finds, whoever asks it, this is done already.
+    /// Marks this generation for a rebuild at the next start if the error is corruption, which would otherwise recur.
+    /// Corruption that the engine itself detects is already marked.
     pub(in crate::raft) fn mark_corrupt(&self, error: &storage::Error) {
         if !matches!(error, storage::Error::Damaged(_)) || self.corruption_marker.swap(true, Ordering::AcqRel) {
             return;

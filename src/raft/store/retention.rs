@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use crate::types::NodeId;
 
-/// Log entries kept behind a snapshot, so that a follower that was away for a short while need not load it: some minutes
-/// of a busy leader, which makes about a thousand entries a second. Each takes about a hundred bytes of memory.
+/// The log entries retained before a snapshot, so that a follower that was briefly away need not load it. A busy leader
+/// writes about a thousand entries per second, so this covers some minutes. Each entry takes about a hundred bytes of
+/// memory.
 const LOG_ENTRIES_KEPT: u64 = 200_000;
 
-/// The log is removed behind snapshots once it is larger than this many times what makes one due. As that is at least the
-/// size of a snapshot, a member that was away for as long as a snapshot takes to send finds the log it needs, unless more
-/// was written meanwhile than `--catchup-limit` sends.
+/// The log is purged up to a snapshot once it exceeds this multiple of the snapshot threshold. That threshold is at
+/// least a snapshot's size. A member that was away for the duration of a snapshot transfer thus finds the log it needs,
+/// unless writes were faster than `--catchup-limit`.
 const LOG_SIZES_KEPT: u64 = 2;
 
 /// Beyond this many times what makes a snapshot due that is not small the log is removed also if members or archives need it still.
 const LOG_SIZES_HELD: u64 = 4;
 
-/// The log is removed in steps of so many entries, unless its size asks for it.
+/// The log is purged in steps of this many entries, unless its size requires it sooner.
 const REMOVE_ENTRIES_MIN: u64 = 1_000;
 
 /// The log is kept for a member that was heard from within this time: one that is restarted is, one that is gone is not.
@@ -29,7 +30,7 @@ const REACHABLE_WITHIN: Duration = Duration::from_secs(60);
 /// and a small store that is overwritten for long stays small.
 const SMALL_PART: u64 = 4;
 
-/// A snapshot is small, and may be made early, while the log behind it is this many times as large.
+/// A snapshot counts as small, and may be taken early, while the log after it is this many times as large.
 const SMALL_TIMES: u64 = 16;
 
 /// A snapshot has outgrown what it was made of once it is this many times as large as the state is by now, and [`OUTGROWN_BYTES_MIN`]
@@ -52,7 +53,7 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) purged: Option<u64>,
     /// The last entries covered by verified snapshots, ascending.
     pub(in crate::raft) snapshots: &'a [u64],
-    /// Up to where members still need it: they have everything up to there. `None` if nobody does.
+    /// The index up to which all members that need the log have it; `None` if no member needs it.
     pub(in crate::raft) needed: Option<u64>,
     /// Its size on disk.
     pub(in crate::raft) bytes: u64,
@@ -84,17 +85,18 @@ impl LogView<'_> {
 /// What a leader knows of another member.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct Follower {
-    /// Up to where its log is known to be the leader's; `None` until it has told.
+    /// The index up to which its log matches the leader's; `None` until it has responded.
     pub(in crate::raft) matched: Option<u64>,
     /// How long ago it was heard from last.
     pub(in crate::raft) heard: Option<Duration>,
 }
 
-/// Up to where followers that can be reached have the log, of those that a log which begins behind `purged` can serve.
+/// The index up to which all reachable followers have the log, among those that a log starting after `purged` can
+/// serve.
 pub(in crate::raft) fn needed(followers: impl Iterator<Item = Follower>, purged: Option<u64>) -> Option<u64> {
     let purged = purged.unwrap_or(0);
     let reachable = followers.filter(|one| one.heard.is_some_and(|heard| heard < REACHABLE_WITHIN));
-    // Of one that has not told yet all is kept that there is. One that lacks what is gone gets a snapshot.
+    // Everything is retained for a follower that has not responded yet. One that lacks purged entries gets a snapshot.
     reachable.map(|one| one.matched.unwrap_or(purged)).filter(|matched| *matched >= purged).min()
 }
 

@@ -23,10 +23,10 @@ use crate::state::snapshot::{self, SnapshotError};
 use crate::storage;
 use crate::types::{ClusterId, LogIndex, LogPosition};
 
-/// How many files are kept: the newest, and one more in case it turns out damaged.
+/// How many files are kept: the newest, and one more in case it turns out to be corrupt.
 const FILES_KEPT: usize = 2;
 
-/// What is put behind the name of a file that was found damaged; it is left for a person to look at.
+/// The suffix of a quarantined corrupt file, which is kept for an operator to inspect.
 const DAMAGED: &str = ".damaged";
 
 /// What a complete file is called.
@@ -50,7 +50,7 @@ pub enum SnapshotStoreError {
         #[source]
         source: io::Error,
     },
-    /// A file can't be read or is damaged.
+    /// A file can't be read or is corrupt.
     #[error(transparent)]
     File(#[from] SnapshotError),
     /// A file can't be written.
@@ -79,7 +79,7 @@ impl SnapshotStoreError {
         }
     }
 
-    /// Whether a file could not be written for want of room: nothing is damaged, and room may be made.
+    /// Whether a file could not be written because the disk is full. Nothing is corrupt, and space may be freed.
     pub(in crate::raft) fn is_full(&self) -> bool {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match self {
@@ -109,7 +109,7 @@ struct SnapshotFile {
     file_bytes: u64,
     sha256: OnceLock<[u8; 32]>,
     damaged: AtomicBool,
-    /// Whether the next one takes its place even behind the same entry.
+    /// Whether the next snapshot replaces it even at the same log position.
     outgrown: AtomicBool,
 }
 
@@ -165,8 +165,8 @@ impl SnapshotHandle {
         self.0.file_bytes
     }
 
-    /// Reads and verifies the whole file again, whatever was found before. If it is damaged or can't be read it is passed
-    /// over from now on.
+    /// Reads and verifies the whole file again, whatever was found before. If it is corrupt or unreadable, it is
+    /// skipped from now on.
     ///
     /// # Errors
     /// What is wrong with it.
@@ -180,8 +180,8 @@ impl SnapshotHandle {
         self.0.damaged.store(true, Ordering::Release);
     }
 
-    /// Has the next one take its place: most of what it holds is gone from the state by now. Not while somebody else holds it, who may
-    /// be sending it; tells whether it was done.
+    /// Lets the next snapshot replace this one, because most of its contents were compacted. Does nothing while another
+    /// holder may be sending it. Returns whether it was marked.
     pub(in crate::raft) fn mark_outgrown(&self) -> bool {
         // The other holder is the list.
         let is_free = Arc::strong_count(&self.0) <= 2;
@@ -196,7 +196,7 @@ impl SnapshotHandle {
     /// Its SHA-256. Verifies and reads the whole file the first time, where it was not written by this process.
     ///
     /// # Errors
-    /// The file is damaged or can't be read.
+    /// The file is corrupt or can't be read.
     pub fn sha256(&self) -> Result<[u8; 32], SnapshotError> {
         if let Some(digest) = self.0.sha256.get() {
             return Ok(*digest);
@@ -224,7 +224,7 @@ pub(in crate::raft) fn file_name_at(position: Option<LogPosition>) -> String {
     format!("{term}-{index}.{EXTENSION}")
 }
 
-/// Up to which entry a snapshot reaches, by the name of its file; a name that does not tell may mean any.
+/// The last index that a snapshot covers, from its file name. A name without an index may mean any.
 fn index_of(name: &str) -> LogIndex {
     let index = name.strip_suffix(EXTENSION).and_then(|name| name.strip_suffix('.')?.split_once('-')?.1.parse().ok());
     LogIndex::new(index.unwrap_or(u64::MAX))
@@ -237,8 +237,8 @@ pub struct SnapshotStore {
     cluster: ClusterId,
     /// Newest first; more than [`FILES_KEPT`] only while older ones are held by others.
     files: Mutex<Vec<SnapshotHandle>>,
-    /// Of the files that were passed over when the directory was opened and may be whole: the farthest index that a name tells,
-    /// and why the file can't be read.
+    /// For the files that were skipped at opening and may be intact: the highest index in their names, and why that
+    /// file can't be read.
     unread: Option<(LogIndex, String)>,
     /// Snapshots are stamped as commands are: a restore to a time goes by both.
     pub(in crate::raft) clocks: Clocks,
@@ -254,7 +254,7 @@ impl SnapshotStore {
         let io = |source| SnapshotStoreError::Dir { path: dir.display().to_string(), source };
         std::fs::create_dir_all(dir).map_err(io)?;
         if let Some(above) = dir.parent() {
-            // A file that the log is purged behind must not be lost with the name of its folder.
+            // The log is purged up to this file, so its directory entry must be durable too.
             std::fs::File::open(above).and_then(|above| above.sync_all()).map_err(io)?;
         }
         let (mut files, mut unread) = (Vec::new(), None);
@@ -294,19 +294,19 @@ impl SnapshotStore {
         &self.dir
     }
 
-    /// The newest snapshot that is not known to be damaged.
+    /// The newest snapshot that is not known to be corrupt.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotHandle> {
         self.files.lock().iter().find(|file| !file.is_damaged()).cloned()
     }
 
-    /// All that are not known to be damaged, newest first.
+    /// All snapshots that are not known to be corrupt, newest first.
     #[must_use]
     pub fn all(&self) -> Vec<SnapshotHandle> {
         self.files.lock().iter().filter(|file| !file.is_damaged()).cloned().collect()
     }
 
-    /// Whether a file turned out damaged in the life of this process and was not replaced yet.
+    /// Whether a file was found corrupt since startup, and was not replaced yet.
     pub(in crate::raft) fn any_damaged(&self) -> bool {
         self.files.lock().iter().any(SnapshotHandle::is_damaged)
     }
@@ -346,14 +346,14 @@ impl SnapshotStore {
     /// Takes over a file that was received: verifies it and gives it its final name.
     ///
     /// # Errors
-    /// The file is damaged, of another cluster, or not the one that was announced by this digest.
+    /// The file is corrupt, belongs to another cluster, or does not match the announced digest.
     pub fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
         let summary = snapshot::verify(incoming)?;
         self.adopt_with(incoming, summary.meta, (summary.file_bytes, summary.sha256), sha256)
     }
 
-    /// As [`Self::adopt`], for the copy of a file that a member has verified: with the same SHA-256 it is as sound, and its records
-    /// need not be unpacked before they are loaded.
+    /// Like [`Self::adopt`], for the copy of a file that a member has verified. The same SHA-256 proves it valid, so
+    /// its records need not be decoded before they are loaded.
     pub(in crate::raft) fn adopt_copy(
         &self,
         incoming: &Path,
@@ -396,7 +396,7 @@ impl SnapshotStore {
         self.adopt(&incoming, snapshot.sha256()?).map(drop)
     }
 
-    /// Takes the files that were found damaged out of use; they are left for a person to look at.
+    /// Quarantines the files that were found corrupt, for an operator to inspect.
     pub(in crate::raft) fn quarantine_corrupt(&self) {
         self.files.lock().retain(|file| {
             if file.is_damaged() {
@@ -410,7 +410,7 @@ impl SnapshotStore {
         });
     }
 
-    /// Adds a file and removes the oldest that nobody holds.
+    /// Adds a file, and removes the oldest ones that are not in use.
     fn add(&self, handle: SnapshotHandle) {
         let mut files = self.files.lock();
         files.retain(|file| file.path() != handle.path());
@@ -419,9 +419,9 @@ impl SnapshotStore {
         let newest_bytes = files.iter().find(|file| !file.is_damaged()).map_or(0, SnapshotHandle::file_bytes);
         let mut rank = 0;
         files.retain(|file| {
-            // A damaged one must not push out a sound one.
+            // A corrupt snapshot must not displace a valid one.
             rank += usize::from(!file.is_damaged());
-            // A second one is worth no more room than this.
+            // A second snapshot is not worth more disk space than this.
             let is_kept = rank <= FILES_KEPT && (file.is_damaged() || !is_outgrown(file.file_bytes(), newest_bytes));
             // One holder is this list.
             if is_kept || Arc::strong_count(&file.0) > 1 {

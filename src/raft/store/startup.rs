@@ -126,8 +126,8 @@ async fn open_trusted(
     })
 }
 
-/// Loads a snapshot that is ahead of the state, which a crash between a snapshot and its checkpoint leaves. openraft would
-/// do so, too, but could not go on with a damaged one; here the state and the log serve then.
+/// Loads a snapshot that is ahead of the state, which a crash between a snapshot and its checkpoint leaves. openraft
+/// would do that too, but fails on a corrupt one. Here the state and the log are used instead.
 async fn with_newer_snapshot(
     started: StartedMachine,
     home: &Generations,
@@ -151,9 +151,9 @@ async fn with_newer_snapshot(
     Ok(started)
 }
 
-/// Makes the log continue the state at `position`, which is committed. Where the log ends before it (a power cut took
-/// entries that were applied but not flushed) it begins anew behind it. Where it holds another entry there, that one and
-/// all behind it were never committed: their removal was what the power cut took.
+/// Makes the log continue the state at the committed `position`. If the log ends before it, a power cut lost entries
+/// that were applied but not flushed, and the log restarts after it. If the log holds another entry there, that one and
+/// all later ones were never committed, and the power cut lost their truncation.
 async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogStore) -> Result<(), StartupError> {
     let applied = LogId::from(position);
     let last = extent.last.map(|last| last.index);
@@ -188,7 +188,7 @@ fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) 
 
 fn open_newest(home: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
     let generation = home.open_newest()?;
-    // A load that was interrupted, or the beginning of a first checkpoint. In which format it is, only the marker would tell.
+    // An interrupted load, or the start of a first checkpoint. Only the marker would reveal its format.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
         return Err(storage::Error::Damaged("the store has records but no applied marker".into()));
     }

@@ -34,17 +34,17 @@ use crate::state::{
 };
 use crate::types::{LogPosition, Revision, Turn};
 
-/// Pause before a snapshot is tried again that found no room on the disk. Tests have less time.
+/// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
 
-/// How far this node has applied the log: news for everybody who waits.
+/// How far this node has applied the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AppliedTo {
     /// The last applied entry.
     pub position: Option<LogPosition>,
-    /// The revision of the store behind it.
+    /// The revision of the store after it.
     pub revision: Revision,
-    /// The state hash behind it.
+    /// The state hash after it.
     pub hash: u128,
 }
 
@@ -261,7 +261,7 @@ impl StateStore {
         Ok(())
     }
 
-    /// Tells whoever waits how far the state has come.
+    /// Publishes the applied state to all subscribers.
     fn notify_subscribers(&self, applied: &Applied) {
         // Before the mark: who has seen that a change is applied sees it.
         self.targets.send_if_modified(|targets| {
@@ -313,7 +313,7 @@ impl StateStore {
         self.reader.store(Arc::new(machine.reader()));
         self.notify_subscribers(machine.applied());
         self.machine = Arc::new(Mutex::new(machine));
-        // The old engine closes, and its directory goes, once the last reader lets go of it.
+        // The old engine closes, and its directory is removed, once its last reader drops it.
         replaced.end().await;
         self.generation.retire();
         self.generation = generation;
@@ -344,13 +344,13 @@ impl StateStore {
         crate::storage::Engine::size_on_disk(&*self.generation).unwrap()
     }
 
-    /// Lets go of the engine, so that it can be opened again.
+    /// Releases the engine, so that it can be opened again.
     #[cfg(test)]
     pub(in crate::raft) async fn close(self) {
         self.checkpoint.end().await;
     }
 
-    /// The newest snapshot that is not known to be damaged; one is made where there was one and it is.
+    /// The newest snapshot that is not known to be corrupt. If the only one is corrupt, a new one is taken.
     async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
         if newest.is_some() || !self.snapshots.any_damaged() {
@@ -403,7 +403,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// The checkpoints of a state; damage that one meets condemns the engine.
+/// The checkpoints of a state. Corruption that one of them finds marks the engine for a rebuild.
 fn checkpoints_of(
     machine: &StateMachine,
     generation: &Arc<Generation>,
@@ -436,9 +436,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             let snapshots = self.snapshots.clone();
             match background::run("snapshot", move || snapshots.write(&pinned)).await? {
                 Ok(handle) => break handle,
-                // openraft takes any error for the end of this node, and nodes reach the size for a snapshot together: a
-                // full disk must not end them all. What is pinned can't be compacted, which may be what makes room; so the
-                // next try is of a later state.
+                // openraft treats any error as fatal, and all nodes reach the snapshot threshold together, so a full
+                // disk must not stop them all. A pinned state can't be compacted, and compaction may be what frees
+                // space. So the next attempt uses a later state.
                 Err(error) if error.is_full() => {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
                     tokio::time::sleep(FULL_DISK_PAUSE).await;

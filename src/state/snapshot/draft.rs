@@ -72,7 +72,7 @@ impl Draft {
     /// # Errors
     /// The file can't be made.
     pub fn create(temporary: &Path) -> io::Result<Self> {
-        // Synced only at its end: somebody waits for the cluster, and the disk keeps up by itself.
+        // Fsynced only at the end, because a cluster is waiting for it and the disk keeps up by itself.
         let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
         file.write_all(&vec![0; HEADER_RESERVED_BYTES])?;
         Ok(Self {

@@ -293,7 +293,7 @@ impl SyncingFile {
 
 impl Write for SyncingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Before the write, not behind it: an interrupted sync may be tried again, a write that was done may not.
+        // Sync before the write, not after it: an interrupted sync can be retried, but a completed write can't.
         if self.sync_every.is_some_and(|every| self.end - self.synced >= every) {
             self.file.sync_data()?;
             self.synced = self.end;

@@ -279,7 +279,7 @@ impl EncryptedEngine {
 impl Engine for EncryptedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let LoadedPage { page, .. } = self.find(Included(key))?;
-        // A copy, since whoever keeps a value would keep its page.
+        // A copy, because a caller that keeps the value would otherwise keep its whole page.
         Ok(page::rows(&page).find(|row| row.0 == key).map(|(_, value)| Bytes::copy_from_slice(value)))
     }
 

@@ -92,7 +92,7 @@ impl ScannedKeys<'_> {
     fn report_to_cache(&mut self) -> io::Result<()> {
         let Some(last) = self.keys.len().checked_sub(1) else { return Ok(()) };
         let (loaded, found) = cache_counters(self.db);
-        // An iterator does not tell where its leaves end. If it went to one alone, it is still there.
+        // An iterator does not reveal where its leaves end. If it visited only one, it is still there.
         let keys = match (loaded - self.before.0, found - self.before.1) {
             (0, _) => &[],
             (1, 0) => &self.keys[last..],

@@ -37,7 +37,7 @@ pub struct Header {
     pub started: String,
     /// The nodes that operations were sent to. Operations refer to them by index.
     pub nodes: Vec<String>,
-    /// What all keys begin with. Nobody else wrote such keys, and there were none before.
+    /// The prefix of all keys. No such key existed before, and only the recorded clients wrote them.
     pub prefix: String,
 }
 
@@ -180,7 +180,7 @@ pub fn read(input: impl BufRead, progress: &mut dyn FnMut(u64)) -> Result<Histor
     let head = head_of(first)?;
     lines.add_to_checksum();
     let mut operations: Vec<Operation> = Vec::new();
-    // Where each id stood first.
+    // The first line of each id.
     let mut ids: HashMap<u64, u64> = HashMap::new();
     loop {
         let number = lines.number + 1;
@@ -240,7 +240,7 @@ fn head_of(line: &[u8]) -> Result<Header, FileError> {
     parse(line).map_err(|why| FileError::Line { line: 1, why })
 }
 
-/// JSON of one line; an error tells the column.
+/// Parses one line of JSON. An error names the column.
 fn parse<'a, T: Deserialize<'a>>(line: &'a [u8]) -> Result<T, String> {
     serde_json::from_slice(line).map_err(|error| {
         let (column, said) = (error.column(), error.to_string());
@@ -259,7 +259,7 @@ struct Lines<R> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// The next line without its end; `None` behind the last one.
+    /// The next line without its line ending; `None` after the last one.
     fn next(&mut self) -> Result<Option<&[u8]>, FileError> {
         self.line.clear();
         let most = LINE_BYTES_MAX as u64;

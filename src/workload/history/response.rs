@@ -54,7 +54,7 @@ pub struct DeleteResponse {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FailedResponse {
-    /// The newest revision at the moment at which the precondition was looked at.
+    /// The newest revision when the precondition was evaluated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// The mod revision of the key then; `None` if there was no such key. Says nothing where `revision` is `None`.

@@ -63,7 +63,7 @@ impl Client {
         Self { shared, number, home, connections: Vec::new(), random, failures: 0 }
     }
 
-    /// Works until it is told to stop.
+    /// Runs until it is stopped.
     pub(super) async fn run(mut self, mut stopped: watch::Receiver<bool>) {
         let mut generator = ActionGenerator::new(self.number);
         let interval = self.shared.config.rate.map(|rate| client_interval(self.shared.config.clients, rate));
@@ -73,7 +73,7 @@ impl Client {
             let config = &self.shared.config;
             let action = generator.choose(config.mix, &self.shared.keys, config.value_size, &mut self.random);
             if !self.work(&mut generator, action, node).await {
-                // Nobody takes note any more.
+                // The recording's sink is closed.
                 return;
             }
             let mut rest = self.backoff();

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::clock::Instant;
 use crate::workload::history::{Action, MALFORMED_ANSWER, Outcome};
 
-/// The most codes that are told apart.
+/// The most distinct error codes that are counted.
 const CODES_MAX: usize = 64;
 
 /// The totals of a recording.
@@ -30,7 +30,7 @@ pub struct Summary {
     pub keys_without_final_read: u64,
     /// How long it took, without the reads at the end.
     pub elapsed_seconds: f64,
-    /// The longest time in which nobody's write was acknowledged, in milliseconds.
+    /// The longest time without an acknowledged write, in milliseconds.
     pub longest_gap_ms: u64,
     /// Operations by what was asked for.
     pub by_kind: BTreeMap<&'static str, u64>,
@@ -86,7 +86,7 @@ impl Counters {
         self.acknowledged = at;
     }
 
-    /// From now on nobody writes.
+    /// Marks the end of all writes.
     pub(super) fn load_ended(&mut self, at: Instant) {
         self.acknowledged(at);
         self.ended = Some(at);

@@ -67,7 +67,7 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-/// What a read asks for beside its keys, behind `first`.
+/// The query parameters of a read's options, starting with `first`.
 fn query(action: &Action, first: char) -> String {
     let Some(freshness) = action.freshness() else { return String::new() };
     let Freshness { consistency, max_staleness_ms, min_revision, at_revision } = freshness;

@@ -29,7 +29,7 @@ pub(super) async fn read_all(
     let keys: Arc<[String]> = shared.keys.used().into();
     shared.counters.lock().keys(keys.len());
     let nodes = shared.nodes();
-    // Those that were told, by any node.
+    // The keys that any node has returned.
     let (is_read, _) = watch::channel(vec![false; keys.len()]);
     let is_read = Arc::new(is_read);
     let readers = (0..nodes * READERS).map(|reader| {

@@ -157,7 +157,7 @@ impl ActionGenerator {
         }
     }
 
-    /// A value that nobody else writes, of at least this size.
+    /// A unique value of at least this size.
     fn value(&mut self, size: usize) -> String {
         self.values += 1;
         let own = format!("{}.{}", self.client, self.values);

@@ -37,7 +37,7 @@ pub(super) struct KeyGroup {
 }
 
 impl KeySpace {
-    /// So many keys at a time, at least one.
+    /// A key space with `keys` active keys, at least one.
     pub(super) fn new(prefix: String, keys: u64) -> Self {
         let groups = (0..keys.div_ceil(GROUP_KEYS)).map(|group| {
             let keys = (keys - group * GROUP_KEYS).min(GROUP_KEYS);

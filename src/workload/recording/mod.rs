@@ -61,7 +61,7 @@ pub enum Mix {
 /// What to record.
 #[derive(Debug, Clone)]
 pub struct RecordingConfig {
-    /// Nodes as `http://host:port`; each client keeps to one as a rule, and turns to others now and then.
+    /// Nodes as `http://host:port`. Each client usually uses one, and sometimes the others.
     pub endpoints: Vec<String>,
     /// Clients, each with one operation at a time: 1 to [`CLIENTS_MAX`](super::CLIENTS_MAX).
     pub clients: usize,
@@ -253,7 +253,7 @@ impl Recording {
         self.shared.elapsed()
     }
 
-    /// What it has come to so far.
+    /// The totals so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.shared.counters.lock().summary(clock::now())

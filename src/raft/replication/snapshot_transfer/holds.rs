@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use crate::clock::{self, Instant};
 use crate::types::NodeId;
 
-/// For how long the log is kept behind a transfer that has ended: until the member is known to follow it, or the transfer
-/// is tried again.
+/// How long the log is retained after a transfer has ended, so that the member can catch up from it or the transfer can
+/// be retried.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// What all transfers of a node hold of the log. Clones share it.
@@ -39,7 +39,7 @@ pub(super) struct Hold {
 }
 
 impl LogHolds {
-    /// Keeps the entries behind `covered` for a member, in the place of what was kept for it before.
+    /// Retains the entries after `covered` for a member, replacing its earlier hold.
     pub(super) fn hold(&self, target: NodeId, covered: u64) -> Hold {
         let lost = Arc::new(AtomicBool::new(false));
         let mut held = self.0.lock();

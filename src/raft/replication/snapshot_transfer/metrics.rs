@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-/// Figures of sending and receiving snapshots. Clones share them.
+/// Metrics of sending and receiving snapshots. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(in crate::raft) struct TransferMetrics {
     /// Transfers whose beginning a member has answered.
@@ -26,7 +26,7 @@ pub(in crate::raft) struct TransferMetrics {
 }
 
 impl TransferMetrics {
-    /// New figures, shown by `registry`.
+    /// Registers new metrics.
     pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let catchup = registry.sub_registry_with_prefix("catchup");

@@ -38,7 +38,7 @@ pub(in crate::raft) struct OutgoingTransfers {
 }
 
 impl OutgoingTransfers {
-    /// Transfers that together send so many bytes a second, keep the log they need with `holds`, and count in `metrics`.
+    /// Transfers that share a bandwidth limit, retain the log that they need with `holds`, and count in `metrics`.
     pub(in crate::raft) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
         Self { throttle: Throttle::new(bytes_per_second), holds, metrics }
     }

@@ -14,8 +14,8 @@ use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::types::LogPosition;
 
-/// The file is synced each time this many bytes were written: one sync at the end of a large file would hold up, for as
-/// long as it takes, whoever else syncs on that disk.
+/// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
+/// that disk.
 const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Why a part of a snapshot was not taken.
@@ -24,7 +24,7 @@ pub(in crate::raft) enum ReceiveError {
     /// The disk refused.
     #[error("can't store the snapshot: {0}")]
     Io(#[from] io::Error),
-    /// The part was damaged on its way.
+    /// The part was corrupted in transit.
     #[error("the part at byte {0} was corrupted in transit")]
     Checksum(u64),
     /// Parts of a file that was not announced, or another one.
@@ -35,7 +35,7 @@ pub(in crate::raft) enum ReceiveError {
     Beyond(u64),
 }
 
-/// A snapshot on its way to this node. At most one at a time: a newer offer takes the place of an older one.
+/// A snapshot that this node is receiving. There is at most one, and a newer offer replaces an older one.
 pub(in crate::raft) struct Receiver {
     dir: PathBuf,
     current: Option<Incoming>,
@@ -54,7 +54,7 @@ struct Incoming {
     synced: u64,
 }
 
-/// The name of a file that is being received; its SHA-256 stands in it, so that a cut transfer finds its beginning again.
+/// The name of a file that is being received. It contains the SHA-256, so that an interrupted transfer can resume.
 fn incoming_name(offer: &SnapshotOffer) -> String {
     let digest: String = offer.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     format!("incoming-{digest}.part")
@@ -76,9 +76,9 @@ impl Receiver {
         Self { dir: dir.to_owned(), current: None, found, swept: false, metrics }
     }
 
-    /// Removes what nobody goes on with: what has come of a snapshot that ends no later than what is `applied` here. Of
-    /// files from an earlier life of this node nobody knows where they end; they go once the node follows the log, as one
-    /// that is to have a snapshot does not.
+    /// Removes partial snapshots that will not be resumed: those that end no later than `applied`. For files from
+    /// before a restart, that position is unknown. They are removed once the node follows the log, which a node that
+    /// needs a snapshot does not.
     pub(in crate::raft) async fn remove_outdated(&mut self, applied: Option<LogPosition>) -> io::Result<()> {
         let follows = applied > self.found;
         let ends = self.current.as_ref().map(|current| current.offer.meta.last_log_id.map(LogPosition::from));
@@ -89,7 +89,7 @@ impl Receiver {
         if self.current.is_some() || !(outdated || (follows && !self.swept)) {
             return Ok(());
         }
-        // Tried once: what can't be removed only takes room.
+        // Tried once, because a leftover file only takes space.
         self.swept = true;
         let dir = self.dir.clone();
         run_blocking(move || remove_others(&dir, "")).await
@@ -132,7 +132,7 @@ impl Receiver {
         }
         let (file, offset) = (Arc::clone(&current.file), part.offset);
         let (is_next, syncs) = (offset == current.received, end.saturating_sub(current.synced) >= SYNC_EVERY_BYTES);
-        // A call that is given up in the middle of its write leaves the same bytes that the next one writes there.
+        // A call that is cancelled during its write leaves the same bytes that the next call writes there.
         let keep = move || {
             let sound = crc32c::crc32c(&part.bytes) == part.crc;
             if sound && is_next {
@@ -174,7 +174,7 @@ impl Receiver {
     }
 }
 
-/// Removes what transfers of other files left behind, in this life of the process or an earlier one.
+/// Removes the leftovers of transfers of other files, also from before a restart.
 fn remove_others(dir: &Path, keep: &str) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -33,11 +33,11 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The pause before a transfer that was cut is gone on with.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// After this time in which no byte arrived a transfer is given up, and with it the log that was kept for it. The next
-/// one is of the newest file. Long enough for a member to be restarted.
+/// A transfer is abandoned, and its hold on the log released, after this time without progress. The next transfer uses
+/// the newest file. It is long enough to restart a member.
 const STALLED_MAX: Duration = Duration::from_secs(120);
 
-/// Why a transfer did not come to its end.
+/// Why a transfer did not complete.
 enum SendError {
     /// The file can't be read here.
     Source(std::io::Error),
@@ -45,7 +45,7 @@ enum SendError {
     Peer(PeerError),
     /// The other side has all of it and did not install it.
     NotInstalled(PeerError),
-    /// The log behind the file is gone: installed, it would be of no use.
+    /// The log after the snapshot is purged, so installing it would be useless.
     Overtaken,
 }
 
@@ -61,7 +61,7 @@ impl From<PeerError> for SendError {
     }
 }
 
-/// Sends a snapshot to a member and waits until it is installed there. A file that turns out damaged here is passed over
+/// Sends a snapshot to a member and waits until it is installed. A file that turns out to be corrupt here is skipped
 /// from then on, so that the next attempt sends another.
 pub(in crate::raft) async fn send(
     peer: &PeerClient,
@@ -89,7 +89,7 @@ pub(in crate::raft) async fn send(
             Err(unreachable(&std::io::Error::other(told)).into())
         }
         Err(SendError::NotInstalled(error)) => {
-            // Perhaps because of damage, and that may be at the source.
+            // The cause may be corruption, possibly at the source.
             if matches!(error, PeerError::Refused(_)) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
@@ -122,7 +122,7 @@ struct Transfer<'a> {
     outgoing: &'a OutgoingTransfers,
     offer: SnapshotOffer,
     file: Arc<DataFile>,
-    /// Keeps the log that the member will need behind the file; from its first answer on.
+    /// Retains the log that the member will need after the snapshot, from its first response on.
     hold: Option<Hold>,
     /// How far the file was handed to a connection, whether it arrived or not.
     sent_to: u64,
@@ -132,7 +132,7 @@ struct Transfer<'a> {
     part_bytes_max: usize,
     /// Where the last part began that got no answer.
     failed_at: Option<u64>,
-    /// Whether the member was told that the file is complete: it may be installing it.
+    /// Whether the member was notified that the file is complete, and may be installing it.
     ended: bool,
 }
 
@@ -172,7 +172,7 @@ impl<'a> Transfer<'a> {
                 Err(SendError::Peer(error)) => error,
                 done => return done,
             };
-            // Nothing was begun that would have to be brought to its end, or there is nobody any more.
+            // Nothing was started that must be completed, or the member is gone.
             if self.hold.is_none() || self.moved_at.elapsed() > STALLED_MAX {
                 return Err(error.into());
             }
@@ -183,7 +183,7 @@ impl<'a> Transfer<'a> {
 
     /// Goes on where the other side is.
     async fn attempt(&mut self) -> Result<SnapshotResponse<TypeConfig>, SendError> {
-        // While it installs the file it answers only behind that.
+        // While it installs the file, it responds only afterwards.
         let timeout = if self.ended { INSTALL_TIMEOUT } else { PART_TIMEOUT };
         let mut received = progress(self.call(&Request::SnapshotBegin(self.offer.clone()), timeout).await?)?;
         self.begun();

@@ -12,12 +12,12 @@ use crate::rate_limit::ByteRateLimiter;
 /// What may be caught up of time in which nothing was asked for: about what a timer of a busy runtime comes late.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// A part takes about so long at the limit, unless the smallest takes longer: far less than a heartbeat's interval, so that
-/// on a link no faster than the limit a heartbeat waits no longer than this behind a part.
+/// A part takes about this long at the bandwidth limit, unless the smallest part takes longer. That is far less than
+/// the heartbeat interval. On a link no faster than the limit, a heartbeat thus waits at most this long for a part.
 const PART_TIME: Duration = Duration::from_millis(20);
 
-/// A part takes at least so many round trips at the limit. Each part waits for its answer, so shorter ones would leave a
-/// long link idle.
+/// A part takes at least this many round trips at the bandwidth limit. Each part waits for its response, so shorter
+/// ones would leave a high-latency link idle.
 const PART_ROUND_TRIPS: u32 = 2;
 
 /// Lets bytes through at a rate.
@@ -33,8 +33,8 @@ impl Throttle {
         Self { bytes_per_second, limiter: ByteRateLimiter::with_slack(Some(bytes_per_second), SLACK) }
     }
 
-    /// Waits until so many bytes may be sent; returns how long that was. Giving up the wait gives up its turn, not what it
-    /// was to let through: that is lost to all.
+    /// Waits until `bytes` may be sent, and returns the time waited. A cancelled wait leaves the queue, but the
+    /// bandwidth reserved for it is lost.
     pub(super) async fn take(&self, bytes: usize) -> Duration {
         let Some(turn) = self.limiter.reserve(bytes as u64) else { return Duration::ZERO };
         let wait = turn.saturating_duration_since(clock::now());

@@ -83,7 +83,7 @@ impl<'a> Index<'a> {
         self.numbers.get(key).copied()
     }
 
-    /// Whether nobody is known to have this revision.
+    /// Whether no operation is known to have this revision.
     pub(super) fn is_free(&self, revision: u64) -> bool {
         !self.changes.contains_key(&revision)
     }

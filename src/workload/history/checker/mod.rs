@@ -114,7 +114,7 @@ pub fn check_history(operations: &[Operation]) -> CheckResult {
     }
     let mut index = Index::new(operations);
     let mut violations = std::mem::take(&mut index.violations);
-    // What follows from these is not told again.
+    // Consequences of these violations are not reported again.
     let broken: BTreeSet<String> = violations.iter().filter_map(|violation| violation.key.clone()).collect();
     let acknowledged = AcknowledgedPositions::new(&index);
     violations.extend(order::check(&index, &acknowledged));
@@ -125,7 +125,7 @@ pub fn check_history(operations: &[Operation]) -> CheckResult {
     for (key, steps) in keys.iter_mut().enumerate() {
         let name = index.name(key);
         let (of_key, found) = check_key(&index, &acknowledged, name, steps, &mut summary);
-        // What nobody saw may have been done all the same, and then something else was there for a while.
+        // An unobserved operation may still have been applied, and changed the key for a while.
         versions.push(of_key.filter(|_| steps.unknown.is_empty()));
         violations.extend(found.filter(|_| !broken.contains(name)));
     }

@@ -24,10 +24,10 @@ use super::steps::KeySteps;
 /// The most search states that are tried for one key. Tests use a smaller limit.
 pub(super) const TRIED_MAX: usize = if cfg!(test) { 50_000 } else { 1_000_000 };
 
-/// The most steps that are looked at for one key, for each situation that may be tried.
+/// The most steps examined for one key, per search state that may be tried.
 const LOOKED_AT_MAX: usize = 64;
 
-/// The most lists of steps among which those that are alike are looked for.
+/// The most lists that are searched for equivalent steps.
 const LISTS_MAX: usize = 64;
 
 /// The most situations, of those that have come as far and to the same state, with which further ones are compared.
@@ -39,22 +39,22 @@ pub(super) enum SearchResult<'a> {
     Explained,
     /// There is none; the step at which the longest attempt ended, if any did.
     Unexplained(Option<Box<Mismatch<'a>>>),
-    /// It was given up.
+    /// The search reached its limit.
     GivenUp,
 }
 
 /// A search state: the steps taken, and the key's state.
 #[derive(Debug, Clone)]
 struct SearchState<'a> {
-    /// How many of those with a place were taken.
+    /// How many positioned steps were taken.
     positioned: usize,
     /// Which of the loose and then of the unknown ones were taken.
     taken: Box<[u64]>,
     /// How many of the loose ones were taken.
     unpositioned: usize,
-    /// So many loose ones, in the order of their calls, were all taken.
+    /// The first this many unpositioned steps, in call order, were all taken.
     begun: usize,
-    /// So many loose ones, in the order of their returns, were all taken.
+    /// The first this many unpositioned steps, in return order, were all taken.
     settled: usize,
     state: State<'a>,
     /// The last revision that is used up.
@@ -62,7 +62,7 @@ struct SearchState<'a> {
     remover: Option<usize>,
 }
 
-/// How many of those with a place and of the loose ones were taken, and what is there.
+/// How many positioned and unpositioned steps were taken, and the key's state.
 type Reached<'a> = (usize, usize, State<'a>);
 
 /// Which ones were taken, and the last revision that is used up.
@@ -112,7 +112,7 @@ struct Search<'s, 'a> {
     positioned: &'s [Step<'a>],
     unpositioned: &'s [Step<'a>],
     unknown: &'s [Step<'a>],
-    /// For each of those with a place, the first return of it and all behind it.
+    /// For each positioned step, the earliest return time of it and all later ones.
     first_returns: Vec<Nanos>,
     /// Loose steps in the order of their returns.
     unpositioned_returns: Vec<usize>,
@@ -145,15 +145,15 @@ pub(super) fn search<'a>(
     search.run()
 }
 
-/// The step of the other branch of a transaction, if that changes the key as well. The two stand next to each other.
+/// The step of a transaction's other branch, if that also changes the key. The two are adjacent.
 fn other_branch(unknown: &[Step<'_>], at: usize) -> Option<usize> {
     let is_other = |other: &usize| unknown.get(*other).is_some_and(|step| step.operation == unknown[at].operation);
     [at.checked_sub(1), Some(at + 1)].into_iter().flatten().find(is_other)
 }
 
-/// Puts unknown steps together that can stand in for each other. Whatever may come at some time may come later as well, so of
-/// deletes with the same condition it only counts how many were taken; and of puts, too, if their values look the same to all
-/// who see a value without telling who wrote it. What excludes something else counts alone.
+/// Groups interchangeable steps with unknown outcome. A step that may happen at some time may also happen later. For
+/// deletes with the same condition, only the number taken thus matters. The same holds for puts whose values look the
+/// same to every step that does not identify the writer. A step that excludes another is not grouped.
 fn alike(steps: &KeySteps<'_>, others: &[Option<usize>]) -> Vec<Vec<usize>> {
     let KeySteps { positioned, unpositioned, unknown } = steps;
     let seen = positioned.iter().chain(unpositioned).chain(unknown).flat_map(|step| &step.before);
@@ -225,13 +225,14 @@ impl<'a> Search<'_, 'a> {
         (SearchResult::Unexplained(furthest.1), tried.all.len())
     }
 
-    /// The situations behind this one, the most likely last. How many loose steps it took to look at.
+    /// Pushes the successors of a search state, the most likely last. Returns how many unpositioned steps were
+    /// examined.
     fn expand(&self, node: &SearchState<'a>, open: &mut Vec<SearchState<'a>>) -> usize {
         let first_return = self.first_return(node);
         let known = self.positioned.get(node.positioned).filter(|step| step.called <= first_return);
         let by_place = known.and_then(|step| self.take_positioned(node, step).ok());
-        // Not so for a step that says nothing of the key, as one of a transaction that nobody was told the answer of: it
-        // fits everywhere, and would use up the revisions before it.
+        // This excludes a step that observes nothing, such as one of a transaction without a response: it fits
+        // everywhere, and would use up the revisions before it.
         let at_once = |step: &Step<'a>, behind: &SearchState<'a>| {
             step.change.is_none() && step.before.iter().any(Observation::is_exact) && behind.state == node.state
         };
@@ -272,7 +273,7 @@ impl<'a> Search<'_, 'a> {
             if let Some(other) = self.others[at] {
                 behind.set(self.unpositioned.len() + other);
             }
-            // Where no place is known, revisions say nothing.
+            // Without any known position, revisions carry no information.
             let revision = match self.positioned.is_empty() {
                 true => 0,
                 false => self.next_free(self.least[at].max(node.revision + 1)),
@@ -282,7 +283,8 @@ impl<'a> Search<'_, 'a> {
                 open.push(behind);
             }
         }
-        // What was pushed first is tried last: unknown ones before loose ones before the one with a place, so turned round.
+        // The first state pushed is tried last, so reverse the order to try unknown, then unpositioned, then positioned
+        // steps.
         open[start..].reverse();
         open.extend(by_place);
         looked_at
@@ -317,7 +319,7 @@ impl<'a> Search<'_, 'a> {
         (from..).find(|revision| self.index.is_free(*revision)).unwrap_or(u64::MAX)
     }
 
-    /// Takes the next step that has a place.
+    /// Takes the next positioned step.
     fn take_positioned(
         &self,
         node: &SearchState<'a>,

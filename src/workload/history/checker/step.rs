@@ -78,7 +78,7 @@ impl<'a> From<&'a ListedRecord> for ObservedRecord<'a> {
 pub(super) enum Observation<'a> {
     /// This record, or no such key.
     Is(Option<ObservedRecord<'a>>),
-    /// Before a put: what the put told of the record that it made.
+    /// Before a put: what the put's response reported about the record that it created.
     Before { create_revision: Option<u64>, version: Option<u64> },
     /// This mod revision, or no such key.
     At(Option<u64>),
@@ -94,7 +94,7 @@ pub(super) enum Observation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RevisionBound {
     Known(u64),
-    /// Any above this one that nobody else has.
+    /// Any unused revision above this one.
     Above(u64),
 }
 
@@ -149,8 +149,8 @@ impl Version<'_> {
 pub(super) type State<'a> = Option<Version<'a>>;
 
 impl<'a> Observation<'a> {
-    /// Whether it can be seen in this state. Where a revision is not known, it is afterwards, if this tells it; `free` says
-    /// which ones it can be.
+    /// Whether this observation fits the state. If it reveals an unknown revision, the state is updated. `free` says
+    /// which revisions are possible.
     pub(super) fn holds(&self, state: &mut State<'a>, free: &impl Fn(u64) -> bool) -> bool {
         match (*self, state) {
             (Self::Is(None) | Self::At(None) | Self::Exists(false), state) => state.is_none(),
@@ -170,7 +170,7 @@ impl<'a> Observation<'a> {
             (Self::At(Some(revision)), Some(state)) => state.is_modified_at(revision, free),
             (Self::NotAt(_), None) => true,
             (Self::NotAt(revision), Some(state)) => state.modified != RevisionBound::Known(revision),
-            // If it holds, it tells the revision.
+            // If it holds, it determines the revision.
             (
                 Self::Compared(
                     Compare {
@@ -228,7 +228,7 @@ pub(super) fn compared(compare: &Compare, state: &State<'_>, free: &impl Fn(u64)
 }
 
 impl<'a> Change<'a> {
-    /// What is there behind it; `at` is its revision.
+    /// The state after the change, whose revision is `at`.
     pub(super) fn applied(self, state: &State<'a>, writer: usize, at: RevisionBound) -> State<'a> {
         match self {
             Self::Delete => None,

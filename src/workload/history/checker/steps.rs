@@ -102,7 +102,7 @@ fn known_steps<'a>(index: &Index<'a>, at: usize) -> Vec<(&'a str, Step<'a>)> {
     }
 }
 
-/// What a put was told of the record that it made says of the one before, too.
+/// The record in a put's response also implies something about the previous record.
 fn wrote<'a>(step: &mut Step<'a>, value: &'a str, revision: u64, create_revision: Option<u64>, version: Option<u64>) {
     step.before.push(Observation::Before { create_revision, version });
     step.after.push(Observation::Is(Some(ObservedRecord {
@@ -139,7 +139,7 @@ fn txn_steps<'a>(
             steps.len() - 1
         })
     };
-    // Of several comparisons that do not all hold nobody knows which one does not.
+    // If several comparisons do not all hold, it is unknown which one failed.
     if succeeded || txn.compare.len() == 1 {
         for compare in &txn.compare {
             let at = of(&mut steps, &compare.key);
@@ -176,8 +176,7 @@ fn txn_steps<'a>(
     steps
 }
 
-/// What an operation would do that nobody has seen, if it was done. What it does to one key is judged apart from what it
-/// does to others.
+/// The steps that an unobserved operation would have if it was applied. Each key is checked separately.
 fn unknown_steps<'a>(index: &Index<'a>, at: usize, keys: &mut [KeySteps<'a>]) {
     let operation: &'a Operation = &index.operations[at];
     let mut add = |key: &str, step: Step<'a>| {

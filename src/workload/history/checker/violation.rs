@@ -18,7 +18,7 @@ pub enum ViolationKind {
     LostWrite,
     /// A write was done more than once.
     AppliedTwice,
-    /// Something is there that nobody wrote, or whose write was refused.
+    /// A value was read that no operation wrote, or whose write was rejected.
     Phantom,
     /// A key is there again that was deleted.
     Resurrected,
@@ -36,7 +36,7 @@ pub enum ViolationKind {
     RevisionTwice,
     /// An answer contradicts the state at its revision in another way.
     WrongAnswer,
-    /// An answer could not be read: a value that is no text, or something missing that it must tell.
+    /// A response is malformed: a value is not text, or a required field is missing.
     MalformedAnswer,
     /// No order of the operations explains the answers.
     NotLinearizable,

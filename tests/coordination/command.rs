@@ -1,9 +1,10 @@
-//! `quorate lock`: the command runs only while the lock is held, whoever ends whom.
+//! `quorate lock`: the command and its processes run only while the lock is held.
 
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::{Child, Command, Stdio};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, ChildStdout, Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
 use serde_json::json;
 
 use crate::http::{Http, refused};
@@ -16,7 +17,14 @@ const WAITS: &str =
 fn lock(url: &str, ttl: &str, script: &str) -> Child {
     let arguments = ["--endpoint", url, "lock", "nightly", "--ttl", ttl, "--", "sh", "-c", script];
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    command
+        .args(arguments)
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
 }
 
 /// The exit code, and what standard output had behind its first line, and standard error.
@@ -67,4 +75,96 @@ async fn a_command_is_ended_when_its_lock_was_released_by_others() {
     let (code, rest, notes) = end(child, out);
     assert_eq!((code, rest.as_str()), (Some(3), "ended\n"), "{notes}");
     assert!(notes.contains("the lock is lost: another client released it"), "{notes}");
+}
+
+/// A shell with a running step that ignores SIGTERM, and prints its process id.
+const STUBBORN_STEP: &str = "sh -c 'trap \"\" TERM; echo $$; exec sleep 300'; echo next step";
+
+fn next_line(out: &mut BufReader<ChildStdout>) -> String {
+    let mut line = String::new();
+    out.read_line(&mut line).unwrap();
+    line.trim().to_owned()
+}
+
+/// Starts a script whose first line of output is a process id.
+fn lock_with_pid(url: &str, ttl: &str, script: &str) -> (Child, BufReader<ChildStdout>, Pid) {
+    let mut child = lock(url, ttl, script);
+    let mut out = BufReader::new(child.stdout.take().unwrap());
+    let pid = Pid::from_raw(next_line(&mut out).parse().unwrap()).unwrap();
+    (child, out, pid)
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_holder_starts_only_after_the_running_step_has_gone() {
+    let node = support::single_node().await;
+    let (first, out, step) = lock_with_pid(&node.url, "6s", STUBBORN_STEP);
+    let mut second = lock(&node.url, "30s", &format!("! kill -0 {step}"));
+    kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
+    let (code, rest, notes) = end(first, out);
+    assert_eq!((code, rest.as_str()), (Some(143), ""), "{notes}");
+    assert!(second.wait().unwrap().success(), "the step still ran");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable() {
+    let mut cluster = support::cluster(1).await;
+    let (child, out, step) = lock_with_pid(&cluster.nodes[0].url, "4s", STUBBORN_STEP);
+    cluster.stop(0).await;
+    let (code, rest, notes) = end(child, out);
+    assert_eq!((code, rest.as_str()), (Some(3), ""), "{notes}");
+    assert!(notes.contains("could not be kept alive in time") && test_kill_process(step).is_err(), "{notes}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_command_is_ended_without_being_resumed_by_hand() {
+    let node = support::single_node().await;
+    let (child, out, step) = lock_with_pid(&node.url, "4s", &format!("sleep 1; {STUBBORN_STEP}"));
+    kill_process_group(Pid::from_child(&child), Signal::STOP).unwrap();
+    let (code, rest, notes) = end(child, out);
+    assert_eq!((code, rest.as_str()), (Some(3), ""), "{notes}");
+    assert!(test_kill_process(step).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signals_are_forwarded_and_the_lock_is_held_until_the_command_exits() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    let script =
+        "for s in INT HUP QUIT USR1 USR2; do trap \"echo $s\" $s; done; echo $$; until read -r line; do :; done";
+    let (mut child, mut out, _) = lock_with_pid(&node.url, "30s", script);
+    let mut signals = vec![(Signal::INT, "INT"), (Signal::USR1, "USR1"), (Signal::USR2, "USR2")];
+    // The tests may run under nohup or in the background, where these are ignored and stay so.
+    signals.extend([(Signal::HUP, "HUP"), (Signal::QUIT, "QUIT")].into_iter().filter(|(_, name)| {
+        let probe = format!("trap 'exit 0' {name}; kill -{name} $$; exit 1");
+        Command::new("sh").args(["-c", &probe]).status().unwrap().success()
+    }));
+    for (signal, name) in signals {
+        kill_process(Pid::from_child(&child), signal).unwrap();
+        assert_eq!(next_line(&mut out), name);
+        assert_eq!(http.get("/v1/locks/nightly").await.status(), 200);
+    }
+    std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"done\n").unwrap();
+    let (code, rest, notes) = end(child, out);
+    assert_eq!((code, rest.as_str()), (Some(0), ""), "{notes}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_stays_in_the_process_group_that_has_the_terminal() {
+    let node = support::single_node().await;
+    let (child, out, command) = lock_with_pid(&node.url, "30s", "echo $$; exec sleep 300");
+    assert_eq!(rustix::process::getpgid(Some(command)), Ok(Pid::from_child(&child)));
+    kill_process_group(Pid::from_child(&child), Signal::INT).unwrap();
+    let (code, _, notes) = end(child, out);
+    assert_eq!(code, Some(130), "{notes}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_finishes_may_leave_a_server_running() {
+    let node = support::single_node().await;
+    let (child, out, server) = lock_with_pid(&node.url, "30s", "sleep 300 >/dev/null 2>&1 & echo $!");
+    let (code, _, notes) = end(child, out);
+    assert_eq!((code, kill_process(server, Signal::KILL)), (Some(0), Ok(())), "{notes}");
 }

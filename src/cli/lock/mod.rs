@@ -1,46 +1,41 @@
 //! `lock` and `elect`: run a command only while this process holds a lock.
 //!
-//! The lock is released when the command exits. If its lease can't be kept alive, the command is stopped before another
-//! client can acquire the lock. A signal to this process stops the command first.
+//! The lock is released after the command has exited (`job`). If the lease can't be renewed, the command and its
+//! processes are stopped before the lease can expire (`lease`).
+
+mod job;
+mod lease;
+mod processes;
+mod signals;
 
 use std::ffi::OsString;
-use std::process::{Child, Command};
-use std::time::Duration;
+use std::pin::pin;
+use std::process::Command;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::signal::unix::SignalKind;
-
+use self::job::Outcome;
+use self::lease::LockLease;
+use self::signals::Signals;
 use super::Failure;
 use super::connect::{Global, key};
 use super::failure::note;
 use super::lease::whole_seconds;
 use super::output::Format;
-use super::run_server::Signals;
-use crate::client::{Client, Error, ReadOptions};
+use crate::client::{Client, Error};
 use crate::clock::{self, Instant};
 use crate::config::{Span, wait};
 use crate::types::{Key, LeaseId};
 use crate::wire::{Code, LockReply};
 
-/// One request waits for the lock for so long, in seconds.
-const ASK_SECONDS: u64 = 5;
-
-/// So many times the lease is kept alive while it lasts.
-const KEPT_PARTS: u32 = 3;
-
-/// What is left of the lease when the command is asked to end, as a part; at its end it is killed.
-const GRACE_PART: u32 = 6;
-
-/// Where the lock is lost already, the command has so long to end before it is killed.
-const LOST_GRACE: Duration = Duration::from_secs(5);
+/// How long one request waits for the lock, in seconds.
+const REQUEST_WAIT_SECONDS: u64 = 5;
 
 /// Acquire a lock, and run a command while holding it
 ///
 /// It waits for the lock indefinitely, or for --wait. Without a command, it holds the lock until Ctrl-C.
 ///
 /// The command gets the fencing token in QUORATE_LOCK_TOKEN, and the lease id in QUORATE_LOCK_LEASE. Its exit code is
-/// passed on. SIGTERM is forwarded to it, and the lock is held until it exits. If the lock is lost, the command is
-/// stopped, and the exit code is 3.
+/// passed on. Signals are forwarded to it, and the lock is held until it exits. If the lock is lost, the command and
+/// all processes that it started are stopped, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate lock nightly -- ./backup.sh\n  quorate lock nightly --wait 0s -- ./backup.sh"
@@ -84,63 +79,6 @@ struct LockArgs {
     wait: Option<Span>,
 }
 
-/// A lease that is kept alive until a moment at least.
-struct HeldLease {
-    client: Client,
-    lease: LeaseId,
-    ttl: Duration,
-    until: Instant,
-    /// The lock that it holds: its key, and the revision that made it.
-    held: Option<(Key, u64)>,
-}
-
-impl HeldLease {
-    async fn grant(client: Client, seconds: u64) -> Result<Self, Failure> {
-        let (asked, ttl) = (clock::now(), Duration::from_secs(seconds));
-        let lease = LeaseId::new(client.grant_lease(seconds).await?.value.id);
-        Ok(Self { client, lease, ttl, until: asked + ttl, held: None })
-    }
-
-    /// Keeps it alive; returns why it is lost, in time for what depends on it to end. Can be dropped and begun again.
-    async fn keep(&mut self) -> Failure {
-        loop {
-            let alarm = self.until - self.ttl / GRACE_PART;
-            let next = (self.until - self.ttl + self.ttl / KEPT_PARTS).min(alarm);
-            tokio::time::sleep_until(next).await;
-            let asked = clock::now();
-            if asked >= alarm {
-                return Failure::unavailable("the lease of the lock could not be kept alive in time");
-            }
-            let why = match self.client.keep_lease(self.lease, Some(alarm - asked)).await {
-                Ok(_) => {
-                    self.until = asked + self.ttl;
-                    match self.is_held().await {
-                        true => continue,
-                        false => "another client released it".to_owned(),
-                    }
-                }
-                Err(Error::Refused(problem)) => problem.detail,
-                Err(_) => {
-                    tokio::time::sleep((self.ttl / 20).min(Duration::from_secs(1))).await;
-                    continue;
-                }
-            };
-            self.until = self.until.min(clock::now() + LOST_GRACE);
-            return Failure::unavailable(format!("the lock is lost: {why}"));
-        }
-    }
-
-    /// Whether the lock is still there, as far as that can be found out.
-    async fn is_held(&self) -> bool {
-        let Some((key, token)) = &self.held else { return true };
-        let options = ReadOptions { timeout: Some(self.ttl / KEPT_PARTS), ..ReadOptions::default() };
-        match self.client.get(key, options).await {
-            Ok(found) => found.value.is_some_and(|record| record.create_revision == *token),
-            Err(_) => true,
-        }
-    }
-}
-
 impl Lock {
     pub(super) async fn run(self, global: &Global) -> Result<Option<i32>, Failure> {
         let name = key(self.name)?;
@@ -155,7 +93,7 @@ impl Elect {
     }
 }
 
-/// Takes the lock, holds it, and gives the exit code of the command, if there is one.
+/// Acquires the lock, holds it, and returns the exit code of the command, if there is one.
 async fn hold(
     global: &Global,
     name: &Key,
@@ -167,33 +105,46 @@ async fn hold(
     let deadline = claim.wait.map(|wait| clock::now() + wait.0);
     let client = global.client()?;
     let mut signals = Signals::listen()?;
-    let mut kept = HeldLease::grant(client.clone(), seconds).await?;
-    let lease = kept.lease;
-    let done = async {
-        let held = tokio::select! {
-            held = take(&client, name, value, lease, deadline) => held?,
-            lost = kept.keep() => return Err(lost),
-            signal = signals.next() => return Ok(Some(by_signal(signal.as_raw_value()))),
+    let lease = LockLease::grant(client.clone(), seconds).await?;
+    let result = Box::pin(async {
+        let mut keep_alive = pin!(lease.keep_alive());
+        let lock = tokio::select! {
+            biased;
+            lost = &mut keep_alive => return Err(lost),
+            signal = signals.next() => return Ok(Some(job::exit_code_of(signal.as_raw()))),
+            lock = acquire(&client, name, value, lease.id, deadline) => lock?,
         };
-        kept.held = Some((held_key(&held)?, held.fencing_token));
-        print(global, &held)?;
-        if !command.is_empty() {
-            return run(&command, &held, &mut kept, &mut signals).await.map(Some);
+        lease.monitor(name, lock.fencing_token);
+        print(global, &lock)?;
+        let Some((program, arguments)) = command.split_first() else {
+            return tokio::select! {
+                lost = keep_alive => Err(lost),
+                _ = signals.next() => Ok(None),
+            };
+        };
+        let mut command = Command::new(program);
+        command.args(arguments);
+        command.env("QUORATE_LOCK_TOKEN", lock.fencing_token.to_string());
+        command.env("QUORATE_LOCK_LEASE", lock.lease.to_string());
+        let mut job = pin!(job::run(command, lease.ttl, lease.deadlines(), &mut signals));
+        let (outcome, lost) = tokio::select! {
+            outcome = &mut job => (outcome, LockLease::expired()),
+            lost = keep_alive => (job.await, lost),
+        };
+        match outcome? {
+            Outcome::Exited(code) => Ok(Some(code)),
+            Outcome::Stopped => Err(lost),
         }
-        tokio::select! {
-            lost = kept.keep() => Err(lost),
-            _ = signals.next() => Ok(None),
-        }
-    }
+    })
     .await;
-    // What fails here ends with the lease.
-    if let Err(error) = client.revoke_lease(lease).await {
+    if let Err(error) = lease.revoke().await {
         note(&format!("can't release the lock, which expires within {seconds} s: {error}"));
     }
-    done
+    result
 }
 
-async fn take(
+/// Waits for the lock. A repeated request keeps its position in the queue.
+async fn acquire(
     client: &Client,
     name: &Key,
     value: Option<String>,
@@ -201,18 +152,16 @@ async fn take(
     deadline: Option<Instant>,
 ) -> Result<LockReply, Failure> {
     loop {
-        let left = deadline.map_or(ASK_SECONDS, |deadline| {
-            deadline.saturating_duration_since(clock::now()).as_secs_f64().ceil() as u64
-        });
-        let wait = left.min(ASK_SECONDS);
-        let asked = match &value {
+        let left = deadline
+            .map_or(u64::MAX, |deadline| deadline.saturating_duration_since(clock::now()).as_secs_f64().ceil() as u64);
+        let wait = left.min(REQUEST_WAIT_SECONDS);
+        let response = match &value {
             Some(value) => client.campaign(name, value.clone(), lease, wait).await,
             None => client.lock(name, lease, wait).await,
         };
-        match asked {
-            Ok(held) => return Ok(held.value),
+        match response {
+            Ok(lock) => return Ok(lock.value),
             Err(Error::Refused(problem)) if problem.code == Code::LockHeld && left > wait => {}
-            Err(Error::Refused(problem)) if problem.code == Code::LockHeld && deadline.is_none() => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -231,54 +180,4 @@ fn print(global: &Global, held: &LockReply) -> Result<(), Failure> {
             Ok(())
         }
     }
-}
-
-fn held_key(held: &LockReply) -> Result<Key, Failure> {
-    Key::new(held.key.clone())
-        .map_err(|error| Failure::integrity(format!("the response has an invalid lock key: {error}")))
-}
-
-/// Runs the command, and ends it where the lock is lost.
-async fn run(
-    command: &[OsString],
-    held: &LockReply,
-    kept: &mut HeldLease,
-    signals: &mut Signals,
-) -> Result<i32, Failure> {
-    let [program, arguments @ ..] = command else { return Ok(0) };
-    let mut command = Command::new(program);
-    command.args(arguments);
-    command.env("QUORATE_LOCK_TOKEN", held.fencing_token.to_string());
-    command.env("QUORATE_LOCK_LEASE", held.lease.to_string());
-    let program = program.to_string_lossy().into_owned();
-    let child = command.spawn().map_err(|error| Failure::usage(format!("can't run '{program}': {error}")))?;
-    let pid = Pid::from_child(&child);
-    let mut ended = tokio::task::spawn_blocking(move || wait_for(child));
-    let lost = loop {
-        tokio::select! {
-            code = &mut ended => return code.map_err(|error| Failure::unavailable(error.to_string()))?,
-            lost = kept.keep() => break lost,
-            // With Ctrl-C the terminal tells the command itself.
-            signal = signals.next() => if signal == SignalKind::terminate() {
-                let _ = kill_process(pid, Signal::TERM);
-            },
-        }
-    };
-    // It may have ended just now.
-    let _ = kill_process(pid, Signal::TERM);
-    if tokio::time::timeout_at(kept.until, &mut ended).await.is_err() {
-        let _ = kill_process(pid, Signal::KILL);
-        let _ = ended.await;
-    }
-    Err(lost)
-}
-
-fn wait_for(mut child: Child) -> Result<i32, Failure> {
-    let status = child.wait().map_err(|error| Failure::unavailable(format!("can't wait for the command: {error}")))?;
-    Ok(status.code().unwrap_or_else(|| std::os::unix::process::ExitStatusExt::signal(&status).map_or(1, by_signal)))
-}
-
-/// The exit code of what a signal has ended, as shells have it.
-fn by_signal(signal: i32) -> i32 {
-    128 + signal
 }

@@ -16,7 +16,7 @@ use super::leases;
 use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::watch::{self, MessageSource};
-use crate::node::Consistency;
+use crate::node::{ChangeBatch, Consistency};
 use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Right;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -29,7 +29,7 @@ const ELECTIONS: &str = "/v1/elections/";
 const LOCK_EXAMPLE: &str = "{\"ttl_seconds\": 30, \"wait_seconds\": 10}";
 const ELECTION_EXAMPLE: &str = "{\"value\": \"10.0.0.7:80\", \"ttl_seconds\": 30, \"wait_seconds\": 10}";
 
-/// The longest time that a lock is waited for.
+/// The longest wait for a lock, in seconds.
 const WAIT_MAX: u64 = 60;
 
 impl From<HeldLock> for LockReply {
@@ -81,7 +81,7 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
 ))]
 pub(super) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: LockRequest = body::order(api, call, body, LOCK_EXAMPLE).await?;
-    take(api, call, LOCKS, request, Bytes::new()).await
+    take(api, call, LOCKS, request, None).await
 }
 
 /// Release a lock
@@ -130,18 +130,18 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
     let form = watch::form_of(call.headers());
     let caller = call.caller.clone();
-    Ok(watch::response(form, ElectionWatch { api: api.clone(), caller, name, watcher, form, told: None }))
+    Ok(watch::response(form, ElectionWatch { api: api.clone(), caller, name, watcher, form, last_sent: None }))
 }
 
-/// Somebody who follows an election.
+/// A watch of an election.
 struct ElectionWatch {
     api: Api,
     caller: Caller,
     name: Bytes,
     watcher: Watcher,
     form: watch::Form,
-    /// Who was told to lead last, if anything was told.
-    told: Option<Option<LockReply>>,
+    /// The leader in the last `leader` message, once one was sent.
+    last_sent: Option<Option<LockReply>>,
 }
 
 impl MessageSource for ElectionWatch {
@@ -153,21 +153,29 @@ impl MessageSource for ElectionWatch {
 }
 
 impl ElectionWatch {
+    /// Changes under nested names belong to other elections.
+    fn is_affected_by(&self, changes: &ChangeBatch) -> bool {
+        changes.iter().any(|(change, _)| !change.record.key.as_bytes()[self.name.len() + 1..].contains(&b'/'))
+    }
+
     async fn message(&mut self) -> Result<WatchMessage, Failure> {
         loop {
             match self.watcher.next().await? {
-                WatchUpdate::Status(sign) if self.told.is_some() || !matches!(sign, WatchStatus::Progress { .. }) => {
-                    return Ok(sign.into());
+                WatchUpdate::Status(status)
+                    if self.last_sent.is_some() || !matches!(status, WatchStatus::Progress { .. }) =>
+                {
+                    return Ok(status.into());
                 }
-                // Something has changed: who leads is looked up here, where the change is known.
+                WatchUpdate::Changes(changes) if self.last_sent.is_some() && !self.is_affected_by(&changes) => {}
+                // A stale read is enough, because this node has applied the change.
                 WatchUpdate::Changes(_) | WatchUpdate::Status(_) => {
                     let freshness = Freshness { consistency: Consistency::Stale, ..Freshness::default() };
                     let deadline = self.api.service().deadline(None);
                     let (leader, revision) =
                         self.api.service().holder(&self.caller, &self.name, freshness, deadline).await?;
                     let leader = leader.map(LockReply::from);
-                    if self.told.as_ref() != Some(&leader) {
-                        self.told = Some(leader.clone());
+                    if self.last_sent.as_ref() != Some(&leader) {
+                        self.last_sent = Some(leader.clone());
                         return Ok(WatchMessage::Leader { revision: revision.get(), leader });
                     }
                 }
@@ -178,12 +186,13 @@ impl ElectionWatch {
 
 /// Campaign in an election
 ///
-/// Responds once this candidate is the leader. Otherwise it behaves like a lock.
+/// Responds once this candidate is the leader. Campaigning again with the same lease replaces the value, and keeps the
+/// position and the fencing token. Otherwise it behaves like a lock.
 #[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
 ), request_body(content = CampaignRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "it leads", body = LockReply),
+    (status = 200, description = "the candidate is the leader", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "lock_held: another candidate is the leader; conflict: a member does not support \
@@ -195,7 +204,7 @@ impl ElectionWatch {
 pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: CampaignRequest = body::order(api, call, body, ELECTION_EXAMPLE).await?;
     let CampaignRequest { value, ttl_seconds, lease, wait_seconds } = request;
-    take(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, value.into()).await
+    take(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, Some(value.into())).await
 }
 
 /// Resign, or withdraw a candidacy
@@ -216,12 +225,12 @@ pub(super) async fn delete_election(api: &Api, call: &Call) -> Result<Response, 
 }
 
 /// The name in the path.
-fn name(call: &Call, folder: &str) -> Result<Bytes, Invalid> {
-    Ok(key_in(call.head.uri.path().strip_prefix(folder).unwrap_or_default())?.into_bytes())
+fn name(call: &Call, route: &str) -> Result<Bytes, Invalid> {
+    Ok(key_in(call.head.uri.path().strip_prefix(route).unwrap_or_default())?.into_bytes())
 }
 
-async fn holder(api: &Api, call: &Call, folder: &str) -> Result<Response, Failure> {
-    let (name, deadline) = (name(call, folder)?, call.deadline(api)?);
+async fn holder(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
+    let (name, deadline) = (name(call, route)?, call.deadline(api)?);
     let (held, _) = api.service().holder(&call.caller, &name, Freshness::default(), deadline).await?;
     json(StatusCode::OK, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }
@@ -229,11 +238,11 @@ async fn holder(api: &Api, call: &Call, folder: &str) -> Result<Response, Failur
 async fn take(
     api: &Api,
     call: &mut Call,
-    folder: &str,
+    route: &str,
     request: LockRequest,
-    value: Bytes,
+    value: Option<Bytes>,
 ) -> Result<Response, Failure> {
-    let name = name(call, folder)?;
+    let name = name(call, route)?;
     let (lease, ttl) = match (request.lease, request.ttl_seconds) {
         (Some(lease @ 1..), None) => (LeaseId::new(lease), None),
         (None, Some(seconds)) => {
@@ -250,18 +259,18 @@ async fn take(
     if wait > WAIT_MAX {
         return Err(Invalid::request(format!("`wait_seconds` is {wait}; up to {WAIT_MAX} are allowed")).into());
     }
-    // Whoever waits does no work: others must get through, also to release the lock.
+    // A waiting request does no work, and must not keep out the request that releases the lock.
     call.permit = None;
     let caller = call.caller.clone();
     let claim = Claim { caller, name, value, lease, ttl, wait: Duration::from_secs(wait), closing: api.closing() };
     json(StatusCode::OK, &LockReply::from(api.service().lock(claim).await?))
 }
 
-async fn release(api: &Api, call: &Call, folder: &str) -> Result<Response, Failure> {
+async fn release(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
     let lease = call.query(&["lease"])?.number("lease", 1..=JSON_INTEGER_MAX)?;
     let lease =
         lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing; give the holder's lease"))?;
-    let released = api.service().unlock(&call.caller, &name(call, folder)?, LeaseId::new(lease)).await?;
+    let released = api.service().unlock(&call.caller, &name(call, route)?, LeaseId::new(lease)).await?;
     let revision = released.ok_or(HttpError::LockNotHeld { by_lease: true })?.get();
     json(StatusCode::OK, &DeleteReply { deleted: 1, revision })
 }

@@ -14,6 +14,9 @@ use crate::node::{ReadError, WriteError};
 use crate::state::{Keys, Lease, OpReply, Rejection, Right, StateView, TxnReply};
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
+/// How many keys of a lease are searched for those that the caller may read.
+const LEASE_KEYS_EXAMINED_MAX: usize = 100_000;
+
 /// Leases in the order of their ids.
 pub(crate) struct LeasePage {
     pub(crate) revision: Revision,
@@ -80,11 +83,26 @@ impl Service {
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
         self.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
         let (revision, listed) = (view.revision(), lease.clone());
-        let read = move || view.lease_keys(id, &listed, limit + 1).map_err(|error| ServiceError::Read(error.into()));
-        let mut keys: Vec<Bytes> = self.scan(Some(deadline), read).await?.into_iter().map(Key::into_bytes).collect();
-        keys.retain(|key| self.check(&caller, &[Right::Read], Keys::one(key)).is_ok());
-        let more = keys.len() > limit;
+        let (users, principal) = (self.node.users(), caller.principal.clone());
+        let read = move || -> Result<(Vec<Bytes>, bool), ServiceError> {
+            // Keys that the caller may not read must neither fill the page nor count as more.
+            let mut examine = limit + 1;
+            loop {
+                let keys = view.lease_keys(id, &listed, examine).map_err(ReadError::from)?;
+                let is_all = keys.len() < examine;
+                let may_read = |key: &Bytes| users.check(&principal, Right::Read, Keys::one(key)).is_ok();
+                let keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).filter(may_read).collect();
+                if is_all || keys.len() > limit || examine >= LEASE_KEYS_EXAMINED_MAX {
+                    return Ok((keys, is_all));
+                }
+                examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX);
+            }
+        };
+        let (mut keys, is_all) = self.scan(Some(deadline), read).await?;
+        let more = !is_all || keys.len() > limit;
         keys.truncate(limit);
+        // Also records these reads in the audit log.
+        keys.retain(|key| self.check(&caller, &[Right::Read], Keys::one(key)).is_ok());
         Ok(LeaseStatus { revision, lease, left, keys, more })
     }
 

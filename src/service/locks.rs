@@ -1,11 +1,13 @@
 //! Locks and elections, granted in arrival order.
 //!
-//! The key layout is etcd's: a contender puts `<name>/<lease in hexadecimal>`, and holds the lock once no older key
-//! exists under `<name>/`. The key's create revision is the fencing token, which grows with each holder.
+//! The key layout is etcd's: a contender puts the *claim* `<name>/<lease in hexadecimal>`, and holds the lock once no
+//! older claim exists. The claim's create revision is the fencing token, which grows with each holder. Keys with a
+//! further `/` belong to other locks, and are ignored.
 //!
 //! In the order of writes, a lock never has two holders. Their actions elsewhere can still overlap, because a lease can
 //! expire while its holder is paused. The fencing token guards against that.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,30 +18,35 @@ use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{WatchError, WatchSpec, WriteError};
 use crate::state::{
-    Compare, CompareOperator, CompareTarget, Keys, OpReply, Query, Record, Rejection, Right, SortBy, Span, Txn, TxnOp,
-    TxnReply,
+    Compare, CompareOperator, CompareTarget, Denial, Keys, OpReply, RangeRead, Record, Rejection, Right, StateView,
+    Txn, TxnOp, TxnReply,
 };
+use crate::storage::{self, Order};
+use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
-/// A lease that a waiting request has made is kept alive so many times while it lasts.
-const KEPT_PARTS: u32 = 3;
+/// A lease that a waiting request has created is renewed this many times per TTL.
+const RENEWALS_PER_TTL: u32 = 3;
 
-/// How long a step of an order may take beyond the time that is waited.
+/// How long a read or write may take beyond the time that the request waits for the lock.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Who asks for a lock.
+/// How many keys are listed at once. Also the most that is read of one nested name.
+const PAGE_KEYS: usize = 64;
+
+/// A request for a lock.
 #[derive(Debug, Clone)]
 pub(crate) struct Claim {
     pub(crate) caller: Caller,
     pub(crate) name: Bytes,
-    /// What is told of the holder.
-    pub(crate) value: Bytes,
+    /// The value of a candidate in an election. `None` leaves the value of an existing claim unchanged.
+    pub(crate) value: Option<Bytes>,
     pub(crate) lease: LeaseId,
-    /// The time of the lease, if it is to be made for this.
+    /// The TTL of the lease, if this request creates it.
     pub(crate) ttl: Option<Duration>,
-    /// How long another holder is waited for.
+    /// How long to wait for the lock.
     pub(crate) wait: Duration,
-    /// Ends the waiting.
+    /// Ends the wait.
     pub(crate) closing: CancellationToken,
 }
 
@@ -73,7 +80,7 @@ impl From<WriteError> for LockError {
     }
 }
 
-/// What stands before the keys of all who want a lock.
+/// The prefix of all claims to a lock.
 fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
@@ -97,19 +104,89 @@ fn held(record: Record) -> HeldLock {
     HeldLock { key, lease: meta.lease, value, token: meta.create_revision }
 }
 
-/// Who of those who want a lock came last before a revision.
-fn last_claim(name: &[u8], until: Revision) -> Result<TxnOp, LockError> {
-    let range = KeyRange::prefix(prefix_of(name)).map_err(|error| LockError::Name(error.to_string()))?;
-    Ok(TxnOp::Query(Box::new(Query {
-        selector: Selector::Range(range),
-        limit: 1,
-        keys_only: false,
-        revision: Revision::ZERO,
-        modified: Span::default(),
-        created: Span { min: Revision::ZERO, max: until },
-        sort: SortBy::CreateRevision,
-        descending: true,
-    })))
+fn range_of(name: &[u8]) -> Result<KeyRange, LockError> {
+    KeyRange::prefix(prefix_of(name)).map_err(|error| LockError::Name(error.to_string()))
+}
+
+fn is_claim(name: &[u8], record: &Record) -> bool {
+    key_of(name, record.meta.lease).is_ok_and(|key| key == record.key)
+}
+
+fn read_failed(error: storage::Error) -> LockError {
+    ServiceError::Read(error.into()).into()
+}
+
+/// Visits the keys directly under a lock's name, without their values and without orphaned claims. Blocks on the disk.
+fn each_direct_key(view: &StateView, name: &[u8], mut visit: impl FnMut(Record)) -> Result<(), LockError> {
+    let range = range_of(name)?;
+    let (end, depth) = (range.end().cloned(), name.len() + 1);
+    let nested_name = |key: &[u8]| key[depth..].iter().position(|byte| *byte == b'/').map(|at| depth + at);
+    let mut read =
+        RangeRead { range, order: Order::Ascending, limit: PAGE_KEYS, bytes_max: usize::MAX, keys_only: true };
+    for _ in 0..TXN_KEYS_MAX.div_ceil(PAGE_KEYS) {
+        let page = view.range(&read).map_err(read_failed)?;
+        let next = page.records.last().filter(|_| page.more).map(|last| {
+            let key = &last.key.as_bytes()[..];
+            // `0` follows `/`, so this skips the rest of a nested name.
+            nested_name(key).map_or_else(|| [key, b"\0"].concat(), |at| [&key[..at], b"0"].concat())
+        });
+        for record in page.records {
+            let key = &record.key.as_bytes()[..];
+            if nested_name(key).is_none() && !is_orphaned_claim(name, key, record.meta.lease) {
+                visit(record);
+            }
+        }
+        match next.and_then(|next| KeyRange::new(next, end.clone()).ok()) {
+            Some(rest) => read.range = rest,
+            None => return Ok(()),
+        }
+    }
+    Err(WriteError::Rejected(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }).into())
+}
+
+/// The position of a claim in the queue of its lock.
+enum Position {
+    Holding(HeldLock),
+    /// Directly after the claim with this key.
+    After(Key),
+    /// After a key that is not a claim, and so will never be released.
+    Blocked(Key),
+}
+
+/// Where a claim is in the queue. Fails if the claim is gone. Blocks on the disk.
+fn position(view: &StateView, name: &[u8], own: &HeldLock) -> Result<Position, LockError> {
+    let current = view.get(&own.key).map_err(read_failed)?.map(held);
+    let Some(current) = current.filter(|current| (current.token, current.lease) == (own.token, own.lease)) else {
+        if view.lease(own.lease).map_err(read_failed)?.is_none() {
+            return Err(WriteError::Rejected(Rejection::NoSuchLease { lease: own.lease }).into());
+        }
+        let detail = "the lock's key was deleted while this request waited; request the lock again";
+        return Err(WriteError::Rejected(Denial::Conflict(detail.to_owned()).into()).into());
+    };
+    let (mut previous, mut foreign) = (None::<Record>, None);
+    each_direct_key(view, name, |record| {
+        let created = record.meta.create_revision;
+        if created < own.token && !is_claim(name, &record) {
+            foreign = Some(record.key);
+        } else if created < own.token && previous.as_ref().is_none_or(|other| other.meta.create_revision < created) {
+            previous = Some(record);
+        }
+    })?;
+    let previous = previous.map(|record| Position::After(record.key));
+    Ok(foreign.map(Position::Blocked).or(previous).unwrap_or(Position::Holding(current)))
+}
+
+/// The holder of a lock. Blocks on the disk.
+fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> {
+    let mut first = None::<Record>;
+    each_direct_key(view, name, |record| {
+        if first.as_ref().is_none_or(|first| record.meta.create_revision < first.meta.create_revision) {
+            first = Some(record);
+        }
+    })?;
+    // The `lock` permission does not allow reading other keys.
+    let Some(first) = first.filter(|record| is_claim(name, record)) else { return Ok(None) };
+    Ok(view.get(&first.key).map_err(read_failed)?.map(held))
 }
 
 impl Service {
@@ -118,104 +195,122 @@ impl Service {
         self.write(Request { caller: caller.clone(), deadline, operation }).await
     }
 
-    /// Takes a lock, once it is free and all who came before have had it.
+    /// Acquires a lock, after all earlier contenders have released it.
     pub(crate) async fn lock(&self, claim: Claim) -> Result<HeldLock, LockError> {
-        let _place = self.admission.waits.enter(1).map_err(ServiceError::from)?;
+        let _permit = self.admission.waits.enter(1).map_err(ServiceError::from)?;
         let until = clock::now() + claim.wait;
-        let outcome = self.wait_for_lock(&claim, until).await;
-        if outcome.is_err() && claim.ttl.is_some() {
-            // Nobody else knows this lease. What fails here ends with it.
-            let _ = self.unlock(&claim.caller, &claim.name, claim.lease).await;
+        // If a withdrawal below fails, the claim ends with its lease.
+        let own = match self.enqueue(&claim, until + STEP_TIMEOUT).await {
+            Ok(own) => own,
+            Err(error) => {
+                if claim.ttl.is_some() {
+                    let _ = self.unlock(&claim.caller, &claim.name, claim.lease).await;
+                }
+                return Err(error);
+            }
+        };
+        let mut has_waited = false;
+        let outcome = Box::pin(self.wait_for_lock(&claim, &own, until, &mut has_waited)).await;
+        // A client with its own lease keeps its position, unless it can never get the lock. A holder keeps its lock.
+        let is_forbidden =
+            || self.node.users().check(&claim.caller.principal, Right::Lock, Keys::one(own.key.as_ref())).is_err();
+        let is_final = |error: &LockError| {
+            claim.ttl.is_some() || matches!(error, LockError::Mixed { .. }) || (has_waited && is_forbidden())
+        };
+        if outcome.as_ref().is_err_and(is_final) {
+            // Not as the caller, who may have lost the permission. The claim would block every later contender.
+            let delete = TxnOp::Delete { selector: Selector::Key(own.key.clone()) };
+            let txn = Txn { compares: vec![created_at(&own.key, own.token)], success: vec![delete], ..Txn::default() };
+            let _ = self.step(&Caller::SYSTEM, txn, clock::now() + STEP_TIMEOUT).await;
         }
         outcome
     }
 
-    async fn wait_for_lock(&self, claim: &Claim, until: Instant) -> Result<HeldLock, LockError> {
-        let Claim { caller, name, value, lease, ttl, wait, closing } = claim;
-        let (lease, key, deadline) = (*lease, key_of(name, *lease)?, until + STEP_TIMEOUT);
-        let absent = Compare {
-            key: key.clone(),
-            target: CompareTarget::CreateRevision(Revision::ZERO),
-            operator: CompareOperator::Equal,
+    /// Puts the claim into the queue. An existing claim keeps its position and token, and takes the new value.
+    async fn enqueue(&self, claim: &Claim, deadline: Instant) -> Result<HeldLock, LockError> {
+        let (key, lease) = (key_of(&claim.name, claim.lease)?, claim.lease);
+        let put_if_created_at = |revision: Revision| {
+            let value = claim.value.clone().unwrap_or_default();
+            let put = match claim.ttl {
+                Some(ttl) => TxnOp::PutFor { key: key.clone(), value, lease, ttl_ms: ttl.as_millis() as u64 },
+                None => TxnOp::Put { key: key.clone(), value, lease },
+            };
+            let get = TxnOp::Get { selector: Selector::Key(key.clone()), limit: 1, keys_only: false };
+            let compares = vec![created_at(&key, revision)];
+            Txn { compares, success: vec![put, get.clone()], failure: vec![get] }
         };
-        let (of_put, value) = (key.clone(), value.clone());
-        let put = match ttl {
-            Some(ttl) => TxnOp::PutFor { key: of_put, value, lease, ttl_ms: ttl.as_millis() as u64 },
-            None => TxnOp::Put { key: of_put, value, lease },
-        };
-        let look = TxnOp::Get { selector: Selector::Key(key.clone()), limit: 1, keys_only: false };
-        // Whoever asks again keeps its place.
-        let register = Txn { compares: vec![absent], success: vec![put, look.clone()], failure: vec![look.clone()] };
-        let mine = own(self.step(caller, register, deadline).await?, lease)?;
-        let mut before = Revision::new(mine.token.get() - 1);
+        let own = own_claim(self.step(&claim.caller, put_if_created_at(Revision::ZERO), deadline).await?, lease)?;
+        if own.lease != lease {
+            return Err(self.foreign_key(claim, own.key));
+        }
+        if claim.value.as_ref().is_some_and(|value| *value != own.value) {
+            return own_claim(self.step(&claim.caller, put_if_created_at(own.token), deadline).await?, lease);
+        }
+        Ok(own)
+    }
+
+    fn foreign_key(&self, claim: &Claim, key: Key) -> LockError {
+        let may_read = self.check(&claim.caller, &[Right::Read], Keys::one(key.as_ref())).is_ok();
+        let shown = if may_read { key.into_bytes() } else { prefix_of(&claim.name) };
+        Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key })
+    }
+
+    async fn wait_for_lock(
+        &self,
+        claim: &Claim,
+        own: &HeldLock,
+        until: Instant,
+        has_waited: &mut bool,
+    ) -> Result<HeldLock, LockError> {
+        let (caller, deadline) = (&claim.caller, until + STEP_TIMEOUT);
+        let mut access = StreamAccess::new(&self.node, caller.clone(), &[Right::Lock], Selector::Key(own.key.clone()));
+        // One future for the whole wait, so that a moving queue does not postpone the renewals.
+        let mut renewing = pin!(self.renew_while_waiting(claim));
         loop {
-            if before == Revision::ZERO {
-                return Ok(mine);
-            }
-            let ask = Txn { success: vec![look.clone(), last_claim(name, before)?], ..Txn::default() };
-            // Who else wants it is told to nobody.
-            let mut reply = self.step(&Caller::SYSTEM, ask, deadline).await?;
-            // The caller may have lost its credential or permission while it waited.
-            self.check(caller, &[Right::Lock], Keys::one(key.as_ref()))?;
-            let seen = reply.revision;
-            let Some(OpReply::Found { records, .. }) = reply.responses.pop() else { return Err(unexpected()) };
-            if own(reply, lease)?.token != mine.token {
-                return Err(WriteError::Rejected(Rejection::NoSuchLease { lease }).into());
-            }
-            let Some(other) = records.into_iter().next() else { return Ok(mine) };
-            if is_orphaned_claim(name, other.key.as_ref(), other.meta.lease) {
-                before = Revision::new(other.meta.create_revision.get() - 1);
-                continue;
-            }
-            if key_of(name, other.meta.lease)? != other.key {
-                let may_read = self.check(caller, &[Right::Read], Keys::one(other.key.as_ref())).is_ok();
-                let shown = if may_read { other.key.into_bytes() } else { prefix_of(name) };
-                return Err(Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key }));
-            }
-            let gone = self.wait_until_gone(other.key, seen, ttl.map(|ttl| (lease, ttl)), until, *wait);
-            let mut access = StreamAccess::new(&self.node, caller.clone(), &[Right::Lock], Selector::Key(key.clone()));
+            let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
+            let view = self.read(request, Some((&[Right::Lock], Keys::one(own.key.as_ref())))).await?.view;
+            let (revision, name, claimed) = (view.revision(), claim.name.clone(), own.clone());
+            let previous = match self.scan(Some(deadline), move || position(&view, &name, &claimed)).await? {
+                Position::Holding(lock) => return Ok(lock),
+                Position::After(key) => key,
+                Position::Blocked(key) => return Err(self.foreign_key(claim, key)),
+            };
+            *has_waited = true;
             tokio::select! {
                 biased;
-                () = closing.cancelled() => return Err(WriteError::NotReady("it is stopping".into()).into()),
-                gone = gone => gone?,
+                () = claim.closing.cancelled() => return Err(WriteError::NotReady("it is stopping".into()).into()),
+                deleted = self.wait_until_deleted(previous, revision) => deleted?,
+                deleted = self.wait_until_deleted(own.key.clone(), revision) => deleted?,
+                () = tokio::time::sleep_until(until) => return Err(LockError::Taken(claim.wait)),
+                error = &mut renewing => return Err(error.into()),
                 error = access.lost() => return Err(error.into()),
             }
         }
     }
 
-    /// Returns once a key is deleted, and keeps a lease alive meanwhile.
-    async fn wait_until_gone(
-        &self,
-        key: Key,
-        behind: Revision,
-        kept: Option<(LeaseId, Duration)>,
-        until: Instant,
-        wait: Duration,
-    ) -> Result<(), LockError> {
-        let wanted = WatchSpec { selector: Selector::Key(key), behind, previous: false, deletes: Some(true) };
-        let mut follower = self.node().follow(wanted).map_err(ServiceError::Read)?;
-        let keeping = async {
-            let Some((lease, ttl)) = kept else { return std::future::pending().await };
-            loop {
-                tokio::time::sleep(ttl / KEPT_PARTS).await;
-                if let Err(error @ WriteError::Rejected(_)) = self.node().keep_lease(lease, clock::now() + ttl).await {
-                    return error;
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            gone = follower.next() => match gone {
-                // Given up history means that much has happened: it is looked at again.
-                Ok(_) | Err(WatchError::Compacted { .. }) => Ok(()),
-                Err(WatchError::Failed(error)) => Err(ServiceError::Read(error).into()),
-            },
-            () = tokio::time::sleep_until(until) => Err(LockError::Taken(wait)),
-            error = keeping => Err(error.into()),
+    /// Returns once a key may have been deleted after a revision.
+    async fn wait_until_deleted(&self, key: Key, after: Revision) -> Result<(), LockError> {
+        let spec = WatchSpec { selector: Selector::Key(key), behind: after, previous: false, deletes: Some(true) };
+        let mut watcher = self.node().follow(spec).map_err(ServiceError::Read)?;
+        match watcher.next().await {
+            Ok(_) | Err(WatchError::Compacted { .. }) => Ok(()),
+            Err(WatchError::Failed(error)) => Err(ServiceError::Read(error).into()),
         }
     }
 
-    /// Releases a lock, or gives up waiting for it; tells at which revision, or nothing if there was nothing to give up.
+    /// Renews a lease that the request has created, which the client does not know yet. Returns once the lease is gone.
+    async fn renew_while_waiting(&self, claim: &Claim) -> WriteError {
+        let Some(ttl) = claim.ttl else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
+            if let Err(error @ WriteError::Rejected(_)) = self.node().keep_lease(claim.lease, clock::now() + ttl).await
+            {
+                return error;
+            }
+        }
+    }
+
+    /// Releases a lock, or leaves its queue. Returns the revision, or `None` if there was no claim.
     pub(crate) async fn unlock(
         &self,
         caller: &Caller,
@@ -228,7 +323,7 @@ impl Service {
         Ok(matches!(reply.responses[..], [OpReply::Delete { deleted: 1 }]).then_some(reply.revision))
     }
 
-    /// Who holds a lock, and as of which revision.
+    /// The holder of a lock, and the revision that was read.
     pub(crate) async fn holder(
         &self,
         caller: &Caller,
@@ -236,23 +331,20 @@ impl Service {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<(Option<HeldLock>, Revision), LockError> {
-        let range = KeyRange::prefix(prefix_of(name)).map_err(|error| LockError::Name(error.to_string()))?;
+        let range = range_of(name)?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
         let view = self.read(request, Some((&[Right::Lock, Right::Read], (&range).into()))).await?.view;
-        let revision = view.revision();
-        let lock = name.to_vec();
-        let is_orphan = move |key: &[u8], lease| is_orphaned_claim(&lock, key, lease);
-        let read =
-            move || view.first_created_except(&range, is_orphan).map_err(|error| ServiceError::Read(error.into()));
-        let first = self.scan(Some(deadline), read).await?;
-        // What else stands there is no claim, and nobody's to tell.
-        let first = first.filter(|record| key_of(name, record.meta.lease).is_ok_and(|key| key == record.key));
-        Ok((first.map(held), revision))
+        let (revision, name) = (view.revision(), name.to_vec());
+        Ok((self.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }
 }
 
-/// The place of whoever asks, which is the last answer; it may have lost its lease.
-fn own(mut reply: TxnReply, lease: LeaseId) -> Result<HeldLock, LockError> {
+fn created_at(key: &Key, revision: Revision) -> Compare {
+    Compare { key: key.clone(), target: CompareTarget::CreateRevision(revision), operator: CompareOperator::Equal }
+}
+
+/// The claim in the last response of a transaction.
+fn own_claim(mut reply: TxnReply, lease: LeaseId) -> Result<HeldLock, LockError> {
     match reply.responses.pop() {
         Some(OpReply::Get { mut records, .. }) => {
             let gone = || WriteError::Rejected(Rejection::NoSuchLease { lease }).into();

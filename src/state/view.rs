@@ -215,21 +215,10 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn first_created(&self, range: &KeyRange) -> Result<Option<Record>, Error> {
-        self.first_created_except(range, |_, _| false)
-    }
-
-    /// As [`Self::first_created`], without the keys for which `skip` returns true when given the key and its lease.
-    pub(crate) fn first_created_except(
-        &self,
-        range: &KeyRange,
-        skip: impl Fn(&[u8], LeaseId) -> bool,
-    ) -> Result<Option<Record>, Error> {
         let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
         let mut first: Option<(Bytes, LiveValue)> = None;
         while let Some((key, live)) = scan.next()? {
-            if first.as_ref().is_none_or(|(_, first)| live.meta.create_revision < first.meta.create_revision)
-                && !skip(&key, live.meta.lease)
-            {
+            if first.as_ref().is_none_or(|(_, first)| live.meta.create_revision < first.meta.create_revision) {
                 first = Some((key, live));
             }
         }

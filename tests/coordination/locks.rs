@@ -137,3 +137,85 @@ async fn two_never_hold_a_lock_while_members_come_to_lead() {
         worker.await.unwrap();
     }
 }
+
+async fn post(http: &Http, path: &str, body: Value) -> (u16, Value) {
+    let answer = http.send("POST", path, &[], body.to_string()).await;
+    (answer.status().as_u16(), answer.json().await.unwrap())
+}
+
+/// Returns once so many keys have a prefix.
+async fn await_keys(http: &Http, prefix: &str, count: u64) {
+    while http.list(&format!("prefix={prefix}")).await.count != count {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn locks_with_nested_names_are_independent() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    // More keys than one page of the queue holds, sorted before and after the claims to `jobs`.
+    let keys = (0..150).flat_map(|n| [format!("jobs/1/{n}"), format!("jobs/z{n}/state")]);
+    let puts: Vec<Value> = keys.map(|key| json!({"put": {"key": key, "value": ""}})).collect();
+    http.txn(json!({ "success": puts })).await;
+    let nested = lock(&http, "jobs/a", json!({"ttl_seconds": 600})).await;
+    http.refused(&refused("GET", "/v1/locks/jobs", 404, "lock_not_held")).await;
+    // Its key `jobs/10` is the first that follows the keys under `jobs/1/`.
+    assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": 16})).await.0, 201);
+    let outer = lock(&http, "jobs", json!({"lease": 16})).await;
+    lock(&http, "jobs/a/b", json!({"ttl_seconds": 600})).await;
+    for (name, holder) in [("jobs", outer), ("jobs/a", nested)] {
+        let path = format!("/v1/locks/{name}");
+        assert_eq!(http.get(&path).await.json::<LockReply>().await.unwrap(), holder);
+        assert_eq!(post(&http, &path, json!({"ttl_seconds": 600})).await.1["code"], "lock_held");
+    }
+}
+
+#[tokio::test]
+async fn campaigning_again_replaces_the_value_and_keeps_the_token_and_the_position() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    let campaign =
+        async |lease: u64, value: &str| post(&http, "/v1/elections/e", json!({"lease": lease, "value": value})).await;
+    for id in 1..=3 {
+        assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": id})).await.0, 201);
+    }
+    let (first, second) = (campaign(1, "old").await.1, campaign(1, "new").await.1);
+    assert_eq!((&second["value"], &second["fencing_token"]), (&json!("new"), &first["fencing_token"]));
+    assert_eq!(lock(&http, "e", json!({"lease": 1})).await.value, "new", "a lock request has no value");
+    for (lease, value) in [(2, "early"), (3, "late"), (2, "changed")] {
+        assert_eq!(campaign(lease, value).await.0, 409);
+    }
+    assert_eq!(http.send("DELETE", "/v1/elections/e?lease=1", &[], "").await.status(), 200);
+    assert_eq!(http.get("/v1/elections/e").await.json::<LockReply>().await.unwrap().value, "changed");
+}
+
+#[tokio::test]
+async fn a_waiter_is_answered_when_its_lease_or_its_claim_is_gone() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    lock(&http, "l", json!({"ttl_seconds": 600})).await;
+    assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": 7})).await.0, 201);
+    for (path, code) in [("/v1/locks/l?lease=7", "conflict"), ("/v1/leases/7", "lease_not_found")] {
+        let remove = async {
+            await_keys(&http, "l/", 2).await;
+            assert_eq!(http.send("DELETE", path, &[], "").await.status(), 200);
+        };
+        let ((_, problem), ()) =
+            tokio::join!(post(&http, "/v1/locks/l", json!({"lease": 7, "wait_seconds": 60})), remove);
+        assert_eq!(problem["code"], code, "{problem}");
+    }
+}
+
+#[tokio::test]
+async fn another_key_under_the_name_is_neither_a_claim_nor_waited_for() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    assert_eq!(http.send("PUT", "/v1/kv/l/7", &[], "data").await.status(), 201);
+    for id in [7, 8] {
+        assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": id})).await.0, 201);
+        assert_eq!(post(&http, "/v1/locks/l", json!({"lease": id, "wait_seconds": 60})).await.1["code"], "conflict");
+    }
+    assert_eq!(http.list("prefix=l/").await.count, 1, "no claim is left");
+    assert_eq!(http.get("/v1/kv/l/7").await.text().await.unwrap(), "data");
+}

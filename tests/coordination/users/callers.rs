@@ -20,8 +20,11 @@ async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
         let put = http.send("PUT", "/v1/kv/orders/1f?lease=31", &[("authorization", ada.as_str())], value).await;
         assert_eq!(put.status(), 403);
     }
-    let campaign = json!({ "lease": 31, "value": "v".repeat(4_000) });
-    assert_eq!(ask(&http, &ada, "POST", "/v1/elections/orders", campaign).await.0, 200);
+    for value in ["v".repeat(4_000), "new".to_owned()] {
+        let campaign = json!({ "lease": 31, "value": value });
+        let (status, leader) = ask(&http, &ada, "POST", "/v1/elections/orders", campaign).await;
+        assert_eq!((status, &leader["value"]), (200, &json!(value)));
+    }
     assert_eq!(ask(&http, &ada, "POST", "/v1/leases/31/keepalive", Value::Null).await.0, 200);
     assert_eq!(ask(&http, &ada, "DELETE", "/v1/elections/orders?lease=31", Value::Null).await.0, 200);
 
@@ -96,4 +99,39 @@ async fn a_repeated_revocation_of_a_large_lease_spares_a_newer_lease_with_its_id
     assert_eq!(ask(&http, "", "PUT", "/v1/kv/new?lease=77", json!(1)).await.0, 201);
     assert_eq!(send_once(&http, "", "revoke", "DELETE", "/v1/leases/77").await, first);
     assert_eq!(ask(&http, "", "GET", "/v1/kv/new", Value::Null).await, (200, json!(1)));
+}
+
+#[tokio::test]
+async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
+    let (_node, http, root) = guarded().await;
+    let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "l/" }])).await;
+    assert_eq!(ask(&http, &root, "POST", "/v1/locks/l", json!({ "ttl_seconds": 600 })).await.0, 200);
+    let claims = async || ask(&http, &root, "GET", "/v1/kv?prefix=l/", Value::Null).await.1["count"].clone();
+    let revoke = async {
+        while claims().await != 2 {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        assert_eq!(ask(&http, &root, "PUT", "/v1/auth/users/ada", json!({ "roles": [] })).await.0, 200);
+    };
+    let wait = ask(&http, &ada, "POST", "/v1/locks/l", json!({ "ttl_seconds": 600, "wait_seconds": 60 }));
+    let ((status, problem), ()) = tokio::join!(wait, revoke);
+    assert_eq!((status, claims().await), (403, json!(1)), "{problem}");
+}
+
+#[tokio::test]
+async fn a_lease_lists_every_readable_key_among_many_that_are_not() {
+    let (_node, http, root) = guarded().await;
+    let rights = json!([{ "right": "write", "prefix": "" }, { "right": "read", "prefix": "a" }]);
+    let ada = user(&http, &root, "ada", rights).await;
+    assert_eq!(ask(&http, &ada, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 5 })).await.0, 201);
+    // One page holds 10,000 keys.
+    for prefix in 'a'..='k' {
+        let put = |n| json!({ "put": { "key": format!("{prefix}{n}"), "value": "", "lease": 5 } });
+        let txn = json!({ "success": (0..1_000).map(put).collect::<Vec<_>>() }).to_string();
+        let headers = [("authorization", ada.as_str()), ("quorate-timeout", "60s")];
+        assert_eq!(http.send("POST", "/v1/txn", &headers, txn).await.status(), 200);
+    }
+    let (_, lease) = ask(&http, &ada, "GET", "/v1/leases/5", Value::Null).await;
+    assert_eq!((lease["keys"].as_array().unwrap().len(), &lease["more_keys"]), (1_000, &json!(false)));
+    assert_eq!(ask(&http, &root, "GET", "/v1/leases/5", Value::Null).await.1["more_keys"], true);
 }

@@ -6,7 +6,7 @@
 //! members                          see `last_members`
 //! whereabouts                      see `advertised`
 //! LOCK                             held by the running process
-//! log/ state/ snapshots/           see `raft`
+//! log/ state/ snapshots/           see `raft`; each may be on another disk, see `parts`
 //! recovery-*/ before-recovery-*/   see `swap`
 //! restore-stage/                   see `lifecycle::restore`
 //! damaged-*/                       see `quarantine`
@@ -24,7 +24,7 @@ use backon::{BlockingRetryable as _, ConstantBuilder};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::swap;
+use super::{parts, quarantine, swap};
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{self, KEYRING, KeyringError};
 use crate::host;
@@ -174,6 +174,7 @@ impl Directory {
     /// [`DirectoryError::InUse`], if it is still locked after a second, [`DirectoryError::Encrypted`] or [`DirectoryError::Io`].
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let directory = Self::lock(path)?;
+        parts::check_links(path)?;
         if swap::exists(&path.join(KEYRING))? && encryption::keyring_of(path).is_none() {
             return Err(DirectoryError::Encrypted(path.to_owned()));
         }
@@ -248,7 +249,7 @@ impl Directory {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let holds_data = ["log", "state", "snapshots"].iter().any(|room| self.path.join(room).exists());
+                let holds_data = parts::any_holds_data(&self.path)?;
                 return if holds_data { Err(DirectoryError::NoIdentity(self.path.clone())) } else { Ok(None) };
             }
             Err(source) => return Err(DirectoryError::Io { action: "read", path, source }),
@@ -277,7 +278,7 @@ impl Directory {
         };
         let log_empty = fs::read_dir(&log)
             .map_or(true, |mut entries| !entries.any(|entry| entry.is_ok_and(|entry| is_chunk(&entry))));
-        if identity.has_log && log_empty {
+        if identity.has_log && (log_empty || quarantine::has_taken_log(&self.path)?) {
             return Err(DirectoryError::LogGone { path: self.path.clone(), id: identity.id });
         }
         Ok(identity)
@@ -441,5 +442,40 @@ mod tests {
         let old = framed::seal(MAGIC, 1, b"\x07\x02\x02n2\x00");
         fs::write(dir.path().join("identity"), old).unwrap();
         assert_eq!(directory.identity("n2").unwrap(), Some(identity()));
+    }
+
+    #[test]
+    fn empty_parts_on_other_disks_are_not_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = parts::link_to_new_disk(dir.path(), "log");
+        fs::create_dir_all(dir.path().join("snapshots/lost+found")).unwrap();
+        fs::create_dir(dir.path().join("state")).unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        assert_eq!(directory.identity("n2").unwrap(), None);
+        assert!(swap::names(dir.path()).unwrap().iter().all(|name| swap::is_not_data(dir.path(), name)));
+        fs::write(disk.path().join("r-0.wal"), "x").unwrap();
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::NoIdentity(_))));
+        assert!(!swap::is_not_data(dir.path(), "log"));
+    }
+
+    #[test]
+    fn a_link_to_a_missing_disk_is_refused_and_is_not_corruption() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(parts::link_to_new_disk(dir.path(), "log"));
+        let error = Directory::open(dir.path()).unwrap_err();
+        assert!(!error.is_damage() && error.to_string().contains("mount its disk"), "{error}");
+    }
+
+    #[test]
+    fn a_log_that_an_interrupted_quarantine_may_have_partly_removed_counts_as_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = parts::link_to_new_disk(dir.path(), "log");
+        fs::write(disk.path().join("r-0.wal"), "x").unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        directory.write_identity(&Identity { has_log: true, ..identity() }).unwrap();
+        fs::create_dir_all(dir.path().join("damaged-1.tmp/log.tmp")).unwrap();
+        assert!(directory.identity("n2").is_ok(), "nothing is removed before the copy is complete");
+        fs::create_dir(dir.path().join("damaged-1.tmp/log")).unwrap();
+        assert!(matches!(directory.identity("n2"), Err(DirectoryError::LogGone { .. })));
     }
 }

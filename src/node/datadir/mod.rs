@@ -8,6 +8,7 @@ pub(super) mod directory;
 pub(super) mod free_space;
 pub(super) mod last_members;
 pub(super) mod open_files;
+mod parts;
 pub(super) mod quarantine;
 pub(super) mod swap;
 pub(super) mod unlocking;

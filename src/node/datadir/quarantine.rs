@@ -7,12 +7,15 @@
 //!
 //! After a crash, the data directory is either empty or still refused as corrupt. Only the state, which can be rebuilt,
 //! is removed before the node is a member again. The newest folder is never removed.
+//!
+//! A part on another disk stays in place: its contents are copied into the folder, and then removed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::directory::DirectoryError;
-use super::swap::{PARTS, exists, failed, names, sync};
+use super::parts::{self, PARTS};
+use super::swap::{exists, failed, names, sync};
 
 /// What the folders are called; a number follows.
 pub(in crate::node) const NAME: &str = "damaged-";
@@ -31,12 +34,18 @@ pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
         Some((name.clone(), aside.to_owned()))
     };
     match names.iter().find_map(unfinished) {
-        Some((moving, aside)) if !names.iter().any(|name| PARTS.contains(&name.as_str())) => {
+        Some((moving, aside)) if !parts::any_holds_data(dir)? => {
             fs::rename(dir.join(&moving), dir.join(aside)).map_err(failed("rename", &dir.join(&moving)))?;
             sync(dir)
         }
         _ => Ok(()),
     }
+}
+
+/// Whether an interrupted quarantine has the log. What is left of the log on another disk may then lack votes.
+pub(super) fn has_taken_log(dir: &Path) -> Result<bool, DirectoryError> {
+    let is_unfinished = |name: &&String| name.starts_with(NAME) && name.ends_with(UNFINISHED);
+    Ok(names(dir)?.iter().filter(is_unfinished).any(|name| dir.join(name).join("log").is_dir()))
 }
 
 /// The folders in a node's directory that are complete, oldest first.
@@ -57,19 +66,27 @@ pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, Director
     let number = unfinished.and_then(numbered).unwrap_or(names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1);
     let (aside, moving) = (dir.join(format!("{NAME}{number}")), dir.join(format!("{NAME}{number}{UNFINISHED}")));
     if unfinished.is_none() {
-        if !PARTS.iter().any(|part| names.iter().any(|name| name == part)) {
+        if !parts::any_holds_data(dir)? {
             return Ok(None);
         }
         fs::create_dir(&moving).map_err(failed("create", &moving))?;
     }
-    // The identity last: as long as it is there, what is missing is noticed.
-    for (number, part) in PARTS.iter().enumerate() {
+    let (external, local): (Vec<&str>, Vec<&str>) = PARTS.iter().partition(|part| parts::is_external(&dir.join(part)));
+    for part in &external {
+        let (from, to) = (dir.join(part), moving.join(part));
+        if *part != REBUILT && !exists(&to)? {
+            sync(dir)?;
+            parts::save_copy(&from, &to)?;
+        }
+        parts::clear(&from)?;
+    }
+    for (number, part) in local.iter().enumerate() {
         let (from, to) = (dir.join(part), moving.join(part));
         if exists(&from)?
             && let Err(error) = fs::rename(&from, &to)
         {
-            // It may be a mount point. All stays as it was, as far as that can be had.
-            for moved in &PARTS[..number] {
+            // Undoes as much as possible.
+            for moved in &local[..number] {
                 fs::rename(moving.join(moved), dir.join(moved)).ok();
             }
             fs::remove_dir(&moving).ok();
@@ -188,11 +205,34 @@ mod tests {
     fn what_can_not_be_moved_stays_where_it_was_with_all_the_rest() {
         let dir = tempfile::tempdir().unwrap();
         fill(dir.path(), "old");
-        // As a mount point would, this name refuses to be moved to.
+        // A folder can't be renamed onto a file.
         let moving = dir.path().join("damaged-1.tmp");
         fs::create_dir(&moving).unwrap();
         fs::write(moving.join("log"), "in the way").unwrap();
         assert!(set_aside(dir.path()).is_err());
         assert!(PARTS.iter().all(|part| dir.path().join(part).exists()));
+    }
+
+    #[test]
+    fn parts_on_other_disks_are_emptied_and_stay_in_place() {
+        for is_resumed in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let disks = ["log", "state"].map(|part| parts::link_to_new_disk(dir.path(), part));
+            assert_eq!(set_aside(dir.path()).unwrap(), None, "they are empty");
+            for file in ["identity", "log/a", "log/b", "state/a"] {
+                fs::write(dir.path().join(file), file).unwrap();
+            }
+            if is_resumed {
+                parts::save_copy(&dir.path().join("log"), &dir.path().join("damaged-1.tmp/log")).unwrap();
+                fs::remove_file(dir.path().join("log/b")).unwrap();
+            }
+            let folder = set_aside(dir.path()).unwrap().unwrap();
+            for file in ["identity", "log/a", "log/b"] {
+                assert_eq!(fs::read_to_string(folder.join(file)).unwrap(), file);
+            }
+            assert!(dir.path().join("log").is_symlink() && !folder.join("log").is_symlink());
+            assert!(disks.iter().all(|disk| names(disk.path()).unwrap() == ["lost+found"]));
+            assert!(!has_taken_log(dir.path()).unwrap());
+        }
     }
 }

@@ -9,17 +9,18 @@
 //! Each part is swapped by two renames, and the files that exist show the progress. The old contents are untouched
 //! until the new ones are complete. From then on the node refuses to start until [`Swap::finish`] has completed the
 //! swap. The caller holds the directory lock throughout.
+//!
+//! A part on another disk stays in place. Its old contents are copied out. The new part is then renamed to
+//! `<part>.copying`, copied in, and renamed to `<part>.copied`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::directory::DirectoryError;
+use super::parts::{self, LOST_AND_FOUND, PARTS};
 use crate::audit;
 use crate::encryption::KEYRING;
-
-/// What makes a directory that of a member, each in one piece. Without the identity the rest is refused.
-pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
 
 /// What the folder is called that is to come; a number follows.
 pub(super) const COMING: &str = "recovery-";
@@ -59,12 +60,13 @@ pub(super) fn is_leftover(name: &str) -> bool {
     number.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// Whether a name says nothing of a member: lock, keyring, audit log and files for syncs, what a crash has left, and what a file
-/// system makes at its root.
-pub(in crate::node) fn means_nothing(name: &str) -> bool {
-    ["LOCK", audit::FOLDER, "sync-files", "lost+found"].contains(&name)
+/// Whether an entry of a data directory is no data of a member: the lock, the keyring, the audit log, files for syncs,
+/// leftovers of a crash, and empty folders that were prepared for the data.
+pub(in crate::node) fn is_not_data(dir: &Path, name: &str) -> bool {
+    ["LOCK", audit::FOLDER, "sync-files", LOST_AND_FOUND].contains(&name)
         || name.trim_end_matches(UNFINISHED) == KEYRING
         || is_leftover(name)
+        || parts::is_empty_part(dir, name)
 }
 
 /// Removes what a crash has left, while an exchange was prepared or at its very end.
@@ -164,16 +166,27 @@ impl Swap {
         let (coming, aside) = (self.coming(), self.aside());
         for part in PARTS {
             let (new, here, old) = (coming.join(part), self.dir.join(part), aside.join(part));
+            let copying = new.with_extension("copying");
+            if exists(&copying)? {
+                parts::replace_contents(&here, &copying)?;
+                self.move_part(&copying, &new.with_extension("copied"), &coming)?;
+                return Ok(true);
+            }
             if !exists(&new)? {
                 continue;
             }
-            if !exists(&here)? {
+            let is_external = parts::is_external(&here);
+            if is_external && (exists(&old)? || !parts::holds_data(&here)?) {
+                self.move_part(&new, &copying, &coming)?;
+            } else if !exists(&here)? || (!is_external && fs::remove_dir(&here).is_ok()) {
                 self.move_part(&new, &here, &coming)?;
-            } else if exists(&aside)? {
-                self.move_part(&here, &old, &aside)?;
-            } else {
+            } else if !exists(&aside)? {
                 fs::create_dir(&aside).map_err(failed("create", &aside))?;
                 sync(&self.dir)?;
+            } else if is_external {
+                parts::save_copy(&here, &old)?;
+            } else {
+                self.move_part(&here, &old, &aside)?;
             }
             return Ok(true);
         }
@@ -189,11 +202,7 @@ impl Swap {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(failed("rename", coming)(error)),
         }
-        match fs::remove_file(over.join(NOTE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("empty", &over)(error)),
-            Ok(()) | Err(_) => {}
-        }
-        fs::remove_dir(&over).map_err(failed("remove", &over))?;
+        fs::remove_dir_all(&over).map_err(failed("remove", &over))?;
         sync(&self.dir).map(|()| true)
     }
 
@@ -287,8 +296,39 @@ mod tests {
         remove_leftovers(dir.path()).unwrap();
         assert_eq!((names(dir.path()).unwrap().len(), contents(dir.path())), (kept, vec!["new".to_owned(); 4]));
         for (name, leftover) in [("recovery-1.tmp", true), ("recovery-1", false), ("recovery-x.tmp", false)] {
-            assert_eq!((is_leftover(name), means_nothing(name)), (leftover, leftover), "{name}");
+            assert_eq!((is_leftover(name), is_not_data(dir.path(), name)), (leftover, leftover), "{name}");
         }
-        assert!(means_nothing("lost+found") && !is_leftover("lost+found") && !means_nothing("log"));
+        assert!(is_not_data(dir.path(), "lost+found") && !is_leftover("lost+found") && !is_not_data(dir.path(), "log"));
+    }
+
+    #[test]
+    fn a_part_on_another_disk_stays_there_wherever_the_swap_is_interrupted() {
+        for (had_data, stop) in [false, true].into_iter().flat_map(|had_data| (0..7).map(move |stop| (had_data, stop)))
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let disk = parts::link_to_new_disk(dir.path(), "log");
+            if had_data {
+                fs::write(disk.path().join("old"), "old").unwrap();
+            }
+            let preparation = begin(dir.path()).unwrap();
+            fs::create_dir_all(preparation.path().join("log/folder")).unwrap();
+            let file = File::create(preparation.path().join("log/folder/new")).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            let swap = preparation.complete().unwrap();
+            for _ in 0..stop {
+                swap.advance().unwrap();
+            }
+            if swap.coming().join("log.copying").exists() {
+                fs::write(disk.path().join("partial"), "").unwrap();
+            }
+            unfinished(dir.path()).unwrap().iter().for_each(|swap| swap.finish().unwrap());
+            let mut found = names(disk.path()).unwrap();
+            found.sort();
+            assert_eq!(found, ["folder", "lost+found"], "stopped after step {stop}");
+            let modified = fs::metadata(dir.path().join("log/folder/new")).unwrap().modified().unwrap();
+            assert_eq!(modified, std::time::UNIX_EPOCH);
+            assert_eq!((swap.aside().exists(), swap.aside().join("log/old").exists()), (had_data, had_data));
+            assert_eq!(names(dir.path()).unwrap().len(), 1 + usize::from(had_data));
+        }
     }
 }

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use rustix::fs::Mode;
 
 use super::directory::{Directory, DirectoryError, RESTORE_STAGE};
+use super::parts::{self, PARTS};
 use super::quarantine;
-use super::swap::{self, PARTS};
+use super::swap;
 use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 
 /// Has all data in a directory encrypted from now on; one without data gets its keyring. What this process makes afterwards is for
@@ -22,13 +23,14 @@ pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, Director
     let begins_data = [&PARTS[..], &[RESTORE_STAGE, swap::COMING, swap::ASIDE, quarantine::NAME]].concat();
     let _locked = lock_unless(dir, |name| {
         begins_data.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
+            && !parts::is_empty_part(dir, name)
     })?;
     unlock_held(dir, masters)
 }
 
 /// Refuses a directory that can't be encrypted by a restore: only an empty one gets a keyring.
 pub(crate) fn check_encryptable(dir: &Path) -> Result<(), DirectoryError> {
-    lock_unless(dir, |name| !swap::means_nothing(name)).map(drop)
+    lock_unless(dir, |name| !swap::is_not_data(dir, name)).map(drop)
 }
 
 /// As [`unlock`], for whoever has checked the directory and holds its lock.
@@ -43,6 +45,7 @@ fn lock_unless(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, 
     // sled and raft-log make their files themselves, and take no mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let locked = Directory::lock(dir)?;
+    parts::check_links(dir)?;
     let names = swap::names(dir)?;
     if names.iter().all(|name| name != KEYRING) && names.iter().any(|name| is_data(name)) {
         return Err(DirectoryError::NoKeyring(dir.to_owned()));

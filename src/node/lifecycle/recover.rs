@@ -176,7 +176,7 @@ impl Survivor {
             return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, exchange }));
         }
         let names = swap::names(data_dir)?;
-        if names.iter().any(|name| !swap::means_nothing(name)) {
+        if names.iter().any(|name| !swap::is_not_data(data_dir, name)) {
             return Err(RecoverError::NotEmpty(data_dir.to_owned()));
         }
         Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: None, survey, log })))

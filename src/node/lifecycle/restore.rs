@@ -110,7 +110,7 @@ impl RestoreDirectory {
         if let Some(exchange) = swap::unfinished(data_dir)? {
             return Ok(Restorable::Unfinished(UnfinishedRecovery { directory, exchange }));
         }
-        let known = |name: &String| name == RESTORE_STAGE || swap::means_nothing(name);
+        let known = |name: &String| name == RESTORE_STAGE || swap::is_not_data(data_dir, name);
         if swap::names(data_dir)?.iter().all(known) {
             return Ok(Restorable::Empty(Self(directory)));
         }

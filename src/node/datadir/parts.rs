@@ -1,0 +1,126 @@
+//! The parts of a data directory, and how to replace the contents of a part that is on another disk.
+//!
+//! An operator may make `log/`, `state/` or `snapshots/` a mount point or a symbolic link. Such a part is *external*.
+//! Renaming it would fail, or would move the link and put the new files on the wrong disk. So its contents are copied.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use super::directory::DirectoryError;
+use super::swap::{failed, names, sync};
+
+/// The data of a member. The identity comes last: while it is there, a missing part is noticed.
+pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
+
+/// The folder that a file system keeps at its root. Usually only root can read it.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+/// Whether a part exists, and is not just an empty folder that was prepared for it.
+pub(super) fn holds_data(part: &Path) -> Result<bool, DirectoryError> {
+    match fs::metadata(part) {
+        Ok(metadata) if metadata.is_dir() => Ok(!contents(part)?.is_empty()),
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(failed("look for", part)(error)),
+    }
+}
+
+/// Whether any part of a data directory holds data.
+pub(super) fn any_holds_data(dir: &Path) -> Result<bool, DirectoryError> {
+    PARTS.iter().try_fold(false, |found, part| Ok(found || holds_data(&dir.join(part))?))
+}
+
+/// Whether a name in a data directory is that of a part which is still empty.
+pub(super) fn is_empty_part(dir: &Path, name: &str) -> bool {
+    PARTS.contains(&name) && holds_data(&dir.join(name)).is_ok_and(|holds_data| !holds_data)
+}
+
+/// Refuses a part that is a broken symbolic link. Its disk is probably not mounted, so its data must not count as lost.
+pub(super) fn check_links(dir: &Path) -> Result<(), DirectoryError> {
+    for path in PARTS.map(|part| dir.join(part)) {
+        if let (Ok(target), Ok(false)) = (fs::read_link(&path), path.try_exists()) {
+            let reason = format!("{} does not exist; mount its disk, or create that folder", target.display());
+            return Err(failed("follow the symbolic link", &path)(io::Error::new(io::ErrorKind::NotFound, reason)));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a part is a mount point or a symbolic link to a folder.
+pub(super) fn is_external(part: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    part.is_dir() && (part.is_symlink() || device(part) != device(&part.join("..")) || is_bind_mount(part))
+}
+
+/// A bind mount, such as a container's volume, can be on the same device as its parent.
+#[cfg(target_os = "linux")]
+fn is_bind_mount(folder: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+    statx(CWD, folder, AtFlags::empty(), StatxFlags::empty())
+        .is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_bind_mount(_: &Path) -> bool {
+    false
+}
+
+/// Copies a part to the new folder `copy`, which appears only once it is complete and durable.
+pub(super) fn save_copy(part: &Path, copy: &Path) -> Result<(), DirectoryError> {
+    let partial = copy.with_extension("tmp");
+    fs::create_dir_all(&partial).map_err(failed("create", &partial))?;
+    if let Err(error) = replace_contents(&partial, part) {
+        // The disk may be full.
+        let _ = fs::remove_dir_all(&partial);
+        return Err(error);
+    }
+    fs::rename(&partial, copy).map_err(failed("rename", &partial))?;
+    copy.parent().map_or(Ok(()), sync)
+}
+
+/// Durably replaces the contents of `folder` with a copy of those of `source`. After a crash it must be repeated.
+pub(super) fn replace_contents(folder: &Path, source: &Path) -> Result<(), DirectoryError> {
+    clear(folder)?;
+    for name in contents(source)? {
+        let (from, to) = (source.join(&name), folder.join(&name));
+        if from.is_dir() {
+            fs::create_dir(&to).map_err(failed("create", &to))?;
+            replace_contents(&to, &from)?;
+        } else {
+            copy_file(&from, &to).map_err(failed("copy", &from))?;
+        }
+    }
+    sync(folder)
+}
+
+/// Durably removes the contents of a folder.
+pub(super) fn clear(folder: &Path) -> Result<(), DirectoryError> {
+    for path in contents(folder)?.iter().map(|name| folder.join(name)) {
+        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(failed("remove", &path))?;
+    }
+    sync(folder)
+}
+
+/// Keeps the modification time, which the state store checks.
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+    fs::copy(from, to)?;
+    let copy = File::open(to)?;
+    copy.set_modified(fs::metadata(from)?.modified()?)?;
+    copy.sync_all()
+}
+
+fn contents(folder: &Path) -> Result<Vec<String>, DirectoryError> {
+    Ok(names(folder)?.into_iter().filter(|name| name != LOST_AND_FOUND).collect())
+}
+
+/// Makes a part a symbolic link to the root of an empty file system, which lasts as long as the result.
+#[cfg(test)]
+pub(super) fn link_to_new_disk(dir: &Path, part: &str) -> tempfile::TempDir {
+    let disk = tempfile::tempdir().unwrap();
+    fs::create_dir(disk.path().join(LOST_AND_FOUND)).unwrap();
+    std::os::unix::fs::symlink(disk.path(), dir.join(part)).unwrap();
+    disk
+}

@@ -403,6 +403,27 @@ fn a_store_that_was_copied_with_its_times_or_has_no_stamps_yet_opens() {
     }
 }
 
+#[test]
+fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
+    let (_, original) = earlier_and_now();
+    let like_tar = |time: SystemTime| {
+        let seconds = time.duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+    };
+    for new_time in [like_tar, |_| SystemTime::now()] {
+        let copy = Directory::new();
+        copy_store(&original.0.path().join("state"), &copy.0.path().join("state"));
+        for file in files(&copy.0.path().join("state")) {
+            replace(&file, &std::fs::read(&file).expect("read"), new_time(modified(&file)));
+        }
+        let engine = copy.open().expect("open");
+        assert!(names(&engine).len() > 300);
+        overwrite(&engine, 40..42);
+        drop(engine);
+        drop(copy.open().expect("open again"));
+    }
+}
+
 /// Tells the test below that it is the process that is to hang.
 const ENDLESS_VARIABLE: &str = "QUORATE_STORAGE_ENDLESS";
 

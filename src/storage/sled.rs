@@ -353,7 +353,7 @@ impl Drop for SledEngine {
             tracing::warn!(path = %self.path.display(), "the store was abandoned without being closed");
         } else if catch_unwind(AssertUnwindSafe(|| drop(handles))).is_err() {
             tracing::warn!(path = %self.path.display(), "the store was not closed cleanly");
-        } else if let Err(error) = self.stamp(stamps::rest_synced) {
+        } else if let Err(error) = self.stamp(stamps::close) {
             tracing::warn!(path = %self.path.display(), %error, "the store was closed, but its file stamps can't be recorded");
         }
     }

@@ -5,7 +5,8 @@
 //! shorter metadata log has the same effect.
 //!
 //! ```text
-//! frame "QSTP", version 1: at rest (bool) | slabs: name -> stamp | newest log of metadata: number, stamp | zeros
+//! frame "QSTP", version 1: at rest (bool) | slabs: name -> stamp | newest log of metadata: number, stamp
+//!     | checksums of those files, if the store was closed | zeros
 //! stamp: bytes | seconds | nanoseconds                             (postcard; a block of 4,096 bytes as a rule)
 //! ```
 //!
@@ -13,8 +14,13 @@
 //! must match its stamps exactly. After a crash during a flush, files may be newer by the duration of a flush, but not
 //! older or missing. The only other change is that opening folds the metadata log into a snapshot with the same number.
 //!
-//! An earlier, truncated, missing or swapped slab or newest metadata log is detected before sled opens the store. A
-//! directory copied without its modification times also counts as corrupt, and is rebuilt. This check does not detect:
+//! An earlier, truncated, missing or swapped slab or newest metadata log is detected before sled opens the store.
+//!
+//! `tar` rounds modification times to seconds, and `cp -r` drops them. Rounded times can't be accepted: a flush rewrites a
+//! slab within one second without changing its size. So closing the store also records a checksum of each file, and a
+//! file with another time passes if its contents match. Without checksums, such a copy is rebuilt.
+//!
+//! This check does not detect:
 //!
 //! - a copy put back as a new file within a minute of a crash during a flush;
 //! - bit rot (sled's checksums do), or a disk that loses writes but keeps the times;
@@ -23,12 +29,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
 
+use crate::clock::{self, Instant};
 use crate::codec::framed;
 
 /// The name of the file, in the directory of the store.
@@ -42,6 +51,13 @@ const BLOCK_BYTES: usize = 4_096;
 /// A file that is newer than the beginning of a flush by more was not written by it. Where a disk is so slow, and dies
 /// just then, the state is rebuilt.
 const FLUSH_SECONDS_MAX: i64 = 60;
+
+/// How long checksums may delay a shutdown. A store that takes longer to read gets none.
+const CHECKSUM_TIME_MAX: Duration = Duration::from_secs(2);
+const CHECKSUM_BUFFER_BYTES: usize = 256 * 1024;
+
+/// The XXH3 of a file, little-endian.
+type Checksum = [u8; 8];
 
 /// What a file is known by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,24 +84,35 @@ impl Stamp {
 
 /// The files that have anything in them.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Files {
+struct StampedFiles {
     slabs: BTreeMap<String, Stamp>,
     /// The newest log of metadata, by its number.
     log: Option<(u64, Stamp)>,
 }
 
+impl StampedFiles {
+    /// Each file with its stamp, in the order of the checksums.
+    fn each(&mut self, store: &Path) -> Vec<(PathBuf, &mut Stamp)> {
+        let slabs = self.slabs.iter_mut().map(|(name, stamp)| (store.join("slabs").join(name), stamp));
+        slabs.chain(self.log.iter_mut().map(|(number, stamp)| (store.join(log_name(*number)), stamp))).collect()
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct Stamps {
     at_rest: bool,
-    files: Files,
+    files: StampedFiles,
     /// When they were written, in seconds; known from the file itself.
     #[serde(skip)]
     written: i64,
+    /// Encoded after the rest, where older releases write zeros and read nothing.
+    #[serde(skip)]
+    checksums: Vec<Checksum>,
 }
 
 impl Stamps {
-    fn of(at_rest: bool, files: Files) -> Self {
-        Self { at_rest, files, written: 0 }
+    fn of(at_rest: bool, files: StampedFiles) -> Self {
+        Self { at_rest, files, written: 0, checksums: Vec::new() }
     }
 }
 
@@ -94,16 +121,17 @@ impl Stamps {
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] if not, with the file that differs; what the system says.
 pub(super) fn check(store: &Path) -> io::Result<()> {
-    let Some(stamps) = read(store)? else { return Ok(()) };
+    let Some(mut stamps) = read(store)? else { return Ok(()) };
+    accept_exact_copies(store, &mut stamps)?;
     let found = files(store)?;
     let folded = numbers(store, "snapshot_")?.last().copied();
     let different = different_slab(&stamps, &found).map(|name| format!("slabs/{name}"));
     let different = different.or_else(|| different_log(&stamps, found.log, folded).map(log_name));
     match different {
         None => Ok(()),
-        Some(name) => {
-            Err(invalid(format!("{name} is not the file that was flushed last: it is an earlier copy, or truncated")))
-        }
+        Some(name) => Err(invalid(format!(
+            "{name} is not the file that was flushed last: it is an earlier copy, is truncated, or was copied without its exact modification time"
+        ))),
     }
 }
 
@@ -126,6 +154,44 @@ pub(super) fn rest_synced(store: &Path) -> io::Result<()> {
     write(store, &Stamps::of(true, files))
 }
 
+/// As [`rest_synced`], after sled has closed its files. Adds their checksums.
+pub(super) fn close(store: &Path) -> io::Result<()> {
+    rest_synced(store)?;
+    close_within(store, CHECKSUM_TIME_MAX)
+}
+
+fn close_within(store: &Path, time: Duration) -> io::Result<()> {
+    let (mut stamps, deadline) = (Stamps::of(true, files(store)?), clock::now() + time);
+    for (path, _) in stamps.files.each(store) {
+        let Some(checksum) = checksum(&path, Some(deadline))? else { return Ok(()) };
+        stamps.checksums.push(checksum);
+    }
+    write(store, &stamps)
+}
+
+/// `None` if the deadline passes.
+fn checksum(path: &Path, deadline: Option<Instant>) -> io::Result<Option<Checksum>> {
+    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Xxh3::new(), vec![0; CHECKSUM_BUFFER_BYTES]);
+    while deadline.is_none_or(|deadline| clock::now() < deadline) {
+        match file.read(&mut buffer)? {
+            0 => return Ok(Some(hasher.digest().to_le_bytes())),
+            bytes => hasher.update(&buffer[..bytes]),
+        }
+    }
+    Ok(None)
+}
+
+/// Takes over the modification time of each file that differs from its stamp in nothing else.
+fn accept_exact_copies(store: &Path, stamps: &mut Stamps) -> io::Result<()> {
+    for ((path, stamp), expected) in stamps.files.each(store).into_iter().zip(&stamps.checksums) {
+        let Ok(found) = std::fs::metadata(&path).map(|metadata| Stamp::of(&metadata)) else { continue };
+        if found != *stamp && found.bytes == stamp.bytes && checksum(&path, None)? == Some(*expected) {
+            *stamp = found;
+        }
+    }
+    Ok(())
+}
+
 /// Whether there are stamps.
 pub(super) fn exist(store: &Path) -> bool {
     store.join(NAME).exists()
@@ -135,7 +201,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
-fn different_slab<'a>(stamps: &'a Stamps, found: &'a Files) -> Option<&'a str> {
+fn different_slab<'a>(stamps: &'a Stamps, found: &'a StampedFiles) -> Option<&'a str> {
     let (stamped, found) = (&stamps.files.slabs, &found.slabs);
     let mut names = stamped.keys().chain(found.keys());
     let different = names.find(|name| match (stamped.get(*name), found.get(*name)) {
@@ -161,7 +227,7 @@ fn different_log(stamps: &Stamps, found: Option<(u64, Stamp)>, folded: Option<u6
     (!same).then_some(number)
 }
 
-fn files(store: &Path) -> io::Result<Files> {
+fn files(store: &Path) -> io::Result<StampedFiles> {
     let mut slabs = BTreeMap::new();
     for entry in entries(&store.join("slabs"))? {
         let metadata = entry.metadata()?;
@@ -174,7 +240,7 @@ fn files(store: &Path) -> io::Result<Files> {
     for number in numbers(store, "log_")?.into_iter().rev() {
         match std::fs::metadata(store.join(log_name(number))) {
             Ok(metadata) if metadata.len() > 0 => {
-                return Ok(Files { slabs, log: Some((number, Stamp::of(&metadata))) });
+                return Ok(StampedFiles { slabs, log: Some((number, Stamp::of(&metadata))) });
             }
             Ok(_) => {}
             // sled folds older ones into a snapshot whenever it likes.
@@ -182,7 +248,7 @@ fn files(store: &Path) -> io::Result<Files> {
             Err(error) => return Err(error),
         }
     }
-    Ok(Files { slabs, log: None })
+    Ok(StampedFiles { slabs, log: None })
 }
 
 fn log_name(number: u64) -> String {
@@ -211,12 +277,13 @@ fn read(store: &Path) -> io::Result<Option<Stamps>> {
     };
     let written = std::fs::metadata(path)?.mtime();
     let (_, body) = framed::open(MAGIC, VERSION, &bytes).map_err(|error| invalid(format!("{NAME}: {error}")))?;
-    let (stamps, _) = postcard::take_from_bytes::<Stamps>(body).map_err(|error| invalid(format!("{NAME}: {error}")))?;
-    Ok(Some(Stamps { written, ..stamps }))
+    let (stamps, rest) =
+        postcard::take_from_bytes::<Stamps>(body).map_err(|error| invalid(format!("{NAME}: {error}")))?;
+    Ok(Some(Stamps { written, checksums: postcard::from_bytes(rest).unwrap_or_default(), ..stamps }))
 }
 
 fn write(store: &Path, stamps: &Stamps) -> io::Result<()> {
-    let mut body = postcard::to_stdvec(stamps).map_err(io::Error::other)?;
+    let mut body = postcard::to_stdvec(&(stamps, &stamps.checksums)).map_err(io::Error::other)?;
     let framed_bytes = (body.len() + framed::OVERHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
     body.resize(framed_bytes - framed::OVERHEAD_BYTES, 0);
     let frame = framed::seal(MAGIC, VERSION, &body);
@@ -335,5 +402,25 @@ mod tests {
         }
         std::fs::remove_file(path).unwrap();
         check(&store).unwrap();
+    }
+
+    #[test]
+    fn a_file_of_a_closed_store_may_have_another_time_only_with_the_same_contents() {
+        for name in ["slabs/64", "metadata/log_0000000000000007"] {
+            let (_dir, store) = stamped(|store| close_within(store, Duration::from_secs(3_600)));
+            let path = store.join(name);
+            set(&path, NOON + Duration::from_secs(1_000));
+            check(&store).unwrap();
+            File::options().write(true).open(&path).unwrap().write_all_at(&[2], 9).unwrap();
+            set(&path, NOON + Duration::from_nanos(1));
+            assert_eq!(check(&store).unwrap_err().kind(), io::ErrorKind::InvalidData, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_store_that_takes_too_long_to_read_closes_without_checksums() {
+        let (_dir, store) = stamped(|store| rest(store).and_then(|()| close_within(store, Duration::ZERO)));
+        set(&store.join("slabs/64"), NOON + Duration::from_secs(1));
+        check(&store).unwrap_err();
     }
 }

@@ -272,7 +272,7 @@ impl SnapshotStore {
                         }
                     }
                 }
-            } else if !is_incoming(&name) && !name.ends_with(DAMAGED) {
+            } else if !path.is_dir() && !is_incoming(&name) && !name.ends_with(DAMAGED) {
                 tracing::warn!(file = name, "removing an incomplete snapshot file");
                 std::fs::remove_file(&path).map_err(io)?;
             }

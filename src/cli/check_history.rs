@@ -73,11 +73,11 @@ fn read(path: &Path) -> Result<History, FileError> {
 fn print(out: &mut Output, name: &str, history: &History, judgement: &Judgement) -> Result<(), Failure> {
     match out.format {
         Format::Json => {
-            let mut told = json!(judgement);
-            told["file"] = json!(name);
-            told["started"] = json!(history.head.started);
-            told["nodes"] = json!(history.head.nodes);
-            out.json(&told)
+            let mut report = json!(judgement);
+            report["file"] = json!(name);
+            report["started"] = json!(history.head.started);
+            report["nodes"] = json!(history.head.nodes);
+            out.json(&report)
         }
         Format::Text => out.text(&text_of(name, history, judgement)),
     }

@@ -29,8 +29,8 @@ pub(super) struct Doctor {}
 impl Doctor {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let cluster = global.client()?.cluster().await?.value;
-        let accounts = accounts(global, &cluster).await?;
-        let diagnosis = diagnose(&cluster, &accounts);
+        let reports = collect_reports(global, &cluster).await?;
+        let diagnosis = diagnose(&cluster, &reports);
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&diagnosis)?,
@@ -40,8 +40,8 @@ impl Doctor {
     }
 }
 
-/// What every member that could be asked says of itself, by its id.
-async fn accounts(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
+/// The status of each reachable member, by its id.
+async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
     let mut found = ask(global, cluster, global.endpoint.iter()).await?;
     let missing = cluster.members.iter().filter(|member| !found.contains_key(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
@@ -55,7 +55,7 @@ async fn ask(
     urls: impl Iterator<Item = &String>,
 ) -> Result<BTreeMap<u64, MemberReport>, Failure> {
     let clients: Vec<_> = urls.map(|url| global.client_once(url)).collect::<Result<_, _>>()?;
-    let asked = clients.iter().map(|client| async move {
+    let requests = clients.iter().map(|client| async move {
         // The first opens the connection, so that the second takes a round trip alone.
         client.status().await.ok()?;
         let (sent, sent_wall) = (clock::now(), clock::wall());
@@ -64,9 +64,9 @@ async fn ask(
         let here = Duration::from_millis(sent_wall.get()) + took / 2;
         Some(MemberReport { status, here, uncertain: took / 2 })
     });
-    let answered = join_all(asked).await.into_iter().flatten();
-    let of_cluster = answered.filter(|account| account.status.cluster_id == cluster.cluster_id);
-    Ok(of_cluster.map(|account| (account.status.id, account)).collect())
+    let answered = join_all(requests).await.into_iter().flatten();
+    let of_cluster = answered.filter(|report| report.status.cluster_id == cluster.cluster_id);
+    Ok(of_cluster.map(|report| (report.status.id, report)).collect())
 }
 
 fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {

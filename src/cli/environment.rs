@@ -12,20 +12,22 @@ use clap::{Arg, Command, ValueHint};
 use crate::config::{bare, paths};
 
 /// What our variables begin with.
-const OURS: &str = "QUORATE_";
+const PREFIX: &str = "QUORATE_";
 
 /// What those begin with that others read: references to credentials, docker-compose.yml, tests and scripts.
-const OTHERS: [&str; 4] = ["QUORATE_BACKUP_", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
+const NON_SETTING_PREFIXES: [&str; 4] = ["QUORATE_BACKUP_", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
 
 /// The variables of a process by their names.
 pub(super) type Variables = BTreeMap<OsString, OsString>;
 
 /// The definition of the command line, with values out of the environment as they are meant, and `~` in paths as well.
 pub(super) fn normalized(definition: Command, variables: &Variables) -> Command {
-    definition.mut_args(|argument| meant(argument, variables)).mut_subcommands(|command| normalized(command, variables))
+    definition
+        .mut_args(|argument| with_normalized_value(argument, variables))
+        .mut_subcommands(|command| normalized(command, variables))
 }
 
-fn meant(mut argument: Arg, variables: &Variables) -> Arg {
+fn with_normalized_value(mut argument: Arg, variables: &Variables) -> Arg {
     let is_path = argument.get_value_hint() == ValueHint::AnyPath;
     if is_path {
         argument = argument.value_parser(PathBufValueParser::new().try_map(paths::at_home));
@@ -46,14 +48,16 @@ fn meant(mut argument: Arg, variables: &Variables) -> Arg {
 /// Variables that look like ours, and that nothing reads: slips, as a rule.
 pub(super) fn unknown(definition: &Command, variables: &Variables) -> Vec<String> {
     let named = variables.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
-    let ours = named.filter(|(name, _)| name.starts_with(OURS) && !OTHERS.iter().any(|other| name.starts_with(other)));
-    let unknown = ours.filter(|(name, value)| !is_service_link(name, value) && !reads(definition, name));
+    let ours = named.filter(|(name, _)| {
+        name.starts_with(PREFIX) && !NON_SETTING_PREFIXES.iter().any(|other| name.starts_with(other))
+    });
+    let unknown = ours.filter(|(name, value)| !is_service_link(name, value) && !is_read_by(definition, name));
     unknown.map(|(name, _)| name.to_owned()).collect()
 }
 
-fn reads(definition: &Command, name: &str) -> bool {
+fn is_read_by(definition: &Command, name: &str) -> bool {
     definition.get_arguments().any(|argument| argument.get_env().is_some_and(|known| known == name))
-        || definition.get_subcommands().any(|command| reads(command, name))
+        || definition.get_subcommands().any(|command| is_read_by(command, name))
 }
 
 /// Kubernetes sets these in every container where a service's name begins with `quorate`; nobody has written them.

@@ -153,7 +153,7 @@ impl From<io::Error> for Failure {
 pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            if let Some(word) = taken_for_help(std::env::args_os()) {
+            if let Some(word) = mistaken_for_help(std::env::args_os()) {
                 let command = command_of(definition, std::env::args_os());
                 return Failure::usage(format!(
                     "unexpected argument '{word}' found; tip: to pass '{word}' as a value, use '-- {word}'; see '{command} --help'"
@@ -176,7 +176,7 @@ pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitC
 }
 
 /// The word that the parser took for a request for help or the version, where it only begins like one: `-hello`.
-fn taken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
+fn mistaken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
     let mut words = words.skip(1).take_while(|word| word != "--").map(|word| word.to_string_lossy().into_owned());
     let asked = ["--help", "--version"];
     let word = words.find(|word| asked.contains(&word.as_str()) || word.starts_with("-h") || word.starts_with("-V"))?;
@@ -186,8 +186,8 @@ fn taken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
 /// The message of the parser without the usage block behind it, on one line, with a hint where to read on.
 fn parser_line(rendered: &str, command: &str) -> String {
     let paragraphs = rendered.split("\n\n").map(str::trim).take_while(|paragraph| !paragraph.starts_with("Usage:"));
-    let said: Vec<_> = paragraphs.filter(|paragraph| !paragraph.starts_with("For more information")).collect();
-    let line = one_line(said.join("; ").trim_start_matches("error: "));
+    let kept: Vec<_> = paragraphs.filter(|paragraph| !paragraph.starts_with("For more information")).collect();
+    let line = one_line(kept.join("; ").trim_start_matches("error: "));
     let line = if command.ends_with("sync add") { without_webhook_path(line) } else { line };
     format!("{line}; see '{command} --help'")
 }
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_value_that_begins_like_a_request_for_help_is_none() {
-        let taken = |line: &str| taken_for_help(line.split(' ').map(OsString::from));
+        let taken = |line: &str| mistaken_for_help(line.split(' ').map(OsString::from));
         assert_eq!(taken("quorate get -hello").as_deref(), Some("-hello"));
         assert_eq!(taken("quorate del --prefix -Vx").as_deref(), Some("-Vx"));
         for asked in

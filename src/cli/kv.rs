@@ -25,7 +25,7 @@ pub(super) struct Put {
     /// The key, 1 to 4096 bytes
     key: OsString,
     /// The value; read from standard input if it is '-' or missing. Put '--' before a value that starts with two dashes
-    #[arg(allow_hyphen_values = true, value_parser = OsStringValueParser::new().try_map(no_option))]
+    #[arg(allow_hyphen_values = true, value_parser = OsStringValueParser::new().try_map(reject_option))]
     value: Option<OsString>,
     /// Only if the key's mod revision is this one (compare-and-swap)
     #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
@@ -46,7 +46,7 @@ pub(super) struct Put {
 }
 
 /// The value, unless it is an option that does not exist. Behind `--` anything is a value.
-fn no_option(value: OsString) -> Result<OsString, &'static str> {
+fn reject_option(value: OsString) -> Result<OsString, &'static str> {
     let is_meant = || std::env::args_os().skip_while(|word| word != "--").skip(1).any(|word| word == value);
     match value.as_encoded_bytes().starts_with(b"--") && !is_meant() {
         true => Err("unknown option; if it is the value, put '--' before it"),
@@ -149,7 +149,7 @@ pub(super) struct Del {
 
 /// Asks on the terminal before everything goes: an unset variable in `--prefix "$NAME"` says that, too. Where nobody can
 /// answer it is done.
-async fn ask_before_all(client: &Client) -> Result<(), Failure> {
+async fn confirm_deleting_all(client: &Client) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());
     }
@@ -178,7 +178,7 @@ impl Del {
             None => {
                 let range = range(self.prefix, self.start, self.end)?;
                 if range == KeyRange::all() && !self.yes {
-                    ask_before_all(&client).await?;
+                    confirm_deleting_all(&client).await?;
                 }
                 client.delete_range(&range, options).await?.value
             }

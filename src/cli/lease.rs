@@ -70,7 +70,7 @@ pub(super) struct Show {
 }
 
 /// So many times a lease is kept alive while it lasts.
-const KEPT_PARTS: u32 = 3;
+const RENEWALS_PER_TTL: u32 = 3;
 
 /// Between two tries to keep one alive.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -88,18 +88,21 @@ pub(super) fn whole_seconds(ttl: Span) -> Result<u64, Failure> {
 }
 
 /// Keeps a lease alive until it has ended, or may have.
-async fn keep(client: &Client, lease: LeaseId) -> Result<(), Failure> {
-    let mut ends = None;
+async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
+    let mut expires_at = None;
     loop {
-        let asked = clock::now();
+        let sent_at = clock::now();
         match client.keep_lease(lease, None).await {
             Ok(kept) => {
                 let ttl = Duration::from_secs(kept.value.ttl_seconds);
-                ends = Some(asked + ttl);
-                tokio::time::sleep(ttl / KEPT_PARTS).await;
+                expires_at = Some(sent_at + ttl);
+                tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
             }
             // Nobody may answer for a while, as when all nodes start again.
-            Err(error) if !matches!(error, Error::Refused(_)) && ends.is_some_and(|ends| ends > clock::now()) => {
+            Err(error)
+                if !matches!(error, Error::Refused(_))
+                    && expires_at.is_some_and(|expires_at| expires_at > clock::now()) =>
+            {
                 note(&format!("the keepalive failed; retrying: {error}"));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -120,7 +123,7 @@ impl LeaseCommand {
                     Format::Text => out.line(&lease.id.to_string())?,
                 }
             }
-            Self::Keepalive(Keepalive { id, once: false }) => keep(&client, LeaseId::new(id)).await?,
+            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client, LeaseId::new(id)).await?,
             Self::Keepalive(Keepalive { id, once: true }) => {
                 let lease = client.keep_lease(LeaseId::new(id), None).await?.value;
                 match out.format {

@@ -16,13 +16,13 @@ pub(super) fn password(question: &str) -> Result<String, Failure> {
 }
 
 /// Tells on standard error, as the output may be for a program, and asks whether to go on.
-pub(super) async fn ask(told: &str) -> Result<(), Failure> {
+pub(super) async fn ask(explanation: &str) -> Result<(), Failure> {
     let mut terminal = io::stderr();
-    write!(terminal, "{told}\nTo proceed, type yes: ")?;
+    write!(terminal, "{explanation}\nTo proceed, type yes: ")?;
     terminal.flush()?;
     // On a thread of its own, so that a signal ends the command meanwhile.
-    let asked = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));
-    asked.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+    let answer = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));
+    answer.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
 fn confirmed(input: &mut impl BufRead) -> Result<(), Failure> {

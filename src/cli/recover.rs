@@ -101,59 +101,59 @@ impl Recover {
             }
             RecoverySource::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
-                let founded = unfinished.finish().map_err(Failure::of_recovery)?;
-                return self.print(global, Vec::new(), &founded);
+                let created = unfinished.finish().map_err(Failure::of_recovery)?;
+                return self.print(global, Vec::new(), &created);
             }
         };
         if !self.as_new_cluster {
-            return look(global, &survivor);
+            return report_only(global, &survivor);
         }
-        let founding = RecoverOptions {
+        let options = RecoverOptions {
             name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
             peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
             client_url: self.client_url.as_ref().map(ToString::to_string),
             skipped_revisions: self.bump_revision,
             accept_lost_end: self.accept_lost_end,
         };
-        survivor.permits(&founding).map_err(Failure::of_recovery)?;
-        let told = fields(&survivor);
+        survivor.permits(&options).map_err(Failure::of_recovery)?;
+        let report = fields(&survivor);
         let notice = if self.from.is_some() { encryption.notice() } else { "" };
         if asks {
             ask(&survivor, notice)?;
         } else if matches!(global.output, Format::Text) {
             let mut out = global.out();
-            out.text(&text(&told))?;
-            out.text(&meaning(&survivor))?;
+            out.text(&text(&report))?;
+            out.text(&consequences(&survivor))?;
             out.text(notice)?;
             out.finish()?;
         }
         encryption.begin()?;
-        let founded = survivor.recover(&founding).await.map_err(Failure::of_recovery)?;
-        self.print(global, told, &founded)
+        let created = survivor.recover(&options).await.map_err(Failure::of_recovery)?;
+        self.print(global, report, &created)
     }
 
-    fn print(&self, global: &Global, told: Vec<Field>, founded: &NewCluster) -> Result<(), Failure> {
+    fn print(&self, global: &Global, report: Vec<Field>, created: &NewCluster) -> Result<(), Failure> {
         let mut out = global.out();
         match out.format {
-            Format::Json => out.json(&object(told.into_iter().chain(result(founded))))?,
+            Format::Json => out.json(&object(report.into_iter().chain(result(created))))?,
             Format::Text => {
                 out.line("")?;
-                out.text(&text(&result(founded)))?;
-                out.text(&next_steps(founded, &self.data_dir.display().to_string()))?;
+                out.text(&text(&result(created)))?;
+                out.text(&next_steps(created, &self.data_dir.display().to_string()))?;
             }
         }
         out.finish()
     }
 }
 
-/// Tells what there is, and that is all.
-fn look(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
+/// Reports the data that was found, and changes nothing.
+fn report_only(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&object(fields(survivor)))?,
         Format::Text => {
             out.text(&text(&fields(survivor)))?;
-            out.text(&meaning(survivor))?;
+            out.text(&consequences(survivor))?;
             if !survivor.has_quorum() {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
                 out.text(&format!(
@@ -165,13 +165,13 @@ fn look(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
     out.finish()
 }
 
-/// Tells what there is, and asks on the terminal whether to go on.
+/// Reports the data that was found, and asks for confirmation.
 fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     let cluster = survivor.survey().cluster;
     // On standard error: the output may be for a program.
     let mut terminal = std::io::stderr().lock();
-    let told = format!("{}{}{notice}", text(&fields(survivor)), meaning(survivor));
-    write!(terminal, "{told}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
+    let report = format!("{}{}{notice}", text(&fields(survivor)), consequences(survivor));
+    write!(terminal, "{report}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
     terminal.flush()?;
     confirmed(cluster, &mut std::io::stdin().lock())
 }
@@ -223,51 +223,51 @@ fn fields(survivor: &Survivor) -> Vec<Field> {
             ("lost_end_offset", json!(lost.map(|end| end.offset))),
         ]);
     }
-    let others: Vec<Value> = survivor.cut_off().map(other).collect();
+    let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
     fields.push(("cut_off", Value::Array(others)));
     fields
 }
 
-fn other((id, member, voter): &(NodeId, Member, bool)) -> Value {
+fn member_json((id, member, voter): &(NodeId, Member, bool)) -> Value {
     let role = if *voter { "voter" } else { "learner" };
     json!({ "id": id.get(), "name": member.name, "role": role, "peer_addr": member.peer_addr })
 }
 
 /// What was made of it.
-pub(super) fn result(founded: &NewCluster) -> Vec<Field> {
+pub(super) fn result(created: &NewCluster) -> Vec<Field> {
     let mut fields = vec![
-        ("new_cluster_id", json!(founded.founder.cluster.get())),
-        ("new_name", json!(founded.founder.member.name)),
-        ("new_id", json!(founded.founder.id.get())),
+        ("new_cluster_id", json!(created.founder.cluster.get())),
+        ("new_name", json!(created.founder.member.name)),
+        ("new_id", json!(created.founder.id.get())),
     ];
-    if let Some(made) = &founded.made {
+    if let Some(made) = &created.made {
         fields.extend([
-            ("peer_addr", json!(founded.founder.member.peer_addr)),
-            ("client_url", json!(founded.founder.member.client_url)),
+            ("peer_addr", json!(created.founder.member.peer_addr)),
+            ("client_url", json!(created.founder.member.client_url)),
             ("keys", json!(made.keys)),
             ("revision_before", json!(made.revision_before.get())),
             ("revision", json!(made.revision.get())),
         ]);
     }
-    fields.push(("old_data", json!(founded.aside.as_ref().map(|path| path.display().to_string()))));
+    fields.push(("old_data", json!(created.aside.as_ref().map(|path| path.display().to_string()))));
     fields
 }
 
 fn text(fields: &[Field]) -> String {
     fields::lines(fields, |value| match value {
         Value::Array(others) if others.is_empty() => "nobody".to_owned(),
-        Value::Array(others) => others.iter().map(person).collect::<Vec<_>>().join(", "),
+        Value::Array(others) => others.iter().map(member_text).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     })
 }
 
-fn person(member: &Value) -> String {
+fn member_text(member: &Value) -> String {
     let text = |name: &str| member[name].as_str().unwrap_or_default().to_owned();
     format!("{} (id {}, {}, {})", text("name"), member["id"], text("role"), text("peer_addr"))
 }
 
 /// What the numbers mean, in sentences.
-fn meaning(survivor: &Survivor) -> String {
+fn consequences(survivor: &Survivor) -> String {
     let survey = survivor.survey();
     if survivor.has_quorum() {
         return "\nIt is the only voter: its quorum is not lost, and it can be started as it is.\n".to_owned();
@@ -324,8 +324,8 @@ fn meaning(survivor: &Survivor) -> String {
 }
 
 /// What is to be done with a cluster of one member.
-pub(super) fn next_steps(founded: &NewCluster, dir: &str) -> String {
-    let member = &founded.founder.member;
+pub(super) fn next_steps(created: &NewCluster, dir: &str) -> String {
+    let member = &created.founder.member;
     // Of one that an earlier attempt made only the name is known here.
     let address = match member.peer_addr.as_str() {
         "" => "HOST:PORT",
@@ -340,7 +340,7 @@ pub(super) fn next_steps(founded: &NewCluster, dir: &str) -> String {
     if encryption::keyring_of(dir.as_ref()).is_some() {
         text += "The directory is encrypted: 'quorate serve' needs the same --encryption-key-from.\n";
     }
-    if let Some(aside) = &founded.aside {
+    if let Some(aside) = &created.aside {
         text += &format!("Keep {} until you have checked the data; then you can remove it.\n", aside.display());
     }
     text

@@ -9,11 +9,11 @@ use super::Failure;
 use crate::encryption::{self, Keyring};
 
 /// How often the removal of a folder is tried in which somebody may still be writing.
-const REMOVALS_MAX: usize = 200;
+const REMOVAL_ATTEMPTS_MAX: usize = 200;
 
 /// The pause between two tries, and so often in a row the folder has to be gone.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
-const ABSENT_ENOUGH: u32 = 3;
+const ABSENT_CHECKS: u32 = 3;
 
 /// A folder that is gone when this is dropped.
 #[derive(Debug)]
@@ -29,12 +29,12 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         // A thread of a command that was interrupted may add files while they are removed, and make folders anew behind that.
         let mut absent = 0;
-        for _ in 0..REMOVALS_MAX {
+        for _ in 0..REMOVAL_ATTEMPTS_MAX {
             match std::fs::remove_dir_all(self.path()) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => absent += 1,
                 Ok(()) | Err(_) => absent = 0,
             }
-            if absent == ABSENT_ENOUGH {
+            if absent == ABSENT_CHECKS {
                 break;
             }
             std::thread::sleep(REMOVAL_PAUSE);
@@ -44,11 +44,11 @@ impl Drop for Scratch {
 
 /// Makes a folder to work in, for this user alone. In an encrypted directory, where nodes have their drills, it gets a key that
 /// ends with this process.
-pub(super) fn scratch(place: Option<&PathBuf>) -> Result<Scratch, Failure> {
+pub(super) fn scratch(parent: Option<&PathBuf>) -> Result<Scratch, Failure> {
     let mut builder = tempfile::Builder::new();
     let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
-    let made = match place {
-        Some(place) => builder.tempdir_in(place),
+    let made = match parent {
+        Some(parent) => builder.tempdir_in(parent),
         None => builder.tempdir(),
     };
     if let Ok(folder) = &made

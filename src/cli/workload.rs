@@ -134,9 +134,9 @@ impl WorkloadCommand {
             let mut out = global.out();
             match out.format {
                 Format::Json => {
-                    let mut told = json!(summary);
-                    told["history"] = json!(name);
-                    out.json(&told)?;
+                    let mut report = json!(summary);
+                    report["history"] = json!(name);
+                    out.json(&report)?;
                 }
                 Format::Text => out.text(&text_of(&name, summary))?,
             }

@@ -167,7 +167,7 @@ impl Verify {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let (mut logs, mut chain, mut held) =
             (Vec::<LogSummary>::new(), Chain::default(), vec![false; self.holds.len()]);
-        let mut each = |Line { log, log_begins, place, text }: Line<'_>| {
+        let mut each = |Line { log, log_begins, location, text }: Line<'_>| {
             if log_begins {
                 chain = Chain::default();
                 logs.push(LogSummary { log: log.to_owned(), ..LogSummary::default() });
@@ -178,7 +178,7 @@ impl Verify {
                     found.first.get_or_insert_with(|| record.time.clone());
                     found.last = Some(record.time);
                 }
-                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(describe(&place, &fault)),
+                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(describe(&location, &fault)),
                 Err(_) => {}
             }
             found.records = chain.records;
@@ -217,6 +217,6 @@ impl Verify {
     }
 }
 
-fn describe(place: &str, fault: &Fault) -> String {
-    format!("{place}: {fault}")
+fn describe(location: &str, fault: &Fault) -> String {
+    format!("{location}: {fault}")
 }

@@ -43,7 +43,7 @@ pub(super) struct Line<'a> {
     /// Whether it is the first that is read of it.
     pub(super) log_begins: bool,
     /// Where the line stands.
-    pub(super) place: String,
+    pub(super) location: String,
     pub(super) text: &'a str,
 }
 
@@ -64,8 +64,8 @@ impl Lines<'_, '_> {
         }
     }
 
-    fn line(&mut self, place: String, text: &str) {
-        (self.each)(Line { log: self.log, log_begins: std::mem::take(&mut self.begins), place, text });
+    fn line(&mut self, location: String, text: &str) {
+        (self.each)(Line { log: self.log, log_begins: std::mem::take(&mut self.begins), location, text });
     }
 }
 
@@ -104,7 +104,7 @@ impl SourceArgs {
             for name in parts {
                 let content = repository.get(name, OBJECT_BYTES_MAX).await;
                 let content = content.map_err(|error| archive::store(&repository, &error))?;
-                lines.read(name, &unsealed(name, &content, keys)?);
+                lines.read(name, &decrypted(name, &content, keys)?);
             }
         }
         Ok(())
@@ -112,21 +112,21 @@ impl SourceArgs {
 }
 
 /// The text of a file, whatever it is packed in.
-fn unsealed(name: &str, content: &[u8], keys: &Identities) -> Result<String, Failure> {
-    let damaged = |error: &dyn std::fmt::Display| Failure::integrity(format!("{name}: {error}"));
+fn decrypted(name: &str, content: &[u8], keys: &Identities) -> Result<String, Failure> {
+    let corrupt = |error: &dyn std::fmt::Display| Failure::integrity(format!("{name}: {error}"));
     let mut plain = Vec::new();
     let content = if is_encrypted(name) || name.ends_with(".zst") {
         let opened = OpenReader::new(content, is_encrypted(name), keys);
         let opened = opened.map_err(|error| match error {
             OpenError::NoIdentity | OpenError::WrongIdentity => Failure::usage(format!("{name}: {error}")),
-            error => damaged(&error),
+            error => corrupt(&error),
         });
-        opened?.read_to_end(&mut plain).map_err(|error| damaged(&error))?;
+        opened?.read_to_end(&mut plain).map_err(|error| corrupt(&error))?;
         &plain
     } else {
         content
     };
-    text::read(content).map(|text| text.into_owned()).map_err(|error| damaged(&error))
+    text::read(content).map(|text| text.into_owned()).map_err(|error| corrupt(&error))
 }
 
 /// Reads a file, or all logs in a folder: that of a node, or one with such files.
@@ -156,7 +156,7 @@ fn files(from: &Path, keys: &Identities, each: Each<'_>) -> Result<(), Failure> 
         for part in parts {
             let content = std::fs::read(&part).map_err(|error| unreadable(&part, &error))?;
             let name = part.display().to_string();
-            let mut text = unsealed(&name, &content, keys)?;
+            let mut text = decrypted(&name, &content, keys)?;
             // The node may be writing it.
             if audit::is_log(&part) && !text.ends_with('\n') {
                 text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
@@ -203,8 +203,8 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
             }
         }
     }
-    let told = || format!("the audit records of these members are missing: {}", silent.join("; "));
-    Ok((!silent.is_empty()).then(told))
+    let message = || format!("the audit records of these members are missing: {}", silent.join("; "));
+    Ok((!silent.is_empty()).then(message))
 }
 
 async fn member_log(client: &Client, name: &str, each: Each<'_>) -> Result<(), crate::client::Error> {

@@ -21,7 +21,7 @@ const RTT_TOLERANCE: f64 = 1.25;
 /// much. Nothing that is promised hangs on clocks.
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 
-/// What a member said of itself, and when.
+/// The status that a member reported, and when.
 pub(super) struct MemberReport {
     pub(super) status: StatusReply,
     /// The wall clock here, in the middle between question and answer, since the Unix epoch.
@@ -75,23 +75,24 @@ pub(super) struct Warning {
 }
 
 /// Puts it all together.
-pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>) -> Diagnosis {
+pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
     let members = &cluster.members;
     let rtt_ms: Vec<Vec<_>> =
-        members.iter().map(|from| members.iter().map(|to| measured(accounts, from.id, to.id)).collect()).collect();
-    let patients: Vec<MemberDiagnosis> = members.iter().map(|member| patient(cluster, accounts, member)).collect();
+        members.iter().map(|from| members.iter().map(|to| measured_rtt(reports, from.id, to.id)).collect()).collect();
+    let diagnoses: Vec<MemberDiagnosis> =
+        members.iter().map(|member| diagnose_member(cluster, reports, member)).collect();
     let mut timers: Vec<Timers> = Vec::new();
-    for account in accounts.values() {
-        if !timers.contains(&account.status.timers) {
-            timers.push(account.status.timers);
+    for report in reports.values() {
+        if !timers.contains(&report.status.timers) {
+            timers.push(report.status.timers);
         }
     }
     let mut warnings = Vec::new();
-    warn_of_absence(&mut warnings, cluster, &patients);
+    warn_of_unreachable(&mut warnings, cluster, &diagnoses);
     warn_of_voters(&mut warnings, cluster);
-    warn_of_timers(&mut warnings, cluster, accounts, &timers);
-    warn_of_clocks(&mut warnings, &patients);
-    let versions: BTreeSet<&String> = patients.iter().filter_map(|patient| patient.version.as_ref()).collect();
+    warn_of_timers(&mut warnings, cluster, reports, &timers);
+    warn_of_clocks(&mut warnings, &diagnoses);
+    let versions: BTreeSet<&String> = diagnoses.iter().filter_map(|diagnosis| diagnosis.version.as_ref()).collect();
     if versions.len() > 1 {
         let versions: Vec<&str> = versions.into_iter().map(String::as_str).collect();
         let text = format!(
@@ -100,8 +101,8 @@ pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberRe
         );
         warnings.push(Warning { code: "versions_differ", text });
     }
-    let is_open = |account: &MemberReport| account.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
-    if accounts.values().any(is_open) {
+    let is_open = |report: &MemberReport| report.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
+    if reports.values().any(is_open) {
         let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
          --help'".to_owned();
         warnings.push(Warning { code: OPEN_ACCESS, text });
@@ -110,21 +111,25 @@ pub(super) fn diagnose(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberRe
         cluster_id: cluster.cluster_id,
         term: cluster.term,
         leader: cluster.leader,
-        members: patients,
+        members: diagnoses,
         rtt_ms,
         timers: Some(timers).filter(|timers| timers.len() == 1).and_then(|timers| timers.first().copied()),
         warnings,
     }
 }
 
-fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>, member: &MemberInfo) -> MemberDiagnosis {
-    let account = accounts.get(&member.id);
-    let offset = account.and_then(|account| {
-        let theirs = account.status.time_unix_ms? as f64;
-        Some(theirs - account.here.as_secs_f64() * 1e3)
+fn diagnose_member(
+    cluster: &ClusterReply,
+    reports: &BTreeMap<u64, MemberReport>,
+    member: &MemberInfo,
+) -> MemberDiagnosis {
+    let report = reports.get(&member.id);
+    let offset = report.and_then(|report| {
+        let theirs = report.status.time_unix_ms? as f64;
+        Some(theirs - report.here.as_secs_f64() * 1e3)
     });
     // Their clock is told in whole milliseconds.
-    let error = account.map(|account| account.uncertain.as_secs_f64() * 1e3 + 1.0);
+    let error = report.map(|report| report.uncertain.as_secs_f64() * 1e3 + 1.0);
     let role = match member.role {
         MemberRole::Voter if cluster.leader == Some(member.id) => "leader",
         MemberRole::Voter => "voter",
@@ -135,38 +140,38 @@ fn patient(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>, membe
         name: member.name.clone(),
         role,
         zone: member.zone.clone(),
-        answers: account.is_some(),
-        version: account.map(|account| account.status.version.clone()),
-        fsync_ms: account.and_then(|account| account.status.fsync_ms),
+        answers: report.is_some(),
+        version: report.map(|report| report.status.version.clone()),
+        fsync_ms: report.and_then(|report| report.status.fsync_ms),
         clock_offset_ms: offset,
         clock_error_ms: error.filter(|_| offset.is_some()),
-        commit_ms: commit_ms(cluster, accounts, member),
+        commit_ms: commit_ms(cluster, reports, member),
     }
 }
 
 /// The round-trip time that one member has measured to another.
-fn measured(accounts: &BTreeMap<u64, MemberReport>, from: u64, to: u64) -> Option<f64> {
-    let peers = &accounts.get(&from)?.status.peers;
+fn measured_rtt(reports: &BTreeMap<u64, MemberReport>, from: u64, to: u64) -> Option<f64> {
+    let peers = &reports.get(&from)?.status.peers;
     peers.iter().find(|peer| peer.id == to)?.rtt_ms
 }
 
 /// The round-trip time between two members, whichever has measured it.
-fn between(accounts: &BTreeMap<u64, MemberReport>, one: u64, other: u64) -> Option<f64> {
-    measured(accounts, one, other).or_else(|| measured(accounts, other, one))
+fn rtt_between(reports: &BTreeMap<u64, MemberReport>, one: u64, other: u64) -> Option<f64> {
+    measured_rtt(reports, one, other).or_else(|| measured_rtt(reports, other, one))
 }
 
 /// How long a write takes if this voter leads: until it is on its own disk, and on as many others as make a majority.
-fn commit_ms(cluster: &ClusterReply, accounts: &BTreeMap<u64, MemberReport>, leader: &MemberInfo) -> Option<f64> {
+fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, leader: &MemberInfo) -> Option<f64> {
     if leader.role != MemberRole::Voter {
         return None;
     }
-    let fsync = |id: u64| accounts.get(&id).and_then(|account| account.status.fsync_ms);
+    let fsync = |id: u64| reports.get(&id).and_then(|report| report.status.fsync_ms);
     let own = fsync(leader.id)?;
     let voters = voters(cluster);
     let mut others: Vec<f64> = voters
         .iter()
         .filter(|voter| voter.id != leader.id)
-        .filter_map(|voter| Some(between(accounts, leader.id, voter.id)? + fsync(voter.id)?))
+        .filter_map(|voter| Some(rtt_between(reports, leader.id, voter.id)? + fsync(voter.id)?))
         .collect();
     others.sort_by(f64::total_cmp);
     match majority(voters.len()) - 1 {
@@ -183,16 +188,16 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-fn warn_of_absence(warnings: &mut Vec<Warning>, cluster: &ClusterReply, patients: &[MemberDiagnosis]) {
+fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diagnoses: &[MemberDiagnosis]) {
     if cluster.view == ViewSource::Local {
         let text = "no leader answers; this is the local view of the node that was asked".to_owned();
         warnings.push(Warning { code: "no_leader", text });
     }
-    for (member, patient) in cluster.members.iter().zip(patients).filter(|(_, patient)| !patient.answers) {
-        let whom = &patient.name;
+    for (member, diagnosis) in cluster.members.iter().zip(diagnoses).filter(|(_, diagnosis)| !diagnosis.answers) {
+        let name = &diagnosis.name;
         let text = match member.client_url.as_str() {
-            "" => format!("{whom} can't be asked, because its client URL is unknown; add it to --endpoint"),
-            url => format!("{whom} does not answer at {url} from here; values that depend on it are unknown"),
+            "" => format!("{name} can't be asked, because its client URL is unknown; add it to --endpoint"),
+            url => format!("{name} does not answer at {url} from here; values that depend on it are unknown"),
         };
         warnings.push(Warning { code: "no_answer", text });
     }
@@ -239,7 +244,7 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
 fn warn_of_timers(
     warnings: &mut Vec<Warning>,
     cluster: &ClusterReply,
-    accounts: &BTreeMap<u64, MemberReport>,
+    reports: &BTreeMap<u64, MemberReport>,
     timers: &[Timers],
 ) {
     if timers.len() > 1 {
@@ -248,7 +253,7 @@ fn warn_of_timers(
     }
     let members = &cluster.members;
     let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (from, to)));
-    let times = pairs.filter_map(|(from, to)| Some((measured(accounts, from.id, to.id)?, from, to)));
+    let times = pairs.filter_map(|(from, to)| Some((measured_rtt(reports, from.id, to.id)?, from, to)));
     let Some((rtt, from, to)) = times.max_by(|(one, ..), (other, ..)| one.total_cmp(other)) else { return };
     let Some(shortest) = timers.iter().map(|timers| timers.election_min_ms).min() else { return };
     if rtt * ELECTION_PER_RTT as f64 > shortest as f64 * RTT_TOLERANCE {
@@ -263,9 +268,9 @@ fn warn_of_timers(
 }
 
 /// Clocks that surely differ from each other by too much; the one here may be the wrong one.
-fn warn_of_clocks(warnings: &mut Vec<Warning>, patients: &[MemberDiagnosis]) {
-    let clock = |patient: &MemberDiagnosis| Some((patient.clock_offset_ms?, patient.clock_error_ms?));
-    let known = || patients.iter().filter_map(|patient| Some((patient, clock(patient)?)));
+fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis]) {
+    let clock = |diagnosis: &MemberDiagnosis| Some((diagnosis.clock_offset_ms?, diagnosis.clock_error_ms?));
+    let known = || diagnoses.iter().filter_map(|diagnosis| Some((diagnosis, clock(diagnosis)?)));
     let fastest = known().max_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
     let slowest = known().min_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
     let (Some((fast, (most, one_error))), Some((slow, (least, other_error)))) = (fastest, slowest) else { return };

@@ -20,7 +20,7 @@ const VERSION: u8 = 1;
 /// What the file is called.
 const FILE: &str = "whereabouts";
 
-/// Where a node is, as far as somebody said it when it was started.
+/// The addresses and zone that a node was started with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvertisedLocation {
     /// `host:port` at which other members reach it.
@@ -43,20 +43,20 @@ pub struct AdvertisedAddress {
 }
 
 impl AdvertisedLocation {
-    /// What is said otherwise than the last time.
+    /// The settings that differ from the last start.
     pub(in crate::node) fn news_since(&self, last: &Self) -> MemberPatch {
         MemberPatch {
-            peer_addr: moved(self.peer_addr.as_ref(), last.peer_addr.as_ref()),
-            client_url: moved(self.client_url.as_ref(), last.client_url.as_ref()),
+            peer_addr: changed_address(self.peer_addr.as_ref(), last.peer_addr.as_ref()),
+            client_url: changed_address(self.client_url.as_ref(), last.client_url.as_ref()),
             zone: self.zone.clone().filter(|zone| last.zone.as_ref() != Some(zone)),
             ..MemberPatch::default()
         }
     }
 
-    /// What the group has otherwise.
+    /// The settings that differ from the membership.
     pub(in crate::node) fn missing_in(&self, member: &Member) -> MemberPatch {
-        let address = |said: &Option<AdvertisedAddress>, known: &String| {
-            said.as_ref().map(|said| &said.address).filter(|address| *address != known).cloned()
+        let address = |advertised: &Option<AdvertisedAddress>, known: &String| {
+            advertised.as_ref().map(|advertised| &advertised.address).filter(|address| *address != known).cloned()
         };
         MemberPatch {
             peer_addr: address(&self.peer_addr, &member.peer_addr),
@@ -66,7 +66,7 @@ impl AdvertisedLocation {
         }
     }
 
-    /// With what was said earlier where nothing is said now.
+    /// Fills unset values from an earlier start.
     pub(in crate::node) fn or(self, earlier: Self) -> Self {
         Self {
             peer_addr: self.peer_addr.or(earlier.peer_addr),
@@ -75,7 +75,7 @@ impl AdvertisedLocation {
         }
     }
 
-    /// What a node's directory tells of its last start.
+    /// Reads the settings of the last start.
     pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
         let bytes = fs::read(dir.join(FILE)).ok()?;
         let (_, body) = framed::open(MAGIC, VERSION, &bytes).ok()?;
@@ -91,28 +91,29 @@ impl AdvertisedLocation {
 
 /// An address that only follows from where the node listens is none as long as it listens there in the same way: the setting that
 /// named another one may have been left out because the group knows it.
-fn moved(now: Option<&AdvertisedAddress>, last: Option<&AdvertisedAddress>) -> Option<String> {
-    let scheme = |said: &AdvertisedAddress| said.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
-    let is_news = |now: &&AdvertisedAddress| {
+fn changed_address(now: Option<&AdvertisedAddress>, last: Option<&AdvertisedAddress>) -> Option<String> {
+    let scheme =
+        |advertised: &AdvertisedAddress| advertised.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
+    let is_changed = |now: &&AdvertisedAddress| {
         last.is_none_or(|last| {
             last.address != now.address && (now.named || last.listener != now.listener || scheme(last) != scheme(now))
         })
     };
-    now.filter(is_news).map(|now| now.address.clone())
+    now.filter(is_changed).map(|now| now.address.clone())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn said(address: &str, named: bool, listener: &str) -> Option<AdvertisedAddress> {
+    fn advertised(address: &str, named: bool, listener: &str) -> Option<AdvertisedAddress> {
         Some(AdvertisedAddress { address: address.into(), named, listener: listener.into() })
     }
 
     #[test]
-    fn only_what_is_said_otherwise_than_the_last_time_is_news() {
-        let named = |address| said(address, true, "0.0.0.0:1");
-        let listens = |address| said(address, false, address);
+    fn only_settings_that_differ_from_the_last_start_are_changes() {
+        let named = |address| advertised(address, true, "0.0.0.0:1");
+        let listens = |address| advertised(address, false, address);
         for (now, last, expected) in [
             (named("b:1"), named("a:1"), Some("b:1")),
             (listens("b:1"), listens("a:1"), Some("b:1")),
@@ -121,11 +122,11 @@ mod tests {
             (named("b:1"), None, Some("b:1")),
             (named("a:1"), listens("a:1"), None),
             // The list of first members is not given any more, and had a name instead of a number.
-            (listens("10.0.0.1:1"), said("a:1", true, "10.0.0.1:1"), None),
+            (listens("10.0.0.1:1"), advertised("a:1", true, "10.0.0.1:1"), None),
             (None, named("a:1"), None),
-            (said("https://a:1", false, "a:1"), said("http://a:1", false, "a:1"), Some("https://a:1")),
+            (advertised("https://a:1", false, "a:1"), advertised("http://a:1", false, "a:1"), Some("https://a:1")),
         ] {
-            assert_eq!(moved(now.as_ref(), last.as_ref()).as_deref(), expected, "{now:?} after {last:?}");
+            assert_eq!(changed_address(now.as_ref(), last.as_ref()).as_deref(), expected, "{now:?} after {last:?}");
         }
         let zoned = |zone: &str| AdvertisedLocation { zone: Some(zone.into()), ..AdvertisedLocation::default() };
         assert_eq!(zoned("dc2").news_since(&zoned("dc1")).zone.as_deref(), Some("dc2"));
@@ -134,20 +135,23 @@ mod tests {
     }
 
     #[test]
-    fn what_the_group_has_otherwise_is_told_and_nothing_else() {
+    fn only_differences_from_the_membership_are_reported() {
         let member = Member { peer_addr: "a:1".into(), client_url: "http://a:2".into(), ..Member::default() };
-        let client_url = said("http://b:2", false, "b:2");
-        let here = AdvertisedLocation { peer_addr: said("a:1", true, "a:1"), client_url, zone: None };
+        let client_url = advertised("http://b:2", false, "b:2");
+        let here = AdvertisedLocation { peer_addr: advertised("a:1", true, "a:1"), client_url, zone: None };
         let expected = MemberPatch { client_url: Some("http://b:2".into()), ..MemberPatch::default() };
         assert_eq!(here.missing_in(&member), expected);
     }
 
     #[test]
-    fn the_bytes_of_format_one_stay_readable_and_what_is_damaged_is_none() {
+    fn format_one_stays_readable_and_a_corrupt_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(AdvertisedLocation::read(dir.path()), None);
-        let here =
-            AdvertisedLocation { peer_addr: said("h2:1", true, "h:1"), client_url: None, zone: Some("dc1".into()) };
+        let here = AdvertisedLocation {
+            peer_addr: advertised("h2:1", true, "h:1"),
+            client_url: None,
+            zone: Some("dc1".into()),
+        };
         here.write(dir.path()).unwrap();
         let path = dir.path().join(FILE);
         let written = fs::read(&path).unwrap();

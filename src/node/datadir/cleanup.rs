@@ -13,7 +13,7 @@ use crate::types::Wish;
 pub(in crate::node) fn remove_quarantined_state(tasks: &Tasks, dir: &Path) {
     let dir = dir.to_owned();
     tasks.spawn(async move {
-        if let Ok(Err(error)) = host::blocking(move || quarantine::make_room(&dir)).await {
+        if let Ok(Err(error)) = host::blocking(move || quarantine::remove_states(&dir)).await {
             tracing::warn!(%error, "can't remove quarantined state");
         }
     });
@@ -34,7 +34,7 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
                 return;
             }
         }
-        if let Ok(Err(error)) = host::blocking(move || quarantine::tidy(&dir)).await {
+        if let Ok(Err(error)) = host::blocking(move || quarantine::remove_all_but_newest(&dir)).await {
             tracing::warn!(%error, "can't remove older quarantined data");
         }
     });

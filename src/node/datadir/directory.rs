@@ -43,9 +43,9 @@ pub(in crate::node) const RESTORE_STAGE: &str = "restore-stage";
 
 /// Between two tries for a lock that somebody holds, and how many tries there are behind the first: a second in all.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-const LOCK_TRIES: usize = 50;
+const LOCK_RETRIES: usize = 50;
 
-/// Who a directory belongs to.
+/// The member that a directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster; data of another one is refused.
@@ -75,7 +75,7 @@ pub enum DirectoryError {
     /// Another process holds it.
     #[error("{0} is in use by another process; stop that one, or name another directory with --data-dir")]
     InUse(PathBuf),
-    /// The identity file is damaged or from a newer program.
+    /// The identity file is corrupt or from a newer program.
     #[error("{path}: {source}")]
     Identity {
         /// The file.
@@ -106,7 +106,7 @@ pub enum DirectoryError {
         /// The name in the identity.
         found: String,
     },
-    /// There is an identity, but the log it tells of is gone.
+    /// There is an identity, but its log is gone.
     #[error("{path} has lost its log, and with it the node's votes: node {id} may not run again under its old id")]
     LogGone {
         /// The directory.
@@ -117,7 +117,7 @@ pub enum DirectoryError {
     /// There is a log or state, but no identity.
     #[error("{0} holds data but no identity file")]
     NoIdentity(PathBuf),
-    /// `quorate recover` or `quorate restore` was interrupted while it exchanged the contents.
+    /// `quorate recover` or `quorate restore` was interrupted while it swapped the contents.
     #[error(
         "{path} holds a recovery or restore that was not finished; run 'quorate recover --data-dir {path} --as-new-cluster' \
          again, or the same 'quorate restore'"
@@ -138,7 +138,7 @@ pub enum DirectoryError {
 }
 
 impl DirectoryError {
-    /// Whether the data is damaged, rather than the way it is used being wrong.
+    /// Whether the data is corrupt, rather than the way it is used being wrong.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -190,15 +190,15 @@ impl Directory {
         let missing: Vec<_> = path.ancestors().take_while(|folder| !folder.exists()).collect();
         builder.recursive(true).create(path).map_err(io("create"))?;
         for folder in missing {
-            sync_name(folder).map_err(io("sync the parent directory of"))?;
+            sync_parent(folder).map_err(io("sync the parent directory of"))?;
         }
         let lock_path = path.join("LOCK");
         let lock = File::options().create(true).write(true).truncate(false).open(lock_path).map_err(io("lock"))?;
         // A process that was killed holds it until the kernel is done with it, and one that was just forked to run another
         // program until that begins.
-        let patience = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_TRIES);
+        let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_RETRIES);
         let held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
-        match (|| lock.try_lock()).retry(patience).sleep(std::thread::sleep).when(held).call() {
+        match (|| lock.try_lock()).retry(backoff).sleep(std::thread::sleep).when(held).call() {
             Ok(()) => Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => Err(DirectoryError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(io("lock")(source)),
@@ -268,7 +268,7 @@ impl Directory {
         postcard::from_bytes(body).map(Some).map_err(|_| malformed(FrameError::Body))
     }
 
-    /// Gives the identity back, unless it tells of a log that is gone.
+    /// Returns the identity, unless its log is gone.
     pub(in crate::node) fn with_log(&self, identity: Identity) -> Result<Identity, DirectoryError> {
         let log = self.path.join("log");
         // Chunks alone: what else lies there holds no vote.
@@ -292,7 +292,7 @@ impl Directory {
         write_identity(&self.path, identity, *self.level.lock())?;
         // Again, for a process that was killed between making the directory and syncing its name.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
-        sync_name(&self.path).map_err(failed)
+        sync_parent(&self.path).map_err(failed)
     }
 
     /// Has programs refuse the directory that do not know a format level; nothing is written if it says so already.
@@ -323,14 +323,14 @@ pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), 
 
 /// Syncs the folder that a directory lies in, so that all of it is not lost with its name. One that may be entered but not
 /// read is passed over: it was somebody else who made the directory there.
-fn sync_name(path: &Path) -> io::Result<()> {
-    let above = match path.parent() {
-        Some(above) if above != Path::new("") => above,
+fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = match path.parent() {
+        Some(parent) if parent != Path::new("") => parent,
         Some(_) => Path::new("."),
         None => return Ok(()),
     };
-    match File::open(above) {
-        Ok(above) => above.sync_all(),
+    match File::open(parent) {
+        Ok(parent) => parent.sync_all(),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error),
     }
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_and_a_newer_identity_are_told_apart() {
+    fn a_corrupt_and_a_newer_identity_are_distinguished() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         let path = dir.path().join("identity");

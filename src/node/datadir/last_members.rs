@@ -37,12 +37,11 @@ impl LastMembers {
     /// What a node's directory tells.
     pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
         let bytes = fs::read(dir.join(FILE)).ok()?;
-        let understood =
-            framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
-        if understood.is_none() {
+        let decoded = framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
+        if decoded.is_none() {
             tracing::warn!(file = FILE, "can't read the saved addresses of the other members");
         }
-        understood
+        decoded
     }
 
     /// Writes it into a node's directory.
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_format_one_stay_readable_and_what_is_damaged_is_none() {
+    fn format_one_stays_readable_and_a_corrupt_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(LastMembers::read(dir.path()), None);
         let members = LastMembers {

@@ -20,32 +20,32 @@ const LOG_GROWTH_PART: usize = 4;
 const OTHER_FILES: usize = 24;
 
 /// Other members at least: at first it is not known how many there are.
-const OTHERS: usize = 2;
+const PEERS_MIN: usize = 2;
 
 /// Connections to each other member, and as many from it.
 const CONNECTIONS_PER_MEMBER: usize = 5;
 
-/// What a node has set aside of the files that its process may have open.
+/// The file descriptors that a node has reserved.
 #[derive(Debug)]
 pub struct OpenFiles {
-    kept: ReservedFiles,
+    reserved: ReservedFiles,
     log_file_bytes: u64,
 }
 
 impl OpenFiles {
-    /// Sets aside what a node needs that begins, with log files of this size.
+    /// Reserves what a starting node needs, with log files of this size.
     #[must_use]
     pub fn new(log_file_bytes: u64) -> Self {
-        let mut files = Self { kept: ReservedFiles::default(), log_file_bytes };
-        files.keep(0, OTHERS);
+        let mut files = Self { reserved: ReservedFiles::default(), log_file_bytes };
+        files.reserve(0, PEERS_MIN);
         files
     }
 
-    /// Sets aside what a node needs whose log is so large, in a group with so many other members.
-    pub(super) fn keep(&mut self, log_bytes: u64, others: usize) {
+    /// Reserves what a node needs for a log of this size and this number of other members.
+    pub(super) fn reserve(&mut self, log_bytes: u64, peers: usize) {
         let log = usize::try_from(log_bytes / self.log_file_bytes.max(1)).unwrap_or(usize::MAX);
         let log = LOG_FILES.max(log.saturating_add(log / LOG_GROWTH_PART));
-        let connections = others.max(OTHERS) * CONNECTIONS_PER_MEMBER;
-        self.kept.set(STATES * STATE_FILES + OTHER_FILES + connections + log, connections);
+        let connections = peers.max(PEERS_MIN) * CONNECTIONS_PER_MEMBER;
+        self.reserved.set(STATES * STATE_FILES + OTHER_FILES + connections + log, connections);
     }
 }

@@ -17,25 +17,25 @@ use super::directory::DirectoryError;
 use super::parts::{self, PARTS};
 use super::swap::{exists, failed, names, sync};
 
-/// What the folders are called; a number follows.
-pub(in crate::node) const NAME: &str = "damaged-";
+/// The prefix of the folders; a number follows.
+pub(in crate::node) const PREFIX: &str = "damaged-";
 
-/// Behind the name of one that is not complete.
+/// The suffix of an incomplete folder.
 const UNFINISHED: &str = ".tmp";
 
-/// What is made of the rest, and not worth keeping.
+/// The part that can be rebuilt, and is not worth keeping.
 const REBUILT: &str = "state";
 
-/// Ends what a crash has left half done, where nothing is left to be moved: then it is no beginning of the next one.
+/// Completes an interrupted quarantine that has nothing left to move, so that the next one gets a new folder.
 pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
     let names = names(dir)?;
     let unfinished = |name: &String| {
-        let aside = name.strip_suffix(UNFINISHED).filter(|aside| aside.starts_with(NAME))?;
-        Some((name.clone(), aside.to_owned()))
+        let complete = name.strip_suffix(UNFINISHED).filter(|complete| complete.starts_with(PREFIX))?;
+        Some((name.clone(), complete.to_owned()))
     };
     match names.iter().find_map(unfinished) {
-        Some((moving, aside)) if !parts::any_holds_data(dir)? => {
-            fs::rename(dir.join(&moving), dir.join(aside)).map_err(failed("rename", &dir.join(&moving)))?;
+        Some((moving, complete)) if !parts::any_holds_data(dir)? => {
+            fs::rename(dir.join(&moving), dir.join(complete)).map_err(failed("rename", &dir.join(&moving)))?;
             sync(dir)
         }
         _ => Ok(()),
@@ -44,27 +44,27 @@ pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
 
 /// Whether an interrupted quarantine has the log. What is left of the log on another disk may then lack votes.
 pub(super) fn has_taken_log(dir: &Path) -> Result<bool, DirectoryError> {
-    let is_unfinished = |name: &&String| name.starts_with(NAME) && name.ends_with(UNFINISHED);
+    let is_unfinished = |name: &&String| name.starts_with(PREFIX) && name.ends_with(UNFINISHED);
     Ok(names(dir)?.iter().filter(is_unfinished).any(|name| dir.join(name).join("log").is_dir()))
 }
 
 /// The folders in a node's directory that are complete, oldest first.
 pub(in crate::node) fn folders(dir: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
-    let mut numbers: Vec<u64> = names(dir)?.iter().filter_map(|name| name.strip_prefix(NAME)?.parse().ok()).collect();
+    let mut numbers: Vec<u64> = names(dir)?.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect();
     numbers.sort_unstable();
-    Ok(numbers.into_iter().map(|number| dir.join(format!("{NAME}{number}"))).collect())
+    Ok(numbers.into_iter().map(|number| dir.join(format!("{PREFIX}{number}"))).collect())
 }
 
-/// Moves all that makes a member out of a node's directory; returns where it lies, or `None` if there was nothing.
+/// Moves a member's data into a new quarantine folder. Returns that folder, or `None` if there was no data.
 pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
     let names = names(dir)?;
     let numbered = |name: &String| {
-        let number = name.strip_prefix(NAME)?.trim_end_matches(UNFINISHED).parse().ok();
+        let number = name.strip_prefix(PREFIX)?.trim_end_matches(UNFINISHED).parse().ok();
         number.filter(|number| *number < u64::MAX)
     };
-    let unfinished = names.iter().find(|name| name.starts_with(NAME) && name.ends_with(UNFINISHED));
+    let unfinished = names.iter().find(|name| name.starts_with(PREFIX) && name.ends_with(UNFINISHED));
     let number = unfinished.and_then(numbered).unwrap_or(names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1);
-    let (aside, moving) = (dir.join(format!("{NAME}{number}")), dir.join(format!("{NAME}{number}{UNFINISHED}")));
+    let (complete, moving) = (dir.join(format!("{PREFIX}{number}")), dir.join(format!("{PREFIX}{number}{UNFINISHED}")));
     if unfinished.is_none() {
         if !parts::any_holds_data(dir)? {
             return Ok(None);
@@ -94,18 +94,18 @@ pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, Director
         }
     }
     sync(&moving)?;
-    fs::rename(&moving, &aside).map_err(failed("rename", &moving))?;
+    fs::rename(&moving, &complete).map_err(failed("rename", &moving))?;
     sync(dir)?;
-    Ok(Some(aside))
+    Ok(Some(complete))
 }
 
-/// Removes what is made of the rest from all folders: it takes the room that the node's next life needs.
-pub(super) fn make_room(dir: &Path) -> Result<(), DirectoryError> {
+/// Removes the state from all folders, because the rejoined node needs the disk space.
+pub(super) fn remove_states(dir: &Path) -> Result<(), DirectoryError> {
     folders(dir)?.iter().try_for_each(|folder| remove(&folder.join(REBUILT)))
 }
 
-/// Removes what nobody needs once the node stands in its group again: all but the newest folder.
-pub(super) fn tidy(dir: &Path) -> Result<(), DirectoryError> {
+/// Removes all folders but the newest. Called once the node is a member again.
+pub(super) fn remove_all_but_newest(dir: &Path) -> Result<(), DirectoryError> {
     let folders = folders(dir)?;
     folders.iter().rev().skip(1).try_for_each(|folder| remove(folder))
 }
@@ -135,12 +135,12 @@ mod tests {
         assert_eq!(set_aside(dir.path()).unwrap(), None, "there is nothing");
         fill(dir.path(), "old");
         fs::write(dir.path().join("LOCK"), "").unwrap();
-        let aside = set_aside(dir.path()).unwrap().unwrap();
-        assert_eq!(aside, dir.path().join("damaged-1"));
+        let complete = set_aside(dir.path()).unwrap().unwrap();
+        assert_eq!(complete, dir.path().join("damaged-1"));
         let mut left = names(dir.path()).unwrap();
         left.sort();
         assert_eq!(left, ["LOCK", "damaged-1"]);
-        assert_eq!(fs::read_to_string(aside.join("log/file")).unwrap(), "old");
+        assert_eq!(fs::read_to_string(complete.join("log/file")).unwrap(), "old");
         assert_eq!(set_aside(dir.path()).unwrap(), None, "nor is there now");
     }
 
@@ -154,8 +154,8 @@ mod tests {
                 fs::rename(dir.path().join(part), dir.path().join("damaged-1.tmp").join(part)).unwrap();
             }
             assert_eq!(folders(dir.path()).unwrap(), [] as [PathBuf; 0], "it is not complete");
-            let aside = set_aside(dir.path()).unwrap().unwrap();
-            assert_eq!(names(&aside).unwrap().len(), PARTS.len(), "after {moved} parts");
+            let complete = set_aside(dir.path()).unwrap().unwrap();
+            assert_eq!(names(&complete).unwrap().len(), PARTS.len(), "after {moved} parts");
             assert_eq!(names(dir.path()).unwrap(), ["damaged-1"]);
         }
     }
@@ -189,9 +189,9 @@ mod tests {
             set_aside(dir.path()).unwrap().unwrap();
         }
         assert_eq!(folders(dir.path()).unwrap().len(), 3);
-        make_room(dir.path()).unwrap();
+        remove_states(dir.path()).unwrap();
         for _ in 0..2 {
-            tidy(dir.path()).unwrap();
+            remove_all_but_newest(dir.path()).unwrap();
             let left = dir.path().join("damaged-3");
             assert_eq!(folders(dir.path()).unwrap(), std::slice::from_ref(&left));
             assert_eq!(fs::read_to_string(left.join("identity")).unwrap(), "third");

@@ -22,41 +22,41 @@ use super::parts::{self, LOST_AND_FOUND, PARTS};
 use crate::audit;
 use crate::encryption::KEYRING;
 
-/// What the folder is called that is to come; a number follows.
-pub(super) const COMING: &str = "recovery-";
+/// The prefix of the folder with the new contents; a number follows.
+pub(super) const NEW_PREFIX: &str = "recovery-";
 
-/// What the folder is called that takes what was there; the same number follows.
-pub(super) const ASIDE: &str = "before-recovery-";
+/// The prefix of the folder with the old contents; the same number follows.
+pub(super) const OLD_PREFIX: &str = "before-recovery-";
 
-/// In the folder that is to come: what whoever made it wants to know when it goes on. It takes no place.
+/// A file in the new folder, with what its creator needs to resume. It is not swapped in.
 const NOTE: &str = "note.json";
 
-/// Behind the name of a folder that is not complete.
+/// The suffix of an incomplete folder.
 const UNFINISHED: &str = ".tmp";
 
-/// A folder that is being made.
+/// New contents that are being built.
 #[derive(Debug)]
 pub(in crate::node) struct Preparation {
     dir: PathBuf,
     number: u64,
 }
 
-/// A folder that is complete, and has not taken its place yet.
+/// Complete new contents that have not been swapped in yet.
 #[derive(Debug)]
 pub(in crate::node) struct Swap {
     dir: PathBuf,
     number: u64,
 }
 
-/// The exchange that was begun in a node's directory and not finished; `None` if there is none.
+/// The interrupted swap in a data directory, if there is one.
 pub(in crate::node) fn unfinished(dir: &Path) -> Result<Option<Swap>, DirectoryError> {
-    let number = names(dir)?.iter().filter_map(|name| name.strip_prefix(COMING)?.parse().ok()).max();
+    let number = names(dir)?.iter().filter_map(|name| name.strip_prefix(NEW_PREFIX)?.parse().ok()).max();
     Ok(number.map(|number| Swap { dir: dir.to_owned(), number }))
 }
 
 /// Whether a name is that of a folder that was being made when a crash came.
 pub(super) fn is_leftover(name: &str) -> bool {
-    let number = name.strip_prefix(COMING).and_then(|rest| rest.strip_suffix(UNFINISHED));
+    let number = name.strip_prefix(NEW_PREFIX).and_then(|rest| rest.strip_suffix(UNFINISHED));
     number.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
@@ -69,7 +69,7 @@ pub(in crate::node) fn is_not_data(dir: &Path, name: &str) -> bool {
         || parts::is_empty_part(dir, name)
 }
 
-/// Removes what a crash has left, while an exchange was prepared or at its very end.
+/// Removes what a crash left while a swap was prepared, or at its very end.
 pub(in crate::node) fn remove_leftovers(dir: &Path) -> Result<(), DirectoryError> {
     for leftover in names(dir)?.iter().filter(|name| is_leftover(name)) {
         let path = dir.join(leftover);
@@ -82,7 +82,8 @@ pub(in crate::node) fn remove_leftovers(dir: &Path) -> Result<(), DirectoryError
 pub(in crate::node) fn begin(dir: &Path) -> Result<Preparation, DirectoryError> {
     remove_leftovers(dir)?;
     let names = names(dir)?;
-    let numbered = |name: &String| [COMING, ASIDE].iter().find_map(|prefix| name.strip_prefix(prefix)?.parse().ok());
+    let numbered =
+        |name: &String| [NEW_PREFIX, OLD_PREFIX].iter().find_map(|prefix| name.strip_prefix(prefix)?.parse().ok());
     let number = names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1;
     let preparation = Preparation { dir: dir.to_owned(), number };
     fs::create_dir(preparation.path()).map_err(failed("create", &preparation.path()))?;
@@ -111,7 +112,7 @@ pub(in crate::node) fn sync(folder: &Path) -> Result<(), DirectoryError> {
 impl Preparation {
     /// Where it is made.
     pub(in crate::node) fn path(&self) -> PathBuf {
-        self.dir.join(format!("{COMING}{}{UNFINISHED}", self.number))
+        self.dir.join(format!("{NEW_PREFIX}{}{UNFINISHED}", self.number))
     }
 
     /// Leaves a note that can be read until all has taken its place; on return it is on disk, but for its name.
@@ -127,22 +128,22 @@ impl Preparation {
 
     /// Declares it complete. All that is in it must be on disk already, but for the names in the folder itself.
     pub(in crate::node) fn complete(self) -> Result<Swap, DirectoryError> {
-        let (made, exchange) = (self.path(), Swap { dir: self.dir, number: self.number });
+        let (made, swap) = (self.path(), Swap { dir: self.dir, number: self.number });
         sync(&made)?;
-        fs::rename(&made, exchange.coming()).map_err(failed("rename", &made))?;
-        sync(&exchange.dir)?;
-        Ok(exchange)
+        fs::rename(&made, swap.new_folder()).map_err(failed("rename", &made))?;
+        sync(&swap.dir)?;
+        Ok(swap)
     }
 }
 
 impl Swap {
-    fn coming(&self) -> PathBuf {
-        self.dir.join(format!("{COMING}{}", self.number))
+    fn new_folder(&self) -> PathBuf {
+        self.dir.join(format!("{NEW_PREFIX}{}", self.number))
     }
 
     /// The note that was left when it was made, if one was.
     pub(in crate::node) fn note(&self) -> Result<Option<Vec<u8>>, DirectoryError> {
-        let path = self.coming().join(NOTE);
+        let path = self.new_folder().join(NOTE);
         match fs::read(&path) {
             Ok(note) => Ok(Some(note)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -152,7 +153,7 @@ impl Swap {
 
     /// Where what was there lies now; there is no such folder if nothing was.
     pub(in crate::node) fn aside(&self) -> PathBuf {
-        self.dir.join(format!("{ASIDE}{}", self.number))
+        self.dir.join(format!("{OLD_PREFIX}{}", self.number))
     }
 
     /// Goes on to the end.
@@ -163,13 +164,13 @@ impl Swap {
 
     /// Takes the next step, and tells whether there was one.
     pub(in crate::node) fn advance(&self) -> Result<bool, DirectoryError> {
-        let (coming, aside) = (self.coming(), self.aside());
+        let (new_folder, aside) = (self.new_folder(), self.aside());
         for part in PARTS {
-            let (new, here, old) = (coming.join(part), self.dir.join(part), aside.join(part));
+            let (new, here, old) = (new_folder.join(part), self.dir.join(part), aside.join(part));
             let copying = new.with_extension("copying");
             if exists(&copying)? {
                 parts::replace_contents(&here, &copying)?;
-                self.move_part(&copying, &new.with_extension("copied"), &coming)?;
+                self.move_part(&copying, &new.with_extension("copied"), &new_folder)?;
                 return Ok(true);
             }
             if !exists(&new)? {
@@ -177,9 +178,9 @@ impl Swap {
             }
             let is_external = parts::is_external(&here);
             if is_external && (exists(&old)? || !parts::holds_data(&here)?) {
-                self.move_part(&new, &copying, &coming)?;
+                self.move_part(&new, &copying, &new_folder)?;
             } else if !exists(&here)? || (!is_external && fs::remove_dir(&here).is_ok()) {
-                self.move_part(&new, &here, &coming)?;
+                self.move_part(&new, &here, &new_folder)?;
             } else if !exists(&aside)? {
                 fs::create_dir(&aside).map_err(failed("create", &aside))?;
                 sync(&self.dir)?;
@@ -190,19 +191,19 @@ impl Swap {
             }
             return Ok(true);
         }
-        self.forget(&coming)
+        self.remove_new_folder(&new_folder)
     }
 
     /// Removes the folder from which everything has taken its place, and tells whether it was still there. As long as it has
     /// its name it has its note, so it is renamed first; what a crash leaves then is a leftover.
-    fn forget(&self, coming: &Path) -> Result<bool, DirectoryError> {
-        let over = self.dir.join(format!("{COMING}{}{UNFINISHED}", self.number));
-        match fs::rename(coming, &over) {
+    fn remove_new_folder(&self, new_folder: &Path) -> Result<bool, DirectoryError> {
+        let leftover = self.dir.join(format!("{NEW_PREFIX}{}{UNFINISHED}", self.number));
+        match fs::rename(new_folder, &leftover) {
             Ok(()) => sync(&self.dir)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(failed("rename", coming)(error)),
+            Err(error) => return Err(failed("rename", new_folder)(error)),
         }
-        fs::remove_dir_all(&over).map_err(failed("remove", &over))?;
+        fs::remove_dir_all(&leftover).map_err(failed("remove", &leftover))?;
         sync(&self.dir).map(|()| true)
     }
 
@@ -234,8 +235,8 @@ mod tests {
             fs::write(preparation.path().join(part), "new").unwrap();
         }
         preparation.write_note(b"why").unwrap();
-        let exchange = preparation.complete().unwrap();
-        (dir, exchange)
+        let swap = preparation.complete().unwrap();
+        (dir, swap)
     }
 
     fn contents(dir: &Path) -> Vec<String> {
@@ -244,22 +245,22 @@ mod tests {
 
     #[test]
     fn an_exchange_that_stops_anywhere_is_found_and_goes_on() {
-        let (dir, exchange) = begun(&PARTS);
+        let (dir, swap) = begun(&PARTS);
         let mut steps = 0;
-        while exchange.advance().unwrap() {
+        while swap.advance().unwrap() {
             steps += 1;
         }
         assert_eq!((steps, contents(dir.path())), (1 + 2 * PARTS.len() + 1, vec!["new".to_owned(); 4]));
         for stop in 0..=steps {
-            let (dir, exchange) = begun(&PARTS);
+            let (dir, swap) = begun(&PARTS);
             for _ in 0..stop {
-                assert!(exchange.advance().unwrap());
+                assert!(swap.advance().unwrap());
             }
-            drop(exchange);
+            drop(swap);
             match unfinished(dir.path()).unwrap() {
-                Some(exchange) => {
-                    assert_eq!(exchange.note().unwrap().as_deref(), Some(&b"why"[..]), "stopped after step {stop}");
-                    exchange.finish().unwrap();
+                Some(swap) => {
+                    assert_eq!(swap.note().unwrap().as_deref(), Some(&b"why"[..]), "stopped after step {stop}");
+                    swap.finish().unwrap();
                 }
                 None => assert_eq!(stop, steps, "after step {stop} nobody knows of it"),
             }
@@ -272,17 +273,17 @@ mod tests {
     #[test]
     fn where_nothing_was_nothing_is_put_aside() {
         for parts in [&[][..], &["log", "identity"]] {
-            let (dir, exchange) = begun(parts);
-            exchange.finish().unwrap();
+            let (dir, swap) = begun(parts);
+            swap.finish().unwrap();
             assert_eq!(contents(dir.path()), ["new"; 4]);
-            assert_eq!(exchange.aside().exists(), !parts.is_empty());
+            assert_eq!(swap.aside().exists(), !parts.is_empty());
         }
     }
 
     #[test]
     fn a_folder_that_was_never_complete_is_worthless_and_numbers_are_not_used_again() {
-        let (dir, exchange) = begun(&PARTS);
-        exchange.finish().unwrap();
+        let (dir, swap) = begun(&PARTS);
+        swap.finish().unwrap();
         let abandoned = begin(dir.path()).unwrap();
         assert!(abandoned.path().ends_with("recovery-2.tmp"));
         fs::write(abandoned.path().join("identity"), "half").unwrap();
@@ -318,7 +319,7 @@ mod tests {
             for _ in 0..stop {
                 swap.advance().unwrap();
             }
-            if swap.coming().join("log.copying").exists() {
+            if swap.new_folder().join("log.copying").exists() {
                 fs::write(disk.path().join("partial"), "").unwrap();
             }
             unfinished(dir.path()).unwrap().iter().for_each(|swap| swap.finish().unwrap());

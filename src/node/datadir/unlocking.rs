@@ -14,15 +14,15 @@ use super::quarantine;
 use super::swap;
 use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 
-/// Has all data in a directory encrypted from now on; one without data gets its keyring. What this process makes afterwards is for
-/// its user alone.
+/// Enables encryption for a directory, and creates its keyring if it has no data. Files that this process creates
+/// afterwards are private to its user.
 ///
 /// # Errors
 /// [`DirectoryError`]; nothing was changed but that the directory may have been made.
 pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
-    let begins_data = [&PARTS[..], &[RESTORE_STAGE, swap::COMING, swap::ASIDE, quarantine::NAME]].concat();
-    let _locked = lock_unless(dir, |name| {
-        begins_data.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
+    let data_names = [&PARTS[..], &[RESTORE_STAGE, swap::NEW_PREFIX, swap::OLD_PREFIX, quarantine::PREFIX]].concat();
+    let _locked = lock_unless_plaintext(dir, |name| {
+        data_names.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
             && !parts::is_empty_part(dir, name)
     })?;
     unlock_held(dir, masters)
@@ -30,10 +30,10 @@ pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, Director
 
 /// Refuses a directory that can't be encrypted by a restore: only an empty one gets a keyring.
 pub(crate) fn check_encryptable(dir: &Path) -> Result<(), DirectoryError> {
-    lock_unless(dir, |name| !swap::is_not_data(dir, name)).map(drop)
+    lock_unless_plaintext(dir, |name| !swap::is_not_data(dir, name)).map(drop)
 }
 
-/// As [`unlock`], for whoever has checked the directory and holds its lock.
+/// As [`unlock`], for a caller that has checked the directory and holds its lock.
 pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
     let is_there = swap::names(dir)?.iter().any(|name| name == KEYRING);
     let keyring = if is_there { Keyring::open(dir, masters)? } else { Keyring::create(dir, masters)? };
@@ -41,7 +41,7 @@ pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyrin
 }
 
 /// Locks a directory, unless it has data and no keyring.
-fn lock_unless(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, DirectoryError> {
+fn lock_unless_plaintext(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, DirectoryError> {
     // sled and raft-log make their files themselves, and take no mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let locked = Directory::lock(dir)?;

@@ -16,12 +16,11 @@ use tokio_util::sync::CancellationToken;
 use super::watch::StreamAccess;
 use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
-use crate::node::{WatchError, WatchSpec, WriteError};
+use crate::node::{ReadError, WatchError, WatchSpec, WriteError};
 use crate::state::{
-    Compare, CompareOperator, CompareTarget, Denial, Keys, OpReply, RangeRead, Record, Rejection, Right, StateView,
-    Txn, TxnOp, TxnReply,
+    Compare, CompareOperator, CompareTarget, Denial, Keys, OpReply, Record, Rejection, Right, StateView, Txn, TxnOp,
+    TxnReply,
 };
-use crate::storage::{self, Order};
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
@@ -30,9 +29,6 @@ const RENEWALS_PER_TTL: u32 = 3;
 
 /// How long a read or write may take beyond the time that the request waits for the lock.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How many keys are listed at once. Also the most that is read of one nested name.
-const PAGE_KEYS: usize = 64;
 
 /// A request for a lock.
 #[derive(Debug, Clone)]
@@ -112,36 +108,21 @@ fn is_claim(name: &[u8], record: &Record) -> bool {
     key_of(name, record.meta.lease).is_ok_and(|key| key == record.key)
 }
 
-fn read_failed(error: storage::Error) -> LockError {
+fn read_failed(error: impl Into<ReadError>) -> LockError {
     ServiceError::Read(error.into()).into()
 }
 
 /// Visits the keys directly under a lock's name, without their values and without orphaned claims. Blocks on the disk.
 fn each_direct_key(view: &StateView, name: &[u8], mut visit: impl FnMut(Record)) -> Result<(), LockError> {
-    let range = range_of(name)?;
-    let (end, depth) = (range.end().cloned(), name.len() + 1);
-    let nested_name = |key: &[u8]| key[depth..].iter().position(|byte| *byte == b'/').map(|at| depth + at);
-    let mut read =
-        RangeRead { range, order: Order::Ascending, limit: PAGE_KEYS, bytes_max: usize::MAX, keys_only: true };
-    for _ in 0..TXN_KEYS_MAX.div_ceil(PAGE_KEYS) {
-        let page = view.range(&read).map_err(read_failed)?;
-        let next = page.records.last().filter(|_| page.more).map(|last| {
-            let key = &last.key.as_bytes()[..];
-            // `0` follows `/`, so this skips the rest of a nested name.
-            nested_name(key).map_or_else(|| [key, b"\0"].concat(), |at| [&key[..at], b"0"].concat())
-        });
-        for record in page.records {
-            let key = &record.key.as_bytes()[..];
-            if nested_name(key).is_none() && !is_orphaned_claim(name, key, record.meta.lease) {
-                visit(record);
-            }
+    let unless_orphaned = |record: Record| {
+        if !is_orphaned_claim(name, record.key.as_ref(), record.meta.lease) {
+            visit(record);
         }
-        match next.and_then(|next| KeyRange::new(next, end.clone()).ok()) {
-            Some(rest) => read.range = rest,
-            None => return Ok(()),
-        }
+    };
+    match view.each_child(&range_of(name)?, TXN_KEYS_MAX, unless_orphaned).map_err(read_failed)? {
+        true => Ok(()),
+        false => Err(WriteError::Rejected(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }).into()),
     }
-    Err(WriteError::Rejected(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }).into())
 }
 
 /// The position of a claim in the queue of its lock.

@@ -227,6 +227,36 @@ impl StateView {
         Ok(Some(Record { key: stored_key(key)?, value, meta }))
     }
 
+    /// Visits the keys that have no further `/` after a prefix, without their values. Reads at most one page of each
+    /// nested prefix. Returns `false` if it gave up after about `keys_max` keys. Blocks on the disk.
+    pub(crate) fn each_child(
+        &self,
+        prefix: &KeyRange,
+        keys_max: usize,
+        mut visit: impl FnMut(Record),
+    ) -> Result<bool, Error> {
+        const PAGE_KEYS: usize = 64;
+        let depth = prefix.start().len();
+        let next_slash = |key: &[u8]| key[depth..].iter().position(|byte| *byte == b'/').map(|at| depth + at);
+        let mut range = prefix.clone();
+        for _ in 0..keys_max.div_ceil(PAGE_KEYS) {
+            let read =
+                RangeRead { range, order: Order::Ascending, limit: PAGE_KEYS, bytes_max: usize::MAX, keys_only: true };
+            let page = self.range(&read)?;
+            let next = page.records.last().filter(|_| page.more).map(|last| {
+                let key = &last.key.as_bytes()[..];
+                // `0` follows `/`, so this skips the rest of a nested prefix.
+                next_slash(key).map_or_else(|| [key, b"\0"].concat(), |at| [&key[..at], b"0"].concat())
+            });
+            page.records.into_iter().filter(|record| next_slash(record.key.as_ref()).is_none()).for_each(&mut visit);
+            match next.and_then(|next| KeyRange::new(next, prefix.end().cloned()).ok()) {
+                Some(rest) => range = rest,
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
     /// How many keys a range holds. Blocks on the disk.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpgid};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::processes::Process;
@@ -111,5 +111,7 @@ impl Drop for WakeUpTimer {
     fn drop(&mut self) {
         let _ = kill_process_group(self.pid(), Signal::KILL);
         let _ = self.0.wait();
+        // Its `sleep` is now a child of this process. In a container, nothing else might reap it.
+        while waitpgid(self.pid(), WaitOptions::empty()).is_ok() {}
     }
 }

@@ -1,5 +1,7 @@
 //! Alarms and metrics for free disk space on the file system of the data directory.
 //!
+//! If parts of the directory are on other disks, the fullest disk counts.
+//!
 //! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left.
 
 use std::fmt;
@@ -11,7 +13,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
 use super::{Cause, Causes};
-use crate::host::{self, DiskSpace};
+use crate::host::DiskSpace;
+use crate::node::datadir::free_space::fullest_disk;
 
 /// An alarm that stands while less than so much of the disk is free.
 struct Level {
@@ -57,7 +60,7 @@ impl Disk {
     }
 
     pub(super) fn causes(&mut self) -> Causes {
-        let space = host::disk_space(&self.data_dir);
+        let space = fullest_disk(&self.data_dir);
         let cause = space.and_then(|space| self.judge(space));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()
     }
@@ -85,7 +88,7 @@ struct DiskCollector(PathBuf);
 
 impl Collector for DiskCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(DiskSpace { free, size }) = host::disk_space(&self.0) else { return Ok(()) };
+        let Some(DiskSpace { free, size }) = fullest_disk(&self.0) else { return Ok(()) };
         for (name, help, bytes) in [
             ("disk_free", "Disk space available to this process on the file system of the data directory", free),
             ("disk_size", "Used plus available disk space on the file system of the data directory", size),

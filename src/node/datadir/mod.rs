@@ -50,6 +50,6 @@ impl DataDir {
     /// Adjusts the reserved file descriptors to the log and the membership, and measures the free disk space.
     pub(super) fn refresh(&self, raft: &RaftNode, path: &Path) {
         self.open_files.lock().reserve(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
-        self.free_space.look(path);
+        self.free_space.measure(path);
     }
 }

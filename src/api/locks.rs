@@ -18,7 +18,7 @@ use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::watch::{self, MessageSource};
 use crate::node::{ChangeBatch, Consistency};
 use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher};
-use crate::state::Right;
+use crate::state::Permission;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{KeyRange, LeaseId, Selector};
 use crate::wire::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
@@ -125,7 +125,7 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let name = name(call, ELECTIONS)?;
     let range = KeyRange::prefix([&name[..], b"/"].concat()).map_err(Invalid::key)?;
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
-    let rights = &[Right::Lock, Right::Read];
+    let rights = &[Permission::Lock, Permission::Read];
     let watch = Watch { selector, rights, after_revision: None, previous: false, deletes: None, progress };
     let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
     let form = watch::form_of(call.headers());

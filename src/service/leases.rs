@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Caller, Freshness, Request, Service, ServiceError};
 use crate::clock::Instant;
 use crate::node::{ReadError, WriteError};
-use crate::state::{Keys, Lease, OpReply, Rejection, Right, StateView, TxnReply};
+use crate::state::{KeySpan, Lease, OpReply, Permission, Rejection, StateView, TxnReply};
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
 /// How many keys of a lease are searched for those that the caller may read.
@@ -90,7 +90,7 @@ impl Service {
             loop {
                 let keys = view.lease_keys(id, &listed, examine).map_err(ReadError::from)?;
                 let is_all = keys.len() < examine;
-                let may_read = |key: &Bytes| users.check(&principal, Right::Read, Keys::one(key)).is_ok();
+                let may_read = |key: &Bytes| users.check(&principal, Permission::Read, KeySpan::one(key)).is_ok();
                 let keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).filter(may_read).collect();
                 if is_all || keys.len() > limit || examine >= LEASE_KEYS_EXAMINED_MAX {
                     return Ok((keys, is_all));
@@ -102,7 +102,7 @@ impl Service {
         let more = !is_all || keys.len() > limit;
         keys.truncate(limit);
         // Also records these reads in the audit log.
-        keys.retain(|key| self.check(&caller, &[Right::Read], Keys::one(key)).is_ok());
+        keys.retain(|key| self.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
         Ok(LeaseStatus { revision, lease, left, keys, more })
     }
 
@@ -111,7 +111,7 @@ impl Service {
     pub(crate) async fn lease_of_key(&self, request: Request<(LeaseId, Key)>) -> Result<LeaseStatus, ServiceError> {
         let Request { caller, deadline, operation: (id, key) } = request;
         let view = self.newest_view(&caller, deadline).await?;
-        self.check(&caller, &[Right::Read], Keys::one(key.as_ref()))?;
+        self.check(&caller, &[Permission::Read], KeySpan::one(key.as_ref()))?;
         let (revision, keys) = (view.revision(), vec![key.as_bytes().clone()]);
         let find = move || match view.get(&key)? {
             Some(record) if record.meta.lease == id => view.lease(id),
@@ -153,7 +153,7 @@ impl Service {
         let stored = stored.map_err(ReadError::from)??;
         // Also records these reads in the audit log.
         for key in stored.iter().flat_map(|(_, reply)| keys_returned(&reply.responses)) {
-            self.check(&caller, &[Right::Read], Keys::one(key))?;
+            self.check(&caller, &[Permission::Read], KeySpan::one(key))?;
         }
         Ok((view.revision(), stored))
     }

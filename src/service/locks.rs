@@ -18,8 +18,8 @@ use super::{Caller, Freshness, Request, Service, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WatchError, WatchSpec, WriteError};
 use crate::state::{
-    Compare, CompareOperator, CompareTarget, Denial, Keys, OpReply, Record, Rejection, Right, StateView, Txn, TxnOp,
-    TxnReply,
+    Compare, CompareOperator, CompareTarget, Denial, KeySpan, OpReply, Permission, Record, Rejection, StateView, Txn,
+    TxnOp, TxnReply,
 };
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
@@ -193,8 +193,9 @@ impl Service {
         let mut has_waited = false;
         let outcome = Box::pin(self.wait_for_lock(&claim, &own, until, &mut has_waited)).await;
         // A client with its own lease keeps its position, unless it can never get the lock. A holder keeps its lock.
-        let is_forbidden =
-            || self.node.users().check(&claim.caller.principal, Right::Lock, Keys::one(own.key.as_ref())).is_err();
+        let is_forbidden = || {
+            self.node.users().check(&claim.caller.principal, Permission::Lock, KeySpan::one(own.key.as_ref())).is_err()
+        };
         let is_final = |error: &LockError| {
             claim.ttl.is_some() || matches!(error, LockError::Mixed { .. }) || (has_waited && is_forbidden())
         };
@@ -231,7 +232,7 @@ impl Service {
     }
 
     fn foreign_key(&self, claim: &Claim, key: Key) -> LockError {
-        let may_read = self.check(&claim.caller, &[Right::Read], Keys::one(key.as_ref())).is_ok();
+        let may_read = self.check(&claim.caller, &[Permission::Read], KeySpan::one(key.as_ref())).is_ok();
         let shown = if may_read { key.into_bytes() } else { prefix_of(&claim.name) };
         Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key })
     }
@@ -244,12 +245,13 @@ impl Service {
         has_waited: &mut bool,
     ) -> Result<HeldLock, LockError> {
         let (caller, deadline) = (&claim.caller, until + STEP_TIMEOUT);
-        let mut access = StreamAccess::new(&self.node, caller.clone(), &[Right::Lock], Selector::Key(own.key.clone()));
+        let mut access =
+            StreamAccess::new(&self.node, caller.clone(), &[Permission::Lock], Selector::Key(own.key.clone()));
         // One future for the whole wait, so that a moving queue does not postpone the renewals.
         let mut renewing = pin!(self.renew_while_waiting(claim));
         loop {
             let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
-            let view = self.read(request, Some((&[Right::Lock], Keys::one(own.key.as_ref())))).await?.view;
+            let view = self.read(request, Some((&[Permission::Lock], KeySpan::one(own.key.as_ref())))).await?.view;
             let (revision, name, claimed) = (view.revision(), claim.name.clone(), own.clone());
             let previous = match self.scan(Some(deadline), move || position(&view, &name, &claimed)).await? {
                 Position::Holding(lock) => return Ok(lock),
@@ -314,7 +316,7 @@ impl Service {
     ) -> Result<(Option<HeldLock>, Revision), LockError> {
         let range = range_of(name)?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
-        let view = self.read(request, Some((&[Right::Lock, Right::Read], (&range).into()))).await?.view;
+        let view = self.read(request, Some((&[Permission::Lock, Permission::Read], (&range).into()))).await?.view;
         let (revision, name) = (view.revision(), name.to_vec());
         Ok((self.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }

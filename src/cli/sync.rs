@@ -20,8 +20,8 @@ use crate::migrate::compare::keep_differing;
 use crate::types::{Sink, WallTime};
 use crate::wire::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 
-/// How often is asked whether a sync has compared everything.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a command that waits for a sync polls its status.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Manage mirrors of another cluster, and change feeds to webhooks, NATS and Kafka
 ///
@@ -74,7 +74,7 @@ pub(super) struct Add {
     sink: SinkArgs,
 }
 
-/// Which keys, and who this cluster is where they come from or go.
+/// The options that mirrors and feeds share: the keys, and the credentials for the remote side.
 #[derive(Debug, clap::Args)]
 pub(super) struct SyncArgs {
     /// Key prefix to sync; FROM=TO replaces the prefix at the destination. Can be repeated
@@ -103,7 +103,7 @@ pub(super) struct SyncArgs {
     remote_cert_key: Option<PathBuf>,
 }
 
-/// What only a sink has.
+/// The options of feeds.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Feed options")]
 pub(super) struct SinkArgs {
@@ -229,7 +229,7 @@ impl SyncCommand {
 }
 
 async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
-    // Only the leader knows of the source, and only while the sync lasts.
+    // Only the leader knows the source's status, and only until the sync ends.
     let known = known_to_leader(global).await.map(|reply| reply.syncs).unwrap_or_default();
     let mut sync = global.client()?.order_sync(name, SyncOrder::Promote).await?.value;
     if sync.trouble.as_deref() == Some(SyncInfo::LEASES_NOT_RECORDED) {
@@ -248,9 +248,9 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
         SyncState::Verifying => format!("keys that were not compared yet may be older than revision {}", sync.revision),
         _ => format!("everything up to revision {} of the source is replicated", sync.revision),
     };
-    let lost = match behind(&sync).zip(last_seen(&sync)) {
-        Some((behind, seen)) => {
-            format!("{seen}; revisions missing at that time: {behind}; all later writes at the source are missing too")
+    let lost = match lag(&sync).zip(last_seen(&sync)) {
+        Some((lag, seen)) => {
+            format!("{seen}; revisions missing at that time: {lag}; all later writes at the source are missing too")
         }
         None => {
             "how much is missing is not known: the sync was paused, or the leader has no information about the source"
@@ -310,13 +310,13 @@ impl Rejoin {
                 "--save can't be standard output, because the file is read again; give a file name",
             ));
         }
-        // What an earlier try has saved is nowhere else by now.
+        // The file of an earlier attempt may be the only copy of those keys.
         if self.save.exists() {
             return Err(Failure::usage(format!("{} already exists; choose another file name", self.save.display())));
         }
         let declaration = self.what.declaration(&self.from);
         let client = global.client()?;
-        // From here on nobody else writes there: what is saved is all there is.
+        // The paused mirror makes the keys read-only, so the export is complete.
         client.put_sync(&self.name, &declaration, true, true).await?;
         let prefixes = declaration.data.into_iter().map(|part| part.into.into());
         Export::all_of(self.save.clone(), prefixes.collect()).run(global).await?;
@@ -327,9 +327,9 @@ impl Rejoin {
                 "all previous local keys are saved in {saved}; 'quorate sync list' shows the mirror's progress"
             ))
         };
-        // The nodes compare: they alone have the files by which the other cluster is reached.
+        // The nodes compare: only they have the credentials for the other cluster.
         note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
-        let sync = following(global, &self.name).await.map_err(whole)?;
+        let sync = wait_until_following(global, &self.name).await.map_err(whole)?;
         let kept = keep_differing(&client, &self.save).await.map_err(|error| whole(error.into()))?;
         print(
             global,
@@ -342,8 +342,8 @@ impl Rejoin {
     }
 }
 
-/// Waits until a sync has compared everything, unless something hinders it.
-async fn following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
+/// Waits until a sync has compared all keys. Fails if it is stuck or paused.
+async fn wait_until_following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
     loop {
         match known_to_leader(global).await?.syncs.into_iter().find(|sync| sync.name == name.as_str()) {
             None => return Err(Failure::refused(format!("{name} was removed while waiting for it"))),
@@ -351,7 +351,7 @@ async fn following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
             Some(sync) if sync.trouble.is_some() || sync.state == SyncState::Paused => {
                 return Err(Failure::unavailable(describe(&sync)));
             }
-            Some(_) => tokio::time::sleep(LOOK_INTERVAL).await,
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -384,7 +384,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     out.finish()
 }
 
-/// What the leader says, if it can be asked.
+/// Lists the syncs, from the leader if it is reachable.
 pub(super) async fn known_to_leader(global: &Global) -> Result<SyncsReply, Failure> {
     let client = global.client()?;
     let reply = client.syncs().await?.value;
@@ -412,8 +412,8 @@ fn state(sync: &SyncInfo) -> &'static str {
     }
 }
 
-/// How many revisions are missing, and where it is known their size and age.
-fn behind(sync: &SyncInfo) -> Option<String> {
+/// The lag in revisions, with its size and age if they are known.
+fn lag(sync: &SyncInfo) -> Option<String> {
     let revisions = sync.source_revision?.saturating_sub(sync.revision);
     let bytes = sync.behind_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("about {}", size(bytes)));
     let age = sync.behind_ms.filter(|ms| *ms >= 1_000).map(|ms| Span(Duration::from_secs(ms / 1_000)).to_string());
@@ -431,11 +431,11 @@ fn trouble(sync: &SyncInfo) -> Option<String> {
     Some(last_seen(sync).map_or_else(|| why.clone(), |seen| format!("{why}; {seen}")))
 }
 
-/// How a sync stands, in a line.
+/// A sync's status in one line.
 pub(super) fn describe(sync: &SyncInfo) -> String {
-    let behind = behind(sync).map(|behind| format!(", behind by {behind}")).unwrap_or_default();
+    let lag = lag(sync).map(|lag| format!(", behind by {lag}")).unwrap_or_default();
     let trouble = trouble(sync).map(|why| format!(", and is stalled: {why}")).unwrap_or_default();
-    format!("the sync {} is {} at revision {}{behind}{trouble}", sync.name, state(sync), sync.revision)
+    format!("the sync {} is {} at revision {}{lag}{trouble}", sync.name, state(sync), sync.revision)
 }
 
 fn row(sync: &SyncInfo) -> Vec<String> {
@@ -453,7 +453,7 @@ fn row(sync: &SyncInfo) -> Vec<String> {
         sync.data.iter().map(part).collect::<Vec<_>>().join(" "),
         sync.sink.clone().unwrap_or_else(|| sync.source.join(",")),
         sync.revision.to_string(),
-        behind(sync).unwrap_or_else(|| "-".to_owned()),
+        lag(sync).unwrap_or_else(|| "-".to_owned()),
         verified,
     ]
 }

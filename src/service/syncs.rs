@@ -137,7 +137,7 @@ impl Service {
     }
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
-        let (seen, reached) = (self.node.source_seen(name), self.node.mirror_reached(name, mirror));
+        let (seen, reached) = (self.node.source_status(name), self.node.synced_revision(name, mirror));
         let failed_switch = self.node.failed_switch(name);
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 
-use super::files::Files;
-use super::mirror::sound;
-use super::runner::{Stop, covering, range};
+use super::files::SyncFiles;
+use super::mirror::check_source_identity;
+use super::runner::{Interrupt, covering_range, range};
 use super::source::Source;
-use super::switch::{Phase, Reverse, is_denied};
+use super::switchover::{Phase, ReverseMirror, is_denied};
 use crate::client::{ListOptions, ReadOptions, WatchOptions};
 use crate::clock;
 use crate::host;
@@ -30,7 +30,7 @@ const FILES_INTERVAL: Duration = Duration::from_secs(2);
 const PAGE_KEYS: u32 = 10_000;
 
 /// Lets the node run checks with these files.
-pub(super) fn install(node: &Node, files: Files) {
+pub(super) fn install(node: &Node, files: SyncFiles) {
     node.set_sync_checker(Box::new(move |node, check| {
         let checked = run(node, files.clone(), check);
         checked.map(|checked| checked.map_err(|stop| redact_urls(&stop.into_reason()))).boxed()
@@ -38,7 +38,7 @@ pub(super) fn install(node: &Node, files: Files) {
 }
 
 /// Keeps the node's list of unusable files current. Never returns.
-pub(super) async fn watch_files(node: Node, files: Files) {
+pub(super) async fn watch_files(node: Node, files: SyncFiles) {
     loop {
         let (mirrors, files) = (node.mirrors(), files.clone());
         let check = move || {
@@ -50,12 +50,12 @@ pub(super) async fn watch_files(node: Node, files: Files) {
         };
         let has_syncs = node.mirrors().iter().next().is_some();
         let problems = if has_syncs { host::blocking(check).await.unwrap_or_default() } else { BTreeMap::new() };
-        node.note_sync_file_problems(problems);
+        node.set_sync_file_problems(problems);
         tokio::time::sleep(FILES_INTERVAL).await;
     }
 }
 
-async fn run(node: Node, files: Files, check: SyncCheck) -> Result<(), Stop> {
+async fn run(node: Node, files: SyncFiles, check: SyncCheck) -> Result<(), Interrupt> {
     match check {
         SyncCheck::Files(declaration) => check_files(&files, &parse(&declaration)?),
         SyncCheck::Source(declaration) => {
@@ -71,55 +71,57 @@ async fn run(node: Node, files: Files, check: SyncCheck) -> Result<(), Stop> {
     }
 }
 
-fn parse(declaration: &[u8]) -> Result<SyncDeclaration, Stop> {
-    serde_json::from_slice(declaration).map_err(|error| Stop::Trouble(format!("the declaration is invalid: {error}")))
+fn parse(declaration: &[u8]) -> Result<SyncDeclaration, Interrupt> {
+    serde_json::from_slice(declaration)
+        .map_err(|error| Interrupt::Failed(format!("the declaration is invalid: {error}")))
 }
 
-fn check_files(files: &Files, declaration: &SyncDeclaration) -> Result<(), Stop> {
+fn check_files(files: &SyncFiles, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
     let remedy = "put the sync's files on every member first";
-    files.check(declaration).map_err(|problem| Stop::Trouble(format!("{problem}; {remedy}")))
+    files.check(declaration).map_err(|problem| Interrupt::Failed(format!("{problem}; {remedy}")))
 }
 
 /// Connects to a source that must be the one of `progress`, and returns its newest revision.
 async fn connect(
     node: &Node,
-    files: &Files,
+    files: &SyncFiles,
     declaration: &SyncDeclaration,
     progress: &Progress,
-) -> Result<(Source, Revision), Stop> {
-    let mut source = Source::connect(files, declaration, 0).await.map_err(Stop::Trouble)?;
+) -> Result<(Source, Revision), Interrupt> {
+    let mut source = Source::connect(files, declaration, 0).await.map_err(Interrupt::Failed)?;
     if let Some(why) = source.unreachable.take() {
-        return Err(Stop::Trouble(why));
+        return Err(Interrupt::Failed(why));
     }
-    let (cluster, newest) = source.look(&declaration.data).await?;
-    sound(progress, node.status_without_sizes().cluster_id, cluster, newest).map_err(Stop::Trouble)?;
+    let (cluster, newest) = source.identify(&declaration.data).await?;
+    check_source_identity(progress, node.status_without_sizes().cluster_id, cluster, newest)
+        .map_err(Interrupt::Failed)?;
     Ok((source, newest))
 }
 
 /// Checks that this node can read and watch all keys of a mirror.
-async fn check_source(node: &Node, files: &Files, declaration: &SyncDeclaration) -> Result<(), Stop> {
+async fn check_source(node: &Node, files: &SyncFiles, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
     let (source, _) = connect(node, files, declaration, &Progress::default()).await?;
     for part in &declaration.data {
         source.client.digest(&range(&part.from, None)?, 0, 1, ReadOptions::default()).await?;
     }
-    let selector = Selector::Range(covering(declaration.data.iter().map(|part| part.from.as_str()))?);
+    let selector = Selector::Range(covering_range(declaration.data.iter().map(|part| part.from.as_str()))?);
     let mut messages = pin!(source.client.watch_once(&selector, WatchOptions::default()));
     messages.next().await.transpose()?;
     Ok(())
 }
 
 /// Checks both directions of a switchover.
-async fn check_switch(node: &Node, files: &Files, name: &str, force: bool) -> Result<(), Stop> {
+async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -> Result<(), Interrupt> {
     // The command reports an unknown sync, and repeating it during a switchover changes nothing.
     let Some(mirror) = settled(node, name).await?.filter(|mirror| !mirror.is_switching) else { return Ok(()) };
     let declaration = parse(&mirror.declaration)?;
-    let reverse = Reverse::new(node, name, &declaration).map_err(Stop::Trouble)?;
+    let reverse = ReverseMirror::new(node, name, &declaration).map_err(Interrupt::Failed)?;
     let (source, newest) = connect(node, files, &declaration, &mirror.progress).await?;
     let syncs = source.current_syncs().await.map_err(|error| match is_denied(&error) {
-        true => Stop::Trouble(format!("the mirror's user must have the role admin at the source: {error}")),
+        true => Interrupt::Failed(format!("the mirror's user must have the role admin at the source: {error}")),
         false => error.into(),
     })?;
-    check_no_conflict(&reverse, &syncs).map_err(Stop::Trouble)?;
+    check_no_conflict(&reverse, &syncs).map_err(Interrupt::Failed)?;
     match source.client.check_sync(&reverse.name, &reverse.declaration).await {
         Err(error) if error.code() == Some(Code::BadRequest) && error.to_string().contains("dry_run") => {
             tracing::warn!(
@@ -128,7 +130,7 @@ async fn check_switch(node: &Node, files: &Files, name: &str, force: bool) -> Re
             );
         }
         Err(error) => {
-            return Err(Stop::Trouble(format!("the source could not mirror this cluster afterwards: {error}")));
+            return Err(Interrupt::Failed(format!("the source could not mirror this cluster afterwards: {error}")));
         }
         Ok(()) => {}
     }
@@ -143,21 +145,21 @@ async fn check_switch(node: &Node, files: &Files, name: &str, force: bool) -> Re
     } else {
         return Ok(());
     };
-    Err(Stop::Trouble(format!(
+    Err(Interrupt::Failed(format!(
         "at format level {level}, {loss}. Run 'quorate level raise' first, or use --force (force=true) if no client uses locks or \
          leases under these prefixes"
     )))
 }
 
 /// The mirror, once it is healthy.
-async fn settled(node: &Node, name: &str) -> Result<Option<Mirror>, Stop> {
+async fn settled(node: &Node, name: &str) -> Result<Option<Mirror>, Interrupt> {
     let began = clock::now();
     loop {
         let Some(mirror) = node.mirrors().get(name).cloned() else { return Ok(None) };
-        let obstacle = match node.source_seen(name).and_then(|seen| seen.trouble) {
+        let obstacle = match node.source_status(name).and_then(|status| status.trouble) {
             _ if mirror.is_switching => return Ok(Some(mirror)),
             _ if mirror.is_paused => {
-                return Err(Stop::Trouble(format!("it is paused; run 'quorate sync resume {name}' first")));
+                return Err(Interrupt::Failed(format!("it is paused; run 'quorate sync resume {name}' first")));
             }
             Some(trouble) => format!("it is stuck: {trouble}"),
             None if mirror.compared.is_none() => {
@@ -166,14 +168,14 @@ async fn settled(node: &Node, name: &str) -> Result<Option<Mirror>, Stop> {
             None => return Ok(Some(mirror)),
         };
         if began.elapsed() >= SETTLE_TIME {
-            return Err(Stop::Trouble(obstacle));
+            return Err(Interrupt::Failed(obstacle));
         }
         tokio::time::sleep(SETTLE_POLL).await;
     }
 }
 
 /// Checks that no sync of the source is in the way of the reverse mirror.
-fn check_no_conflict(reverse: &Reverse, syncs: &[SyncInfo]) -> Result<(), String> {
+fn check_no_conflict(reverse: &ReverseMirror, syncs: &[SyncInfo]) -> Result<(), String> {
     if reverse.phase(syncs) == Phase::NameTaken {
         return Err(reverse.name_taken());
     }
@@ -182,9 +184,9 @@ fn check_no_conflict(reverse: &Reverse, syncs: &[SyncInfo]) -> Result<(), String
         let overlap = |ours: &SyncPart| ours.into.starts_with(&theirs.into) || theirs.into.starts_with(&ours.into);
         reverse.declaration.data.iter().any(overlap)
     };
-    let is_in_the_way =
+    let conflicts =
         |sync: &&SyncInfo| sync.name != reverse.name.as_str() && sync.sink.is_none() && sync.data.iter().any(overlaps);
-    match syncs.iter().find(is_in_the_way) {
+    match syncs.iter().find(conflicts) {
         Some(sync) => {
             Err(format!("the source mirrors these keys from elsewhere, by its sync {}; switch that first", sync.name))
         }
@@ -200,7 +202,7 @@ fn check_source_not_switching(name: &str, syncs: &[SyncInfo]) -> Result<(), Stri
     Ok(())
 }
 
-async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, Stop> {
+async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, Interrupt> {
     let options = ListOptions { page_records: Some(PAGE_KEYS), keys_only: true, ..ListOptions::default() };
     for part in parts {
         let (keys, mut cursor) = (range(&part.from, None)?, None);

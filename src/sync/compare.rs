@@ -7,8 +7,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::follow::drop_invalid_keys;
-use super::runner::{BYTES_AT_ONCE, KEYS_AT_ONCE, Stop, SyncRunner, bound_after, range, unread};
+use super::replicate::drop_invalid_keys;
+use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, bound_after, local_read_failed, range};
 use super::source::Source;
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
@@ -16,72 +16,72 @@ use crate::state::{self, Comparing, MirrorStep, Progress};
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
-/// So many keys are compared at once by what they come to.
-const KEYS_ALIKE: u32 = 10_000;
+/// How many keys one digest covers.
+const DIGEST_KEYS: u32 = 10_000;
 
-/// So many of the keys that a comparison mends are named in the log.
-const KEYS_NAMED: u64 = 10;
+/// How many repaired keys a comparison logs.
+const KEYS_LOGGED: u64 = 10;
 
-/// What a stretch of keys comes to on both sides.
-enum Alike {
-    /// The same; so far it has come.
+/// The result of comparing the digests of a key range.
+enum DigestComparison {
+    /// The range is equal; holds the new progress.
     Equal(Comparing),
-    /// Something else, up to a key without what it begins with, or to the end.
+    /// The range differs. It ends at this key, given without its prefix, or else at the end of the prefix.
     Differs(Option<Bytes>),
 }
 
 impl SyncRunner {
-    /// Compares everything with the source as it was at one revision, and mends what differs.
+    /// Compares everything with the source as it was at one revision, and repairs what differs.
     pub(super) async fn compare(
         &mut self,
         source: &Source,
         parts: &[SyncPart],
         mut at: Progress,
         newest: Revision,
-    ) -> Result<(), Stop> {
-        // In which part, and up to where, all keys are looked at one by one, because something differs there.
+    ) -> Result<(), Interrupt> {
+        // The prefix and the last key of the range that is compared key by key, because its digests differ.
         let (mut by_key, mut listing) = (None, None);
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = parts.get(comparing.part as usize) else {
                 match Box::pin(self.scan_leases(source, parts, &at)).await {
-                    Err(Stop::Compacted) if newest > at.revision => {
+                    Err(Interrupt::Compacted) if newest > at.revision => {
                         return self.begin_comparing(&at, newest).await.map(drop);
                     }
                     scanned => scanned?,
                 }
                 let now = Progress { comparing: None, ..at.clone() };
-                return self.note(&mut at, now).await;
+                return self.save_progress(&mut at, now).await;
             };
-            let is_behind = |(part, until): &(u32, Option<Bytes>)| {
+            let is_inside = |(part, until): &(u32, Option<Bytes>)| {
                 *part == comparing.part && (until.is_none() || comparing.behind < *until)
             };
-            if !by_key.as_ref().is_some_and(is_behind) {
-                match self.alike(&source.client, part, &comparing, at.revision).await {
-                    Err(Stop::Compacted) if newest > at.revision => {
-                        // What was compared until then is compared once more: each key that differs has to be found.
+            if !by_key.as_ref().is_some_and(is_inside) {
+                match self.compare_digests(&source.client, part, &comparing, at.revision).await {
+                    Err(Interrupt::Compacted) if newest > at.revision => {
+                        // Start again at a newer revision, so that every difference is found.
                         return self.begin_comparing(&at, newest).await.map(drop);
                     }
                     Err(stop) => return Err(stop),
-                    Ok(Alike::Equal(now)) => {
+                    Ok(DigestComparison::Equal(now)) => {
                         let now = Progress { comparing: Some(now), ..at.clone() };
-                        self.note(&mut at, now).await?;
+                        self.save_progress(&mut at, now).await?;
                     }
-                    Ok(Alike::Differs(until)) => by_key = Some((comparing.part, until)),
+                    Ok(DigestComparison::Differs(until)) => by_key = Some((comparing.part, until)),
                 }
                 continue;
             }
-            let there = match there(&source.client, part, &comparing, at.revision, &mut listing).await {
-                Err(Stop::Compacted) if newest > at.revision => {
+            let there = match source_page(&source.client, part, &comparing, at.revision, &mut listing).await {
+                Err(Interrupt::Compacted) if newest > at.revision => {
                     return self.begin_comparing(&at, newest).await.map(drop);
                 }
                 there => there?,
             };
-            let here = self.here(&part.into, comparing.behind.as_ref()).await?;
+            let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
             for mut step in differences(&at, comparing, there, here, &part.into) {
                 drop_invalid_keys(source, parts, &mut step).await?;
                 let now = step.now.clone();
-                self.name_differing(&at, &step);
-                self.take(&at, vec![step]).await?;
+                self.log_repairs(&at, &step);
+                self.apply_steps(&at, vec![step]).await?;
                 at = now;
             }
         }
@@ -89,35 +89,37 @@ impl SyncRunner {
     }
 
     /// Logs the first keys that differ, unless this is the first copy, where all do.
-    fn name_differing(&self, at: &Progress, step: &MirrorStep) {
+    fn log_repairs(&self, at: &Progress, step: &MirrorStep) {
         if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.compared.is_none()) {
             return;
         }
         let named = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
-        for (key, value) in step.writes.iter().take(KEYS_NAMED.saturating_sub(named) as usize) {
+        for (key, value) in step.writes.iter().take(KEYS_LOGGED.saturating_sub(named) as usize) {
             let by = if value.is_some() { "put" } else { "delete" };
             tracing::warn!(sync = self.name, key = %key.escape_ascii(), by, "repairing a key that differs from the source");
         }
     }
 
-    /// Compares the next keys by what they come to.
-    async fn alike(
+    /// Compares the digests of the next key range.
+    async fn compare_digests(
         &self,
         source: &Client,
         part: &SyncPart,
         comparing: &Comparing,
         revision: Revision,
-    ) -> Result<Alike, Stop> {
-        if revision == Revision::ZERO || self.here(&part.into, comparing.behind.as_ref()).await?.records.is_empty() {
-            return Ok(Alike::Differs(None));
+    ) -> Result<DigestComparison, Interrupt> {
+        if revision == Revision::ZERO
+            || self.local_page(&part.into, comparing.behind.as_ref()).await?.records.is_empty()
+        {
+            return Ok(DigestComparison::Differs(None));
         }
         let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
         let there = range(&part.from, comparing.behind.as_ref())?;
-        let there = match source.digest(&there, part.from.len(), KEYS_ALIKE, read).await {
+        let there = match source.digest(&there, part.from.len(), DIGEST_KEYS, read).await {
             Ok(there) => there.value,
-            Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Stop::Compacted),
-            // An older program.
-            Err(error) if error.code() == Some(Code::NotFound) => return Ok(Alike::Differs(None)),
+            Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
+            // An earlier release has no digests.
+            Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),
             Err(error) => return Err(error.into()),
         };
         let last = there.last.map(|last| without_prefix(&last, &part.from));
@@ -126,30 +128,30 @@ impl SyncRunner {
             match KeyRange::new(own.start().clone(), Some(bound_after(&part.into, last))) {
                 Ok(range) => own = range,
                 // Both bounds are too long to be keys here.
-                Err(_) => return Ok(Alike::Differs(Some(last.clone()))),
+                Err(_) => return Ok(DigestComparison::Differs(Some(last.clone()))),
             }
         }
         let (view, skip) = (self.view(None).await?, part.into.len());
         let here = host::blocking(move || view.digest(&own, skip, there.keys as usize + 1, usize::MAX)).await;
-        let here = here.map_err(|error| unread(&error))?.map_err(|error| unread(&error))?;
-        // A key here that has a lease is put anew.
+        let here = here.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))?;
+        // A local key with a lease must be written again.
         if here.is_leased || here.keys != there.keys || here.to_hex() != there.digest {
-            return Ok(Alike::Differs(last));
+            return Ok(DigestComparison::Differs(last));
         }
         let equal = comparing.equal + here.keys;
-        Ok(Alike::Equal(match last {
+        Ok(DigestComparison::Equal(match last {
             Some(last) => Comparing { behind: Some(last), equal, ..comparing.clone() },
             None => Comparing { part: comparing.part + 1, behind: None, equal, ..comparing.clone() },
         }))
     }
 
-    /// A page of what stands here. Only this mirror writes there.
-    async fn here(&self, prefix: &str, behind: Option<&Bytes>) -> Result<Side, Stop> {
+    /// A page of local keys. Only this mirror writes them.
+    async fn local_page(&self, prefix: &str, behind: Option<&Bytes>) -> Result<KeyPage, Interrupt> {
         let page = self.page(range(prefix, behind)?, None).await?;
-        // One that is attached to a lease would go with it: it is put anew, as nothing there is equal to it.
+        // A key with a lease would expire, so it counts as different and is written again.
         let is_free = |one: &state::Record| one.meta.lease == LeaseId::ZERO;
         let kept = |one: state::Record| (one.key.as_bytes().slice(prefix.len()..), is_free(&one).then_some(one.value));
-        Ok(Side { records: page.records.into_iter().map(kept).collect(), more: page.more })
+        Ok(KeyPage { records: page.records.into_iter().map(kept).collect(), more: page.more })
     }
 }
 
@@ -158,58 +160,64 @@ fn without_prefix(key: &Bytes, prefix: &str) -> Bytes {
     key.slice(prefix.len().min(key.len())..)
 }
 
-/// A listing at the source that can go on: of what, behind which key, and its cursor. Whoever begins one has all its keys counted.
+/// An unfinished listing at the source: its range, last key and cursor. A new listing would count all keys again.
 type Listing = (KeyRange, Option<Bytes>, String);
 
-/// A page of what stood at the source at a revision.
-async fn there(
+/// A page of the source's keys at a revision.
+async fn source_page(
     source: &Client,
     part: &SyncPart,
     comparing: &Comparing,
     revision: Revision,
     listing: &mut Option<Listing>,
-) -> Result<Side, Stop> {
+) -> Result<KeyPage, Interrupt> {
     if revision == Revision::ZERO {
-        // It was never written then, and there is no such revision to ask for.
-        return Ok(Side { records: Vec::new(), more: false });
+        // The source was empty, and revision 0 cannot be requested.
+        return Ok(KeyPage { records: Vec::new(), more: false });
     }
     let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
-    let options = ListOptions { read, page_records: Some(KEYS_AT_ONCE as u32), ..ListOptions::default() };
+    let options = ListOptions { read, page_records: Some(BATCH_KEYS_MAX as u32), ..ListOptions::default() };
     let (range, cursor) = match listing.take().filter(|(_, behind, _)| *behind == comparing.behind) {
         Some((range, _, cursor)) => (range, Some(cursor)),
         None => (range(&part.from, comparing.behind.as_ref())?, None),
     };
     match source.list_page(&range, cursor.as_deref(), options).await {
         Ok(page) => {
-            let side = Side::new(&part.from, page.value.items, page.value.next_cursor.is_some());
+            let side = KeyPage::new(&part.from, page.value.items, page.value.next_cursor.is_some());
             *listing = page.value.next_cursor.map(|cursor| (range, side.end().cloned(), cursor));
             Ok(side)
         }
-        Err(error) if error.code() == Some(Code::RevisionCompacted) => Err(Stop::Compacted),
+        Err(error) if error.code() == Some(Code::RevisionCompacted) => Err(Interrupt::Compacted),
         Err(error) => Err(error.into()),
     }
 }
 
 /// A page of one side: keys without their prefix, in order, with values; without one where it can't be equal to any.
-struct Side {
+struct KeyPage {
     records: Vec<(Bytes, Option<Bytes>)>,
     more: bool,
 }
 
-impl Side {
+impl KeyPage {
     fn new(prefix: &str, items: Vec<Record>, more: bool) -> Self {
         let record = |item: Record| (without_prefix(&item.key, prefix), Some(item.value.unwrap_or_default()));
         Self { records: items.into_iter().map(record).collect(), more }
     }
 
-    /// Up to where it tells all; `None` for to the end.
+    /// The last key that the page covers; `None` if it is the last page.
     fn end(&self) -> Option<&Bytes> {
         self.records.last().filter(|_| self.more).map(|(key, _)| key)
     }
 }
 
-/// What makes this side the same as the other, as far as both pages tell all, in steps that fit a command.
-fn differences(at: &Progress, mut comparing: Comparing, there: Side, here: Side, prefix: &str) -> Vec<MirrorStep> {
+/// The writes that make the local keys equal to the source, in the range that both pages cover. Each step fits in a command.
+fn differences(
+    at: &Progress,
+    mut comparing: Comparing,
+    there: KeyPage,
+    here: KeyPage,
+    prefix: &str,
+) -> Vec<MirrorStep> {
     let end = match (there.end(), here.end()) {
         (Some(there), Some(here)) => Some(there.min(here).clone()),
         (one, other) => one.or(other).cloned(),
@@ -237,7 +245,7 @@ fn differences(at: &Progress, mut comparing: Comparing, there: Side, here: Side,
             writes.push(([prefix.as_bytes(), &key].concat().into(), value));
         }
         comparing.behind = Some(key);
-        if bytes >= BYTES_AT_ONCE {
+        if bytes >= BATCH_BYTES_MAX {
             let now = Progress { comparing: Some(comparing.clone()), ..at.clone() };
             steps.push(MirrorStep { now, writes: std::mem::take(&mut writes) });
             bytes = 0;

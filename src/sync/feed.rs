@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::EventSink;
 use super::event::{Event, EventBuilder, StatusEvent};
-use super::files::Files;
-use super::runner::{RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, Stop, SyncRunner, covering, range};
+use super::files::SyncFiles;
+use super::runner::{Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, SyncRunner, covering_range, range};
 use super::sinks::SinkClient;
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, WatchError, WatchSpec, Watcher};
@@ -17,18 +17,18 @@ use crate::types::{Revision, Selector};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
 /// How often it is noted how far the sink was told. What was told since is told again behind a change of leaders.
-const NOTE_INTERVAL: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// With a period: how often is looked whether everything up to its end was told.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a sink is told how far it was told, also where nothing changes.
-const SIGN_INTERVAL: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How one feed speaks.
 struct SinkConnection {
     declaration: SyncDeclaration,
-    files: Files,
+    files: SyncFiles,
     sink: Option<EventSink>,
     builder: EventBuilder,
     client: Option<SinkClient>,
@@ -57,204 +57,212 @@ impl SinkConnection {
 
 impl SyncRunner {
     /// Does what comes next, until something else does.
-    pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let own = self.node.status_without_sizes().cluster_id;
         let builder = EventBuilder::new(own, declaration.data.clone());
         let (files, sink) = (self.files.clone(), self.sink.clone());
-        let mut line = SinkConnection { declaration: declaration.clone(), files, sink, builder, client: None };
+        let mut connection = SinkConnection { declaration: declaration.clone(), files, sink, builder, client: None };
         // It falls behind also while the sink is away.
-        self.saw(self.node.revision());
+        self.observe_revision(self.node.revision());
         // Whoever declares one wants to know at once whether that will do, also while there is nothing to tell.
-        line.reach().await.map_err(Stop::Trouble)?;
-        let (mut at, mut is_told) = (mirror.progress, true);
+        connection.reach().await.map_err(Interrupt::Failed)?;
+        let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
             // Restored: what was told behind this revision has never been.
             if at.source.is_some() {
-                return self.skip(&mut line, at, self.node.revision()).await;
+                return self.report_gap(&mut connection, at, self.node.revision()).await;
             }
             let comparing = (!declaration.changes_only).then(Comparing::default);
             let now = Progress { source: Some(own), comparing, ..at.clone() };
-            self.note(&mut at, now).await?;
-            is_told = false;
+            self.save_progress(&mut at, now).await?;
+            has_delivered = false;
         }
-        self.seen.reached = at.revision;
-        self.saw(self.node.revision());
+        self.status.reached = at.revision;
+        self.observe_revision(self.node.revision());
         if at.comparing.is_some() && declaration.changes_only {
             let now = Progress { comparing: None, ..at.clone() };
-            self.note(&mut at, now).await?;
+            self.save_progress(&mut at, now).await?;
         }
-        if at.comparing == Some(Comparing::default()) && is_told {
-            self.catch_up(&mut line, &mut at).await?;
+        if at.comparing == Some(Comparing::default()) && has_delivered {
+            self.catch_up(&mut connection, &mut at).await?;
         }
         if at.comparing.is_some() {
-            match self.tell_all(&mut line, &mut at).await {
-                Err(Stop::Compacted) => return self.skip(&mut line, at, self.node.revision()).await,
-                told => told?,
+            match self.deliver_snapshot(&mut connection, &mut at).await {
+                Err(Interrupt::Compacted) => return self.report_gap(&mut connection, at, self.node.revision()).await,
+                delivered => delivered?,
             }
         }
-        self.tell_changes(&mut line, at).await
+        self.deliver_changes(&mut connection, at).await
     }
 
     /// Tells that changes are lost, and goes on at a revision.
-    async fn skip(&mut self, line: &mut SinkConnection, mut at: Progress, to: Revision) -> Result<(), Stop> {
+    async fn report_gap(
+        &mut self,
+        connection: &mut SinkConnection,
+        mut at: Progress,
+        to: Revision,
+    ) -> Result<(), Interrupt> {
         tracing::warn!(
             sync = self.name,
             behind = at.revision.get(),
             to = to.get(),
             "changes were compacted before they were delivered to the sink"
         );
-        self.seen.gaps += 1;
-        let gap = line.builder.sign(StatusEvent::Gap(at.revision, to));
-        self.deliver(line, vec![gap]).await;
-        let comparing = (!line.declaration.changes_only).then(Comparing::default);
+        self.status.gaps += 1;
+        let gap = connection.builder.sign(StatusEvent::Gap(at.revision, to));
+        self.deliver(connection, vec![gap]).await;
+        let comparing = (!connection.declaration.changes_only).then(Comparing::default);
         let now = Progress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
-        self.note(&mut at, now).await?;
-        Err(Stop::Changed)
+        self.save_progress(&mut at, now).await?;
+        Err(Interrupt::Changed)
     }
 
     /// Tells of changes up to now, so that what follows is told as of then: the sink may have been told of more than was noted, and would
     /// take what is older than that for what there is.
-    async fn catch_up(&mut self, line: &mut SinkConnection, at: &mut Progress) -> Result<(), Stop> {
-        let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(line, at)?);
+    async fn catch_up(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
+        let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(connection, at)?);
         while watcher.given() < to {
-            self.tell_next(line, &mut watcher, at, clock::now() + LOOK_INTERVAL).await?;
+            self.deliver_next(connection, &mut watcher, at, clock::now() + POLL_INTERVAL).await?;
         }
         let now = Progress { revision: watcher.given(), ..at.clone() };
-        self.note(at, now).await
+        self.save_progress(at, now).await
     }
 
-    fn watcher(&self, line: &SinkConnection, at: &Progress) -> Result<Watcher, Stop> {
-        let selector = Selector::Range(covering(line.declaration.data.iter().map(|part| part.from.as_str()))?);
+    fn watcher(&self, connection: &SinkConnection, at: &Progress) -> Result<Watcher, Interrupt> {
+        let selector =
+            Selector::Range(covering_range(connection.declaration.data.iter().map(|part| part.from.as_str()))?);
         let wanted = WatchSpec { selector, behind: at.revision, previous: false, deletes: None };
-        self.node.follow(wanted).map_err(|error| Stop::Trouble(error.to_string()))
+        self.node.follow(wanted).map_err(|error| Interrupt::Failed(error.to_string()))
     }
 
     /// Tells of everything that was there at a revision.
-    async fn tell_all(&mut self, line: &mut SinkConnection, at: &mut Progress) -> Result<(), Stop> {
+    async fn deliver_snapshot(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
         while let Some(comparing) = at.comparing.clone() {
-            let Some(part) = line.declaration.data.get(comparing.part as usize).cloned() else {
-                let sign = line.builder.sign(StatusEvent::Progress(at.revision));
-                self.deliver(line, vec![sign]).await;
+            let Some(part) = connection.declaration.data.get(comparing.part as usize).cloned() else {
+                let sign = connection.builder.sign(StatusEvent::Progress(at.revision));
+                self.deliver(connection, vec![sign]).await;
                 let now = Progress { comparing: None, ..at.clone() };
-                return self.note(at, now).await;
+                return self.save_progress(at, now).await;
             };
             if comparing.part == 0 && comparing.behind.is_none() {
-                let sign = line.builder.sign(StatusEvent::Snapshot(at.revision));
-                self.deliver(line, vec![sign]).await;
+                let sign = connection.builder.sign(StatusEvent::Snapshot(at.revision));
+                self.deliver(connection, vec![sign]).await;
             }
             let page = self.page(range(&part.from, comparing.behind.as_ref())?, Some(at.revision)).await?;
             let last = page.records.last().map(|last| last.key.as_bytes().slice(part.from.len()..));
             let url = self.node.client_urls().into_iter().next();
-            let present = |record| line.builder.present(Record::from_state(record, false), &part, url.as_deref());
+            let present = |record| connection.builder.present(Record::from_state(record, false), &part, url.as_deref());
             let events: Vec<Event> = page.records.into_iter().map(present).collect();
             let equal = comparing.equal + events.len() as u64;
-            self.deliver(line, events).await;
+            self.deliver(connection, events).await;
             let comparing = match last.filter(|_| page.more) {
                 Some(last) => Comparing { behind: Some(last), equal, ..comparing },
                 None => Comparing { part: comparing.part + 1, behind: None, equal, ..comparing },
             };
             let now = Progress { comparing: Some(comparing), ..at.clone() };
-            self.note(at, now).await?;
+            self.save_progress(at, now).await?;
         }
         Ok(())
     }
 
     /// Tells of every change, as it comes or once in a period.
-    async fn tell_changes(&mut self, line: &mut SinkConnection, mut at: Progress) -> Result<(), Stop> {
-        let mut watcher = self.watcher(line, &at)?;
-        let (mut noted, mut signed) = (clock::now(), clock::now());
-        while let Some(period) = line.declaration.period_ms.map(Duration::from_millis) {
+    async fn deliver_changes(&mut self, connection: &mut SinkConnection, mut at: Progress) -> Result<(), Interrupt> {
+        let mut watcher = self.watcher(connection, &at)?;
+        let (mut saved_at, mut notified_at) = (clock::now(), clock::now());
+        while let Some(period) = connection.declaration.period_ms.map(Duration::from_millis) {
             let to = self.node.revision();
             while watcher.given() < to {
-                self.tell_next(line, &mut watcher, &at, clock::now() + LOOK_INTERVAL).await?;
-                self.note_reached(&mut at, &mut noted).await?;
+                self.deliver_next(connection, &mut watcher, &at, clock::now() + POLL_INTERVAL).await?;
+                self.save_progress_periodically(&mut at, &mut saved_at).await?;
             }
-            if self.seen.reached > at.revision {
-                let sign = line.builder.sign(StatusEvent::Progress(self.seen.reached));
-                self.deliver(line, vec![sign]).await;
-                let now = Progress { revision: self.seen.reached, ..at.clone() };
-                self.note(&mut at, now).await?;
+            if self.status.reached > at.revision {
+                let sign = connection.builder.sign(StatusEvent::Progress(self.status.reached));
+                self.deliver(connection, vec![sign]).await;
+                let now = Progress { revision: self.status.reached, ..at.clone() };
+                self.save_progress(&mut at, now).await?;
             }
-            self.rest(period, &at).await?;
+            self.wait_for_period(period, &at).await?;
         }
         loop {
-            let is_noted = self.seen.reached <= at.revision;
-            let until = if is_noted { signed + SIGN_INTERVAL } else { noted + NOTE_INTERVAL };
-            self.tell_next(line, &mut watcher, &at, until).await?;
-            if signed.elapsed() >= SIGN_INTERVAL {
-                let sign = line.builder.sign(StatusEvent::Progress(self.seen.reached));
-                self.deliver(line, vec![sign]).await;
-                signed = clock::now();
+            let is_saved = self.status.reached <= at.revision;
+            let until = if is_saved { notified_at + PROGRESS_INTERVAL } else { saved_at + SAVE_INTERVAL };
+            self.deliver_next(connection, &mut watcher, &at, until).await?;
+            if notified_at.elapsed() >= PROGRESS_INTERVAL {
+                let sign = connection.builder.sign(StatusEvent::Progress(self.status.reached));
+                self.deliver(connection, vec![sign]).await;
+                notified_at = clock::now();
             }
-            self.note_reached(&mut at, &mut noted).await?;
+            self.save_progress_periodically(&mut at, &mut saved_at).await?;
         }
     }
 
     /// Notes how far the sink was told, now and then.
-    async fn note_reached(&mut self, at: &mut Progress, noted: &mut Instant) -> Result<(), Stop> {
-        if self.seen.reached > at.revision && noted.elapsed() >= NOTE_INTERVAL {
-            let now = Progress { revision: self.seen.reached, ..at.clone() };
-            self.note(at, now).await?;
-            *noted = clock::now();
+    async fn save_progress_periodically(&mut self, at: &mut Progress, saved_at: &mut Instant) -> Result<(), Interrupt> {
+        if self.status.reached > at.revision && saved_at.elapsed() >= SAVE_INTERVAL {
+            let now = Progress { revision: self.status.reached, ..at.clone() };
+            self.save_progress(at, now).await?;
+            *saved_at = clock::now();
         }
         Ok(())
     }
 
     /// Tells of the next changes, if there are some in time.
-    async fn tell_next(
+    async fn deliver_next(
         &mut self,
-        line: &mut SinkConnection,
+        connection: &mut SinkConnection,
         watcher: &mut Watcher,
         at: &Progress,
         until: Instant,
-    ) -> Result<(), Stop> {
-        let found = tokio::select! {
+    ) -> Result<(), Interrupt> {
+        let batch = tokio::select! {
             biased;
-            () = self.changed(at, |_| false) => return Err(Stop::Changed),
-            found = watcher.next() => Some(found),
+            () = self.changed(at, |_| false) => return Err(Interrupt::Changed),
+            batch = watcher.next() => Some(batch),
             () = tokio::time::sleep_until(until) => None,
         };
-        match found {
+        match batch {
             None => {}
-            Some(Ok(found)) => {
-                let events = self.events(line, &found);
-                self.came(watcher.given().get().saturating_sub(self.seen.reached.get()), found.bytes());
-                self.deliver(line, events).await;
+            Some(Ok(batch)) => {
+                let events = self.events(connection, &batch);
+                self.count_received(watcher.given().get().saturating_sub(self.status.reached.get()), batch.bytes());
+                self.deliver(connection, events).await;
             }
-            Some(Err(WatchError::Compacted { oldest })) => return self.skip(line, at.clone(), oldest).await,
-            Some(Err(WatchError::Failed(error))) => return Err(Stop::Trouble(error.to_string())),
+            Some(Err(WatchError::Compacted { oldest })) => {
+                return self.report_gap(connection, at.clone(), oldest).await;
+            }
+            Some(Err(WatchError::Failed(error))) => return Err(Interrupt::Failed(error.to_string())),
         }
-        self.seen.reached = watcher.given();
-        self.saw(self.node.revision());
+        self.status.reached = watcher.given();
+        self.observe_revision(self.node.revision());
         Ok(())
     }
 
-    fn events(&self, line: &SinkConnection, found: &ChangeBatch) -> Vec<Event> {
+    fn events(&self, connection: &SinkConnection, batch: &ChangeBatch) -> Vec<Event> {
         let url = self.node.client_urls().into_iter().next();
-        let changes = found.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
-        changes.flat_map(|change| line.builder.change(&change, url.as_deref())).collect()
+        let changes = batch.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
+        changes.flat_map(|change| connection.builder.change(&change, url.as_deref())).collect()
     }
 
     /// Returns once all have arrived, however long that takes: whoever began anew would tell old changes behind newer ones.
-    async fn deliver(&mut self, line: &mut SinkConnection, mut events: Vec<Event>) {
+    async fn deliver(&mut self, connection: &mut SinkConnection, mut events: Vec<Event>) {
         let mut pause = RETRY_PAUSE_MIN;
         while !events.is_empty() {
             let before = events.len();
-            match line.take(&mut events).await {
+            match connection.take(&mut events).await {
                 Ok(()) => {}
                 Err(why) => {
                     if events.len() < before {
                         pause = RETRY_PAUSE_MIN;
                     }
-                    self.saw(self.node.revision());
-                    self.tell(Some(why));
+                    self.observe_revision(self.node.revision());
+                    self.report(Some(why));
                     tokio::time::sleep(pause).await;
                     pause = (pause * 2).min(RETRY_PAUSE_MAX);
                 }
             }
         }
-        if self.seen.trouble.is_some() {
-            self.tell(None);
+        if self.status.trouble.is_some() {
+            self.report(None);
         }
     }
 }

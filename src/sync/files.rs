@@ -10,11 +10,11 @@ use crate::codec::text;
 use crate::tls::ClientTls;
 use crate::wire::SyncDeclaration;
 
-/// See the module.
+/// The directory with the files of syncs.
 #[derive(Debug, Clone)]
-pub(super) struct Files(pub(super) PathBuf);
+pub(super) struct SyncFiles(pub(super) PathBuf);
 
-impl Files {
+impl SyncFiles {
     fn path(&self, name: &str) -> Result<PathBuf, String> {
         let path = self.0.join(name);
         let leaves = path.components().any(|part| part == Component::ParentDir);
@@ -25,7 +25,7 @@ impl Files {
         Ok(path)
     }
 
-    /// What a file says that holds one line.
+    /// The text of a file, without surrounding white space.
     pub(super) fn line(&self, name: &str) -> Result<String, String> {
         let path = self.path(name)?;
         let wrong = |error: String| format!("{}: {error}", path.display());
@@ -48,7 +48,7 @@ impl Files {
         declaration.token_file.as_deref().map(|name| self.line(name)).transpose()
     }
 
-    /// Whom to trust, and who to say this is, where a declaration tells.
+    /// The CA certificates and the client certificate, if the declaration names any.
     pub(super) fn tls(&self, declaration: &SyncDeclaration) -> Result<Option<ClientTls>, String> {
         let path = |name: &Option<String>| name.as_deref().map(|name| self.path(name)).transpose();
         let SyncDeclaration { cacert_file, cert_file, cert_key_file, .. } = declaration;
@@ -66,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_read_but_what_lies_in_the_folder() {
+    fn only_files_inside_the_directory_are_read() {
         let folder = tempfile::tempdir().unwrap();
         let inner = folder.path().join("files");
         std::fs::create_dir(&inner).unwrap();
         std::fs::write(inner.join("token"), "\u{feff}secret\r\n").unwrap();
         std::fs::write(folder.path().join("other"), "not for this").unwrap();
-        let files = Files(inner.clone());
+        let files = SyncFiles(inner.clone());
         let whole = inner.join("token").display().to_string();
         for name in ["token", "./token", &whole] {
             assert_eq!(files.line(name).as_deref(), Ok("secret"), "{name}");

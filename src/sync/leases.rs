@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::runner::{KEYS_AT_ONCE, Stop, SyncRunner, range, unread};
+use super::runner::{BATCH_KEYS_MAX, Interrupt, SyncRunner, local_read_failed, range};
 use super::source::{Source, local_keys, source_key};
 use crate::client::{Client, Error, ListOptions, ReadOptions};
 use crate::host;
@@ -17,7 +17,7 @@ use crate::types::{Key, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
 /// How many TTLs are looked up at a time.
-const LOOKUPS_AT_ONCE: usize = 32;
+const CONCURRENT_LOOKUPS: usize = 32;
 
 /// With how many of its keys the TTL of a lease is asked for.
 const KEYS_TRIED: usize = 4;
@@ -50,15 +50,15 @@ impl SyncRunner {
     }
 
     /// Applies steps with the TTLs of their leases.
-    pub(super) async fn take_leased(
+    pub(super) async fn apply_leased_steps(
         &mut self,
         source: &Source,
         parts: &[SyncPart],
         was: &Progress,
         mut steps: Vec<LeasedStep>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), Interrupt> {
         if !self.records_leases() || steps.iter().all(|leased| leased.leases.is_empty()) {
-            return self.take(was, steps.into_iter().map(|leased| leased.step).collect()).await;
+            return self.apply_steps(was, steps.into_iter().map(|leased| leased.step).collect()).await;
         }
         look_up_ttls(&source.client, parts, &mut steps).await?;
         let (name, was) = (self.name.clone(), was.clone());
@@ -66,7 +66,12 @@ impl SyncRunner {
     }
 
     /// Makes the recorded leases equal to those at the source at the mirror's revision.
-    pub(super) async fn scan_leases(&mut self, source: &Source, parts: &[SyncPart], at: &Progress) -> Result<(), Stop> {
+    pub(super) async fn scan_leases(
+        &mut self,
+        source: &Source,
+        parts: &[SyncPart],
+        at: &Progress,
+    ) -> Result<(), Interrupt> {
         if !self.records_leases() {
             return Ok(());
         }
@@ -76,13 +81,14 @@ impl SyncRunner {
             let (keys, mut cursor) = (range(&part.from, None)?, None);
             loop {
                 let page = match source.client.list_page(&keys, cursor.as_deref(), options).await {
-                    Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Stop::Compacted),
+                    Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
                     page => page?.value,
                 };
                 let outdated = self.outdated_leases(part, &page.items).await?;
-                for leases in outdated.chunks(KEYS_AT_ONCE) {
+                for leases in outdated.chunks(BATCH_KEYS_MAX) {
                     let step = MirrorStep { now: at.clone(), writes: Vec::new() };
-                    self.take_leased(source, parts, at, vec![LeasedStep { step, leases: leases.to_vec() }]).await?;
+                    self.apply_leased_steps(source, parts, at, vec![LeasedStep { step, leases: leases.to_vec() }])
+                        .await?;
                 }
                 cursor = page.next_cursor;
                 if cursor.is_none() {
@@ -102,7 +108,7 @@ impl SyncRunner {
         &self,
         part: &SyncPart,
         records: &[Record],
-    ) -> Result<Vec<(Bytes, Option<SourceLease>)>, Stop> {
+    ) -> Result<Vec<(Bytes, Option<SourceLease>)>, Interrupt> {
         let mut wanted = Vec::new();
         for record in records {
             let keys = local_keys(std::slice::from_ref(part), &record.key).filter(|key| Key::new(key.clone()).is_ok());
@@ -120,12 +126,15 @@ impl SyncRunner {
             }
             Ok::<_, String>(outdated)
         };
-        host::blocking(compare).await.map_err(|error| unread(&error))?.map_err(|error| unread(&error))
+        host::blocking(compare)
+            .await
+            .map_err(|error| local_read_failed(&error))?
+            .map_err(|error| local_read_failed(&error))
     }
 }
 
 /// Fills in the TTLs, with one lookup for each lease that is still in use after the steps.
-async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedStep]) -> Result<(), Stop> {
+async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedStep]) -> Result<(), Interrupt> {
     let mut last = BTreeMap::new();
     for leased in steps.iter() {
         for (key, _) in &leased.step.writes {
@@ -139,7 +148,7 @@ async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedSt
     }
     let lookups: Vec<_> = by_id.into_iter().map(|(id, keys)| ttl_ms(source, id, keys)).collect();
     let ttls: BTreeMap<LeaseId, Option<u64>> =
-        stream::iter(lookups).buffer_unordered(LOOKUPS_AT_ONCE).try_collect().await?;
+        stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS).try_collect().await?;
     for (_, slot) in steps.iter_mut().flat_map(|leased| &mut leased.leases) {
         if let Some(lease) = *slot
             && let Some(ttl_ms) = ttls.get(&lease.id)

@@ -1,11 +1,11 @@
-//! One round of a mirror: checks the source, then compares (`compare`) or follows (`follow`).
+//! One round of a mirror: checks the source, then compares (`compare`) or replicates changes (`replicate`).
 //!
-//! `switch` runs instead during a switchover, and `runner` retries.
+//! `switchover` runs instead during a switchover, and `runner` retries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::runner::{Stop, SyncRunner};
+use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
 use crate::clock;
 use crate::state::{Comparing, Mirror, Progress};
@@ -17,7 +17,7 @@ const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 impl SyncRunner {
     /// Runs one round.
-    pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let (source, parts) = (self.connect(declaration).await?, &declaration.data);
         let progress = mirror.progress;
         let newest = self.verify_source(&source, parts, &progress).await?;
@@ -30,21 +30,21 @@ impl SyncRunner {
             return self.begin_comparing(&progress, progress.revision).await.map(drop);
         }
         let Some(period) = declaration.period_ms.map(Duration::from_millis) else {
-            return Box::pin(self.follow(&source, parts, progress, None, false)).await.map(drop);
+            return Box::pin(self.replicate(&source, parts, progress, None, false)).await.map(drop);
         };
-        let at = Box::pin(self.follow(&source, parts, progress, Some(newest), false)).await?;
-        self.tell(None);
-        self.rest(period, &at).await
+        let at = Box::pin(self.replicate(&source, parts, progress, Some(newest), false)).await?;
+        self.report(None);
+        self.wait_for_period(period, &at).await
     }
 
     /// Connects to a working member of the source.
-    pub(super) async fn connect(&mut self, declaration: &SyncDeclaration) -> Result<Source, Stop> {
+    pub(super) async fn connect(&mut self, declaration: &SyncDeclaration) -> Result<Source, Interrupt> {
         let mut source =
-            Box::pin(Source::connect(&self.files, declaration, self.member)).await.map_err(Stop::Trouble)?;
+            Box::pin(Source::connect(&self.files, declaration, self.member)).await.map_err(Interrupt::Failed)?;
         self.member = source.position;
         // Reported at once. The round continues with longer timeouts, because the source may only be slow.
         if let Some(why) = source.unreachable.take() {
-            self.tell(Some(why));
+            self.report(Some(why));
         }
         Ok(source)
     }
@@ -55,10 +55,11 @@ impl SyncRunner {
         source: &Source,
         parts: &[SyncPart],
         at: &Progress,
-    ) -> Result<Revision, Stop> {
-        let (cluster, newest) = source.look(parts).await?;
-        self.saw(newest);
-        sound(at, self.node.status_without_sizes().cluster_id, cluster, newest).map_err(Stop::Trouble)?;
+    ) -> Result<Revision, Interrupt> {
+        let (cluster, newest) = source.identify(parts).await?;
+        self.observe_revision(newest);
+        check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
+            .map_err(Interrupt::Failed)?;
         Ok(newest)
     }
 
@@ -70,38 +71,39 @@ impl SyncRunner {
         parts: &[SyncPart],
         at: &Progress,
         newest: Revision,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), Interrupt> {
         if at.source.is_none() {
-            let (cluster, newest) = source.look(parts).await?;
-            self.note(&mut at.clone(), Progress { source: Some(cluster), revision: newest, ..at.clone() }).await?;
-            return Err(Stop::Changed);
+            let (cluster, newest) = source.identify(parts).await?;
+            self.save_progress(&mut at.clone(), Progress { source: Some(cluster), revision: newest, ..at.clone() })
+                .await?;
+            return Err(Interrupt::Changed);
         }
         if at.comparing.is_some() {
             Box::pin(self.compare(source, parts, at.clone(), newest)).await?;
-            return Err(Stop::Changed);
+            return Err(Interrupt::Changed);
         }
         if !self.lacks_leases() {
             return Ok(());
         }
         match Box::pin(self.scan_leases(source, parts, at)).await {
-            Err(Stop::Compacted) => self.begin_comparing(at, newest).await.map(drop),
+            Err(Interrupt::Compacted) => self.begin_comparing(at, newest).await.map(drop),
             scanned => scanned,
         }
     }
 
-    /// Refuses a source that has these keys from here, itself or by way of others: nobody could write them then. Unless it lets nobody
-    /// look.
-    async fn refuse_loop(&mut self, source: &Source, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    /// Rejects a source that mirrors these keys from this cluster, directly or indirectly: no cluster could write them.
+    /// The check is skipped if the source does not list its syncs.
+    async fn refuse_loop(&mut self, source: &Source, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let Ok(theirs) = source.leader_syncs().await else { return Ok(()) };
         let own = self.node.status_without_sizes().cluster_id.get();
         let overlap = |one: &str, other: &str| one.starts_with(other) || other.starts_with(one);
-        let is_of_it = |sync: &SyncInfo| {
+        let feeds_the_source_keys = |sync: &SyncInfo| {
             let is_active = !matches!(sync.state, SyncState::Paused | SyncState::Switching);
             let brings = |part: &SyncPart| declaration.data.iter().any(|own| overlap(&part.into, &own.from));
             is_active && sync.sink.is_none() && sync.data.iter().any(brings)
         };
         let (mut upstream, mut trouble) = (BTreeSet::new(), None);
-        for sync in theirs.into_iter().filter(is_of_it) {
+        for sync in theirs.into_iter().filter(feeds_the_source_keys) {
             let clusters: Vec<u64> = sync.source_cluster_id.into_iter().chain(sync.upstream).collect();
             if clusters.contains(&own) {
                 trouble = Some(format!(
@@ -111,20 +113,25 @@ impl SyncRunner {
             }
             upstream.extend(clusters);
         }
-        self.seen.upstream = upstream.into_iter().collect();
-        trouble.map_or(Ok(()), |why| Err(Stop::Trouble(why)))
+        self.status.upstream = upstream.into_iter().collect();
+        trouble.map_or(Ok(()), |why| Err(Interrupt::Failed(why)))
     }
 
-    /// Has everything compared from the beginning, as of a revision of the source.
-    pub(super) async fn begin_comparing(&mut self, at: &Progress, revision: Revision) -> Result<Progress, Stop> {
+    /// Starts a full comparison at a revision of the source.
+    pub(super) async fn begin_comparing(&mut self, at: &Progress, revision: Revision) -> Result<Progress, Interrupt> {
         let now = Progress { revision, comparing: Some(Comparing::default()), ..at.clone() };
-        self.note(&mut at.clone(), now).await?;
-        Err(Stop::Changed)
+        self.save_progress(&mut at.clone(), now).await?;
+        Err(Interrupt::Changed)
     }
 }
 
-/// Refuses a source that can't be what it was: what it lacks would be taken for deleted.
-pub(super) fn sound(at: &Progress, own: ClusterId, source: ClusterId, newest: Revision) -> Result<(), String> {
+/// Rejects a source that was replaced or has lost data: the keys that it lacks would be deleted here.
+pub(super) fn check_source_identity(
+    at: &Progress,
+    own: ClusterId,
+    source: ClusterId,
+    newest: Revision,
+) -> Result<(), String> {
     if source == own {
         return Err("the source is this cluster itself".to_owned());
     }

@@ -7,17 +7,17 @@
 
 mod checks;
 mod compare;
-mod declared;
+mod configured;
 mod event;
 mod feed;
 mod files;
-mod follow;
 mod leases;
 mod mirror;
+mod replicate;
 mod runner;
 mod sinks;
 mod source;
-mod switch;
+mod switchover;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,26 +29,26 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::declared::declare;
-use self::files::Files;
+pub(crate) use self::configured::declare;
+use self::files::SyncFiles;
 use self::runner::SyncRunner;
 use crate::host;
 use crate::node::Node;
 use crate::state::Mirror;
 use crate::wire::SyncDeclaration;
 
-/// How often is looked whether this node leads, while there are mirrors.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often leadership is checked while there are syncs.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Where files lie that declarations refer to, unless the node is told otherwise: in its data directory.
+/// The default directory for the files of syncs, inside the data directory.
 pub(crate) const FILES: &str = "sync-files";
 
-/// How many bytes of history are to be kept for a sync that did not get them yet.
+/// How many bytes of undelivered history a feed protects from compaction.
 pub(crate) fn held_bytes(mirror: &Mirror) -> Option<u64> {
     serde_json::from_slice::<SyncDeclaration>(&mirror.declaration).ok()?.hold_bytes
 }
 
-/// A sync that this node brings further.
+/// A sync that this node runs.
 struct RunningSync {
     declaration: Bytes,
     stop: CancellationToken,
@@ -61,7 +61,7 @@ pub(crate) type EventSink = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), S
 #[derive(Clone)]
 struct Context {
     node: Node,
-    files: Files,
+    files: SyncFiles,
     sink: Option<EventSink>,
     tasks: TaskTracker,
     stopping: CancellationToken,
@@ -69,51 +69,51 @@ struct Context {
 
 /// Runs the syncs of a started node until it stops. `files` is the directory with their secrets and certificates.
 pub(crate) async fn keep(node: Node, files: PathBuf, stopping: CancellationToken) {
-    let (files, tasks) = (Files(files), TaskTracker::new());
+    let (files, tasks) = (SyncFiles(files), TaskTracker::new());
     checks::install(&node, files.clone());
     host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));
-    run_keepers(Context { node, files, sink: None, tasks, stopping }).await;
+    supervise(Context { node, files, sink: None, tasks, stopping }).await;
 }
 
 /// Runs only the feeds of a started node, and delivers their events to `sink`. For the simulation, which has no sockets or files.
 #[doc(hidden)]
 pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken) {
-    let (files, tasks) = (Files(PathBuf::new()), TaskTracker::new());
-    run_keepers(Context { node, files, sink: Some(sink), tasks, stopping }).await;
+    let (files, tasks) = (SyncFiles(PathBuf::new()), TaskTracker::new());
+    supervise(Context { node, files, sink: Some(sink), tasks, stopping }).await;
 }
 
-async fn run_keepers(context: Context) {
+async fn supervise(context: Context) {
     let Context { node, tasks, stopping, .. } = &context;
-    let Some(mut news) = node.mirror_news() else { return };
-    let mut kept = BTreeMap::<String, RunningSync>::new();
+    let Some(mut updates) = node.subscribe_mirrors() else { return };
+    let mut running = BTreeMap::<String, RunningSync>::new();
     while !stopping.is_cancelled() {
-        let mirrors = news.borrow_and_update().clone();
+        let mirrors = updates.borrow_and_update().clone();
         let runs = |mirror: &&Mirror| node.leads() && !mirror.is_paused && (mirror.is_feed() || context.sink.is_none());
         let wanted = |name: &str| mirrors.get(name).filter(runs);
-        kept.retain(|name, kept| {
-            let stays = wanted(name).is_some_and(|mirror| mirror.declaration == kept.declaration);
-            if !stays {
-                kept.stop.cancel();
-                node.note_source(name, None);
+        running.retain(|name, sync| {
+            let is_current = wanted(name).is_some_and(|mirror| mirror.declaration == sync.declaration);
+            if !is_current {
+                sync.stop.cancel();
+                node.set_source_status(name, None);
             }
-            stays
+            is_current
         });
         for (name, mirror) in mirrors.iter() {
-            if !kept.contains_key(name) && wanted(name).is_some() {
+            if !running.contains_key(name) && wanted(name).is_some() {
                 let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());
-                let runner = SyncRunner::new(context.clone(), name.to_owned(), news.clone());
+                let runner = SyncRunner::new(context.clone(), name.to_owned(), updates.clone());
                 let until = stop.clone();
-                // It is large: a feed may speak to any kind of sink.
+                // Boxed, because the future contains the clients of all sinks.
                 host::spawn(tasks, async move { until.run_until_cancelled(Box::pin(runner.run())).await });
-                kept.insert(name.to_owned(), RunningSync { declaration, stop });
+                running.insert(name.to_owned(), RunningSync { declaration, stop });
             }
         }
-        let has_any = mirrors.iter().next().is_some();
+        let has_syncs = mirrors.iter().next().is_some();
         tokio::select! {
             biased;
             () = stopping.cancelled() => {}
-            changed = news.changed() => if changed.is_err() { break },
-            () = tokio::time::sleep(LOOK_INTERVAL), if has_any => {}
+            changed = updates.changed() => if changed.is_err() { break },
+            () = tokio::time::sleep(POLL_INTERVAL), if has_syncs => {}
         }
     }
     tasks.close();

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::files::Files;
-use super::switch::Attempt;
+use super::files::SyncFiles;
+use super::switchover::SwitchoverAttempt;
 use super::{Context, EventSink};
 use crate::client::Error;
 use crate::clock::{self, Instant};
@@ -29,84 +29,97 @@ use crate::wire::{Code, SyncDeclaration};
 /// How long one command may take.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pauses between tries.
+/// The backoff between retries.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 const SWITCH_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// So many revisions are remembered by when they were seen; behind them only the newest.
-const AHEAD_MAX: usize = 1_000;
+/// How many unsynced revisions are remembered with their time. Beyond that, the last entry is replaced.
+const UNSYNCED_MAX: usize = 1_000;
 
-/// The most keys and bytes of them that are read or brought over at once; a few more by the last.
-pub(super) const KEYS_AT_ONCE: usize = 500;
-pub(super) const BYTES_AT_ONCE: usize = 1024 * 1024;
+/// The most keys and bytes that are read or replicated in one batch. The last value may exceed the limit.
+pub(super) const BATCH_KEYS_MAX: usize = 500;
+pub(super) const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// See the module.
+/// The state of one running sync.
 pub(super) struct SyncRunner {
     pub(super) node: Node,
     pub(super) name: String,
-    pub(super) news: latest_value::Receiver<Mirrors>,
-    pub(super) files: Files,
+    pub(super) mirrors: latest_value::Receiver<Mirrors>,
+    pub(super) files: SyncFiles,
     /// Receives the events of a feed in place of its declared sink.
     pub(super) sink: Option<EventSink>,
     /// For work that must outlive this runner, until the node stops.
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
-    pub(super) seen: SourceStatus,
+    pub(super) status: SourceStatus,
     /// The position of the source's member that is tried first.
     pub(super) member: usize,
-    pub(super) attempt: Attempt,
-    /// When revisions were first seen that it does not have yet; the oldest first.
-    ahead: VecDeque<(Instant, Revision)>,
-    /// How many revisions and bytes of them came so far.
-    came: (u64, u64),
+    pub(super) attempt: SwitchoverAttempt,
+    /// The source revisions that are not synced yet, with the time at which they were first seen; oldest first.
+    unsynced: VecDeque<(Instant, Revision)>,
+    /// The revisions and bytes received so far.
+    received: (u64, u64),
 }
 
-/// Why it does not come further now.
-pub(super) enum Stop {
-    /// The state says something else than before: look again.
+/// Why a round ends early.
+pub(super) enum Interrupt {
+    /// The replicated state has changed; start a new round.
     Changed,
-    /// What was to be read was given up.
+    /// The revision to read has been compacted.
     Compacted,
-    Trouble(String),
+    Failed(String),
 }
 
-impl Stop {
+impl Interrupt {
     /// The reason, for a message.
     pub(super) fn into_reason(self) -> String {
         match self {
-            Self::Trouble(why) => why,
+            Self::Failed(why) => why,
             Self::Changed | Self::Compacted => "the sync or its source changed meanwhile; try again".to_owned(),
         }
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for Interrupt {
     fn from(error: Error) -> Self {
         let hint = match error.code() {
             Some(Code::Unauthenticated) => "; --remote-token-file must contain a token that is valid at the source",
             _ => "",
         };
-        Self::Trouble(format!("the source: {error}{hint}"))
+        Self::Failed(format!("the source: {error}{hint}"))
     }
 }
 
-impl From<WriteError> for Stop {
+impl From<WriteError> for Interrupt {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Moved { .. } | MirrorRefusal::Unknown { .. })) => {
                 Self::Changed
             }
-            error => Self::Trouble(error.to_string()),
+            error => Self::Failed(error.to_string()),
         }
     }
 }
 
 impl SyncRunner {
-    pub(super) fn new(context: Context, name: String, news: latest_value::Receiver<Mirrors>) -> Self {
+    pub(super) fn new(context: Context, name: String, mirrors: latest_value::Receiver<Mirrors>) -> Self {
         let Context { node, files, sink, tasks, stopping } = context;
-        let (seen, attempt, ahead) = (SourceStatus::default(), Attempt::inherited(), VecDeque::new());
-        Self { node, name, news, files, sink, tasks, stopping, seen, member: 0, attempt, ahead, came: (0, 0) }
+        let (status, attempt, unsynced) = (SourceStatus::default(), SwitchoverAttempt::inherited(), VecDeque::new());
+        Self {
+            node,
+            name,
+            mirrors,
+            files,
+            sink,
+            tasks,
+            stopping,
+            status,
+            member: 0,
+            attempt,
+            unsynced,
+            received: (0, 0),
+        }
     }
 
     /// Never ends by itself.
@@ -114,14 +127,14 @@ impl SyncRunner {
         let mut pause = RETRY_PAUSE_MIN;
         loop {
             let began_at = self.node.mirrors().get(&self.name).map(|mirror| mirror.progress.clone());
-            match self.go_on().await {
-                Ok(()) | Err(Stop::Changed | Stop::Compacted) => {
-                    self.tell(None);
-                    // Where nothing has changed, another leader may have taken over.
+            match self.run_round().await {
+                Ok(()) | Err(Interrupt::Changed | Interrupt::Compacted) => {
+                    self.report(None);
+                    // If nothing has changed, there may have been a failover.
                     tokio::time::sleep(RETRY_PAUSE_MIN).await;
                 }
-                Err(Stop::Trouble(why)) => {
-                    self.tell(Some(why));
+                Err(Interrupt::Failed(why)) => {
+                    self.report(Some(why));
                     // The source may be read-only during a switchover, so its rounds do not back off as far.
                     let is_switching = self.node.mirrors().get(&self.name).is_some_and(|mirror| mirror.is_switching);
                     tokio::time::sleep(if is_switching { pause.min(SWITCH_PAUSE_MAX) } else { pause }).await;
@@ -134,76 +147,76 @@ impl SyncRunner {
         }
     }
 
-    /// Does what comes next, until something else does.
-    async fn go_on(&mut self) -> Result<(), Stop> {
-        let mirror = self.node.mirrors().get(&self.name).cloned().ok_or(Stop::Changed)?;
+    /// Runs the step that the sync's state calls for, until that state changes.
+    async fn run_round(&mut self) -> Result<(), Interrupt> {
+        let mirror = self.node.mirrors().get(&self.name).cloned().ok_or(Interrupt::Changed)?;
         let declaration: SyncDeclaration = serde_json::from_slice(&mirror.declaration)
-            .map_err(|error| Stop::Trouble(format!("its declaration can't be read: {error}")))?;
+            .map_err(|error| Interrupt::Failed(format!("its declaration can't be read: {error}")))?;
         if mirror.is_feed() {
             return Box::pin(self.feed(mirror, &declaration)).await;
         }
         if mirror.is_switching {
             return Box::pin(self.switch(mirror, &declaration)).await;
         }
-        self.attempt = Attempt::none();
+        self.attempt = SwitchoverAttempt::none();
         Box::pin(self.mirror(mirror, &declaration)).await
     }
 
-    /// Has everybody know what hinders it, if anything does.
-    pub(super) fn tell(&mut self, trouble: Option<String>) {
+    /// Publishes the sync's status, with the reason why it is stuck, if it is.
+    pub(super) fn report(&mut self, trouble: Option<String>) {
         // Errors of libraries and of the other cluster may quote URLs.
         let trouble = trouble.map(|why| redact_urls(&why));
-        if let Some(why) = trouble.as_ref().filter(|why| self.seen.trouble.as_ref() != Some(why)) {
+        if let Some(why) = trouble.as_ref().filter(|why| self.status.trouble.as_ref() != Some(why)) {
             tracing::warn!(sync = self.name, why, "a sync is stuck");
         }
         let reached = self.node.mirrors().get(&self.name).map_or(Revision::ZERO, |mirror| mirror.progress.revision);
-        while self.ahead.front().is_some_and(|(_, revision)| *revision <= reached.max(self.seen.reached)) {
-            self.ahead.pop_front();
+        while self.unsynced.front().is_some_and(|(_, revision)| *revision <= reached.max(self.status.reached)) {
+            self.unsynced.pop_front();
         }
-        self.seen.behind_since = self.ahead.front().map(|(since, _)| *since);
-        self.seen.trouble = trouble;
-        self.node.note_source(&self.name, Some(self.seen.clone()));
+        self.status.behind_since = self.unsynced.front().map(|(since, _)| *since);
+        self.status.trouble = trouble;
+        self.node.set_source_status(&self.name, Some(self.status.clone()));
     }
 
-    pub(super) fn saw(&mut self, revision: Revision) {
-        self.seen.at = Some(clock::wall());
-        if revision > self.seen.revision {
-            self.seen.revision = revision;
-            if self.ahead.len() == AHEAD_MAX {
-                self.ahead.pop_back();
+    pub(super) fn observe_revision(&mut self, revision: Revision) {
+        self.status.at = Some(clock::wall());
+        if revision > self.status.revision {
+            self.status.revision = revision;
+            if self.unsynced.len() == UNSYNCED_MAX {
+                self.unsynced.pop_back();
             }
-            self.ahead.push_back((clock::now(), revision));
+            self.unsynced.push_back((clock::now(), revision));
         }
-        self.tell(self.seen.trouble.clone());
+        self.report(self.status.trouble.clone());
     }
 
-    /// Takes note of how much some revisions have brought.
-    pub(super) fn came(&mut self, revisions: u64, bytes: usize) {
-        self.came = (self.came.0 + revisions, self.came.1 + bytes as u64);
-        self.seen.revision_bytes = self.came.1 / self.came.0.max(1);
+    /// Updates the average size of a revision.
+    pub(super) fn count_received(&mut self, revisions: u64, bytes: usize) {
+        self.received = (self.received.0 + revisions, self.received.1 + bytes as u64);
+        self.status.revision_bytes = self.received.1 / self.received.0.max(1);
     }
 
-    /// Brings steps into the state.
-    pub(super) async fn take(&mut self, was: &Progress, steps: Vec<MirrorStep>) -> Result<(), Stop> {
+    /// Applies steps to the replicated state.
+    pub(super) async fn apply_steps(&mut self, was: &Progress, steps: Vec<MirrorStep>) -> Result<(), Interrupt> {
         self.propose(MirrorChange::Take { name: self.name.clone(), was: was.clone(), steps }).await
     }
 
     /// Applies a change that makes progress.
-    pub(super) async fn propose(&mut self, change: MirrorChange) -> Result<(), Stop> {
+    pub(super) async fn propose(&mut self, change: MirrorChange) -> Result<(), Interrupt> {
         self.node.change_mirrors(change, clock::now() + COMMAND_TIMEOUT).await?;
-        self.tell(None);
+        self.report(None);
         Ok(())
     }
 
-    /// Notes how far it has come without a change of keys.
-    pub(super) async fn note(&mut self, was: &mut Progress, now: Progress) -> Result<(), Stop> {
-        self.take(was, vec![MirrorStep { now: now.clone(), writes: Vec::new() }]).await?;
+    /// Saves the progress without changing any key.
+    pub(super) async fn save_progress(&mut self, was: &mut Progress, now: Progress) -> Result<(), Interrupt> {
+        self.apply_steps(was, vec![MirrorStep { now: now.clone(), writes: Vec::new() }]).await?;
         *was = now;
         Ok(())
     }
 
-    /// What stands here, now or at a revision.
-    pub(super) async fn view(&self, at_revision: Option<Revision>) -> Result<StateView, Stop> {
+    /// A view of the local keys, now or at a revision.
+    pub(super) async fn view(&self, at_revision: Option<Revision>) -> Result<StateView, Interrupt> {
         let options = ReadOptions {
             consistency: Consistency::Linearizable,
             min_revision: None,
@@ -212,67 +225,67 @@ impl SyncRunner {
             deadline: clock::now() + COMMAND_TIMEOUT,
         };
         self.node.read(options).await.map(|read| read.view).map_err(|error| match error {
-            ReadError::Compacted { .. } => Stop::Compacted,
-            error => unread(&error),
+            ReadError::Compacted { .. } => Interrupt::Compacted,
+            error => local_read_failed(&error),
         })
     }
 
-    /// A page of it.
-    pub(super) async fn page(&self, range: KeyRange, at_revision: Option<Revision>) -> Result<Page, Stop> {
+    /// A page of local keys.
+    pub(super) async fn page(&self, range: KeyRange, at_revision: Option<Revision>) -> Result<Page, Interrupt> {
         let view = self.view(at_revision).await?;
         let read = RangeRead {
             range,
             order: Order::Ascending,
-            limit: KEYS_AT_ONCE,
-            bytes_max: BYTES_AT_ONCE,
+            limit: BATCH_KEYS_MAX,
+            bytes_max: BATCH_BYTES_MAX,
             keys_only: false,
         };
         let reading = host::blocking(move || view.range(&read));
-        reading.await.map_err(|error| unread(&error))?.map_err(|error| unread(&error))
+        reading.await.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))
     }
 
-    /// Returns once its state is none that it has left itself, or `is_other` says so.
+    /// Returns once the replicated progress differs from `at`, or `is_other` holds.
     pub(super) async fn changed(&mut self, at: &Progress, is_other: impl Fn(&Mirror) -> bool) {
         loop {
             let is_as_before = |mirror: &Mirror| mirror.progress == *at && !is_other(mirror);
-            let is_same = self.news.borrow_and_update().get(&self.name).is_some_and(is_as_before);
-            if !is_same || self.news.changed().await.is_err() {
+            let is_same = self.mirrors.borrow_and_update().get(&self.name).is_some_and(is_as_before);
+            if !is_same || self.mirrors.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Waits, unless there is something else to do.
-    pub(super) async fn rest(&mut self, period: Duration, at: &Progress) -> Result<(), Stop> {
+    /// Waits for one period, unless the sync's state changes.
+    pub(super) async fn wait_for_period(&mut self, period: Duration, at: &Progress) -> Result<(), Interrupt> {
         tokio::select! {
             biased;
             () = tokio::time::sleep(period) => Ok(()),
-            () = self.changed(at, |mirror| mirror.is_switching) => Err(Stop::Changed),
+            () = self.changed(at, |mirror| mirror.is_switching) => Err(Interrupt::Changed),
         }
     }
 }
 
-/// That something here can't be read.
-pub(super) fn unread(error: &dyn std::fmt::Display) -> Stop {
-    Stop::Trouble(format!("cannot read the local keys: {error}"))
+/// The error for a failed local read.
+pub(super) fn local_read_failed(error: &dyn std::fmt::Display) -> Interrupt {
+    Interrupt::Failed(format!("cannot read the local keys: {error}"))
 }
 
 /// The keys from the first to the last of all prefixes.
-pub(super) fn covering<'a>(prefixes: impl Iterator<Item = &'a str> + Clone) -> Result<KeyRange, Stop> {
+pub(super) fn covering_range<'a>(prefixes: impl Iterator<Item = &'a str> + Clone) -> Result<KeyRange, Interrupt> {
     let ranges = prefixes.map(|prefix| range(prefix, None)).collect::<Result<Vec<_>, _>>()?;
     let start = ranges.iter().map(|range| range.start().clone()).min().unwrap_or_default();
     let is_open = ranges.iter().any(|range| range.end().is_none());
     let end = ranges.iter().filter_map(|range| range.end().cloned()).max().filter(|_| !is_open);
-    KeyRange::new(start, end).map_err(|error| Stop::Trouble(error.to_string()))
+    KeyRange::new(start, end).map_err(|error| Interrupt::Failed(error.to_string()))
 }
 
-/// All keys with a prefix; only those behind one, given without it.
-pub(super) fn range(prefix: &str, behind: Option<&Bytes>) -> Result<KeyRange, Stop> {
-    let wrong = |error: crate::types::InvalidRange| Stop::Trouble(error.to_string());
+/// All keys with a prefix; with `after`, only the keys after that one, which is given without the prefix.
+pub(super) fn range(prefix: &str, after: Option<&Bytes>) -> Result<KeyRange, Interrupt> {
+    let wrong = |error: crate::types::InvalidRange| Interrupt::Failed(error.to_string());
     let all = KeyRange::prefix(prefix.to_owned()).map_err(wrong)?;
-    match behind {
+    match after {
         None => Ok(all),
-        Some(behind) => KeyRange::new(bound_after(prefix, behind), all.end().cloned()).map_err(wrong),
+        Some(after) => KeyRange::new(bound_after(prefix, after), all.end().cloned()).map_err(wrong),
     }
 }
 

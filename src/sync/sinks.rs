@@ -20,7 +20,7 @@ use self::webhook::Webhook;
 pub(super) use self::webhook::key_of as webhook_key;
 use super::EventSink;
 use super::event::Event;
-use super::files::Files;
+use super::files::SyncFiles;
 use crate::types::{Sink, SinkKind};
 use crate::wire::SyncDeclaration;
 
@@ -38,7 +38,7 @@ pub(super) enum SinkClient {
 
 impl SinkClient {
     /// Reaches a sink. The files are read each time, so that new ones count.
-    pub(super) async fn reach(declaration: &SyncDeclaration, files: &Files) -> Result<Self, String> {
+    pub(super) async fn reach(declaration: &SyncDeclaration, files: &SyncFiles) -> Result<Self, String> {
         let sink: Sink = declaration.sink.as_deref().unwrap_or_default().parse().map_err(|error| format!("{error}"))?;
         Ok(match sink.kind() {
             SinkKind::Webhook => Self::Webhook(Webhook::new(sink.as_str(), declaration, files)?),

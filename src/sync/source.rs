@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::files::Files;
-use super::runner::Stop;
+use super::files::SyncFiles;
+use super::runner::Interrupt;
 use crate::client::{Builder, Client, Error, ReadOptions};
 use crate::types::{ClusterId, Key, Revision};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart};
@@ -32,7 +32,11 @@ pub(super) struct Source {
 
 impl Source {
     /// Chooses a member, trying the one at position `first` first. Reads the files again, so that new credentials take effect.
-    pub(super) async fn connect(files: &Files, declaration: &SyncDeclaration, first: usize) -> Result<Self, String> {
+    pub(super) async fn connect(
+        files: &SyncFiles,
+        declaration: &SyncDeclaration,
+        first: usize,
+    ) -> Result<Self, String> {
         let mut builder = Client::builder().repeats_writes(true);
         if let Some(tls) = files.tls(declaration)? {
             builder = builder.tls(tls);
@@ -75,7 +79,7 @@ impl Source {
     }
 
     /// The id of the source cluster, and its newest revision.
-    pub(super) async fn look(&self, parts: &[SyncPart]) -> Result<(ClusterId, Revision), Stop> {
+    pub(super) async fn identify(&self, parts: &[SyncPart]) -> Result<(ClusterId, Revision), Interrupt> {
         let cluster = ClusterId::new(self.client.status().await?.value.cluster_id);
         // Any key will do: the response has the revision, and a listing would count all keys.
         let key = Key::new(match parts.first().map_or("", |part| part.from.as_str()) {
@@ -83,7 +87,7 @@ impl Source {
             from @ ("" | "." | "..") => format!("{from}-"),
             from => from.to_owned(),
         });
-        let key = key.map_err(|error| Stop::Trouble(error.to_string()))?;
+        let key = key.map_err(|error| Interrupt::Failed(error.to_string()))?;
         Ok((cluster, self.client.get(&key, ReadOptions::default()).await?.revision))
     }
 

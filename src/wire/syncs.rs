@@ -69,7 +69,7 @@ pub struct SyncDeclaration {
     /// `kafka://HOST:PORT,HOST:PORT/TOPIC`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
-    /// Which keys.
+    /// The prefixes to sync.
     pub data: Vec<SyncPart>,
     /// Replicate periodically, at this interval in milliseconds, instead of continuously.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,7 +134,7 @@ pub enum SyncState {
 pub struct ComparedInfo {
     /// When it ended, in milliseconds since the Unix epoch.
     pub at_unix_ms: u64,
-    /// The revision of the source that it was about.
+    /// The source revision that was compared.
     pub revision: u64,
     /// How many keys were the same.
     pub equal: u64,
@@ -152,7 +152,7 @@ pub struct SyncInfo {
     /// The sink. Its query, and the path of a webhook, are shown as `***`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
-    /// Which keys.
+    /// The prefixes to sync.
     pub data: Vec<SyncPart>,
     /// Its state.
     pub state: SyncState,
@@ -194,10 +194,10 @@ pub struct SyncsReply {
     pub syncs: Vec<SyncInfo>,
 }
 
-/// The most events that a webhook can be sent at once.
+/// The most events in one webhook request.
 const BATCH_MAX: u32 = 1_000;
 
-/// Between two times that a sync with a period does something, or that a mirror compares everything.
+/// The allowed values of `period_ms` and `verify_ms`.
 const PERIOD_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 60 * 60 * 1_000;
 const VERIFY_MS: RangeInclusive<u64> = 60_000..=10 * 365 * 24 * 60 * 60 * 1_000;
 
@@ -209,26 +209,26 @@ impl SyncDeclaration {
         Self { source, sink: self.sink.as_deref().map(Sink::redact), ..self }
     }
 
-    /// The command that declares this.
+    /// The command that creates this sync.
     ///
     /// # Errors
-    /// What could never work.
+    /// The declaration is invalid.
     pub fn add(&self, name: &Name, is_paused: bool, overwrites: bool) -> Result<MirrorChange, Invalid> {
-        let (declaration, prefixes) = self.declared()?;
+        let (declaration, prefixes) = self.encode()?;
         Ok(MirrorChange::Add { name: name.to_string(), declaration, prefixes, is_paused, overwrites })
     }
 
-    /// The command that has a sync that stands already be as this says, for the same keys here.
+    /// The command that replaces an existing sync, which must write the same local keys.
     ///
     /// # Errors
-    /// What could never work.
+    /// The declaration is invalid.
     pub fn replace(&self, name: &Name) -> Result<MirrorChange, Invalid> {
-        let (declaration, prefixes) = self.declared()?;
+        let (declaration, prefixes) = self.encode()?;
         Ok(MirrorChange::Declare { name: name.to_string(), declaration, prefixes })
     }
 
-    /// What stands in the state, and which keys are written here: none for a sink.
-    fn declared(&self) -> Result<(Bytes, Vec<Bytes>), Invalid> {
+    /// The declaration as it is stored, and the local prefixes that the sync writes. A feed writes none.
+    fn encode(&self) -> Result<(Bytes, Vec<Bytes>), Invalid> {
         self.check()?;
         let declaration = serde_json::to_vec(self).map_err(|error| Invalid::request(error.to_string()))?;
         let written = self.data.iter().filter(|_| self.sink.is_none()).map(|part| Bytes::from(part.into.clone()));
@@ -237,7 +237,7 @@ impl SyncDeclaration {
 
     fn check(&self) -> Result<(), Invalid> {
         if self.data.is_empty() {
-            return Err(Invalid::request("`data` needs an entry at least, such as {\"from\": \"shop/\"}"));
+            return Err(Invalid::request("`data` needs at least one entry, such as {\"from\": \"shop/\"}"));
         }
         for url in &self.source {
             if redact_url(url) != *url {
@@ -263,7 +263,7 @@ impl SyncDeclaration {
         let sink = match (&self.sink, &self.source[..]) {
             (Some(sink), []) => sink.parse::<Sink>().map_err(|error| Invalid::request(format!("`sink`: {error}")))?,
             (None, [_, ..]) => return self.refuse(&SINK_ONLY, "it is only for a `sink`"),
-            _ => return Err(Invalid::request("give either `source`, with an entry at least, or `sink`")),
+            _ => return Err(Invalid::request("give either `source`, with at least one URL, or `sink`")),
         };
         if self.user.is_some() && self.token_file.is_none() {
             return Err(Invalid::request("`user` needs the password in `token_file`"));
@@ -277,13 +277,15 @@ impl SyncDeclaration {
             return Err(Invalid::request("`sasl` plain would send the password in plaintext; use kafka+tls://"));
         }
         match sink.kind() {
-            SinkKind::Webhook => self.refuse(&["verify_ms", "user", "sasl"], "a webhook takes none"),
-            SinkKind::Nats(_) => self.refuse(&["verify_ms", "sasl", "batch", "secret_file"], "NATS takes none"),
-            SinkKind::Kafka(_) => self.refuse(&["verify_ms", "batch", "secret_file"], "Kafka takes none"),
+            SinkKind::Webhook => self.refuse(&["verify_ms", "user", "sasl"], "it does not apply to a webhook"),
+            SinkKind::Nats(_) => {
+                self.refuse(&["verify_ms", "sasl", "batch", "secret_file"], "it does not apply to NATS")
+            }
+            SinkKind::Kafka(_) => self.refuse(&["verify_ms", "batch", "secret_file"], "it does not apply to Kafka"),
         }
     }
 
-    /// Refuses settings that mean nothing here: whoever gave them expects something.
+    /// Rejects settings that would have no effect.
     fn refuse(&self, settings: &[&str], why: &str) -> Result<(), Invalid> {
         let given = [
             ("verify_ms", self.verify_ms.is_some()),
@@ -301,7 +303,7 @@ impl SyncDeclaration {
     }
 }
 
-/// What only a sink can have.
+/// The settings that only a feed has.
 const SINK_ONLY: [&str; 6] = ["changes_only", "hold_bytes", "batch", "secret_file", "user", "sasl"];
 
 #[cfg(test)]
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_is_refused_by_its_name() {
+    fn an_invalid_setting_is_rejected_by_name() {
         let data = serde_json::json!([{ "from": "a/" }]);
         let (source, webhook) = (serde_json::json!(["http://a:1"]), "https://a/b");
         for (json, why) in [

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LOOK_INTERVAL, known_to_leader, print};
+use super::{POLL_INTERVAL, known_to_leader, print};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::failure::note;
@@ -54,7 +54,7 @@ impl Switch {
                 Err(client::Error::Unavailable { .. }) => {}
                 Err(error) => return Err(unfinished(name, &error.to_string())),
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(unfinished(name, &trouble(global, name).await.unwrap_or_else(|| "it is still running".to_owned())))
     }

@@ -19,7 +19,7 @@ use crate::state::{Mirror, MirrorRefusal, Rejection};
 const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 
 /// A check ends this long before the request's deadline, so that the client receives the reason.
-const ANSWER_TIME: Duration = Duration::from_millis(250);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
 /// A check that changes nothing.
 #[derive(Debug, Clone)]
@@ -53,8 +53,8 @@ impl Node {
     /// Runs a check. A node that runs no syncs has none.
     pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
         let Some(checker) = self.0.mirrors.health.checker.get() else { return Ok(()) };
-        let time = deadline.saturating_duration_since(clock::now()).saturating_sub(ANSWER_TIME);
-        let checked = tokio::time::timeout(time.max(ANSWER_TIME), checker(self.clone(), check.clone())).await;
+        let time = deadline.saturating_duration_since(clock::now()).saturating_sub(RESPONSE_MARGIN);
+        let checked = tokio::time::timeout(time.max(RESPONSE_MARGIN), checker(self.clone(), check.clone())).await;
         let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
         checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
             let refusal = match check {
@@ -68,12 +68,12 @@ impl Node {
     }
 
     /// Replaces the list of syncs whose files this node cannot use.
-    pub(crate) fn note_sync_file_problems(&self, problems: BTreeMap<String, String>) {
+    pub(crate) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
         *self.0.mirrors.health.file_problems.lock() = problems;
     }
 
     /// Records why a switchover was rolled back; `None` clears the record.
-    pub(crate) fn note_failed_switch(&self, name: &str, reason: Option<String>) {
+    pub(crate) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
         let mut failed = self.0.mirrors.health.failed_switches.lock();
         match reason {
             Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
@@ -98,7 +98,7 @@ pub(in crate::node) fn causes(node: &Node) -> Causes {
             let detail = detail.to_owned();
             found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
         };
-        if let Some(trouble) = node.source_seen(name).and_then(|seen| seen.trouble) {
+        if let Some(trouble) = node.source_status(name).and_then(|status| status.trouble) {
             raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
         }
         if let Some(problem) = node.0.mirrors.health.file_problems.lock().get(name) {

@@ -22,36 +22,36 @@ use crate::latest_value;
 use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
 use crate::types::{Revision, WallTime};
 
-/// What the node that brings a mirror further knows of its source.
+/// The status of a sync's source, as known to the leader that runs the sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SourceStatus {
-    /// Its newest revision that was heard of.
+    /// The newest known revision of the source.
     pub revision: Revision,
-    /// When it was last heard of; `None` if not since this node brings the mirror further.
+    /// The time of the last contact; `None` if there was none since this node became leader.
     pub at: Option<WallTime>,
-    /// Up to where nothing is missing here. What changes no key of the mirror is noted in the state now and then only.
+    /// The revision up to which the sync is complete. The replicated progress is saved only periodically.
     pub reached: Revision,
-    /// Since when it has something that is missing here.
+    /// Since when the sync has been lagging.
     pub behind_since: Option<Instant>,
-    /// About how many bytes a revision of it brings.
+    /// The average size of a revision in bytes.
     pub revision_bytes: u64,
-    /// Clusters whose data comes by way of it.
+    /// The clusters whose data arrives through the source.
     pub upstream: Vec<u64>,
-    /// How often changes were given up before a sink was told.
+    /// How often changes were compacted before they were delivered to the sink.
     pub gaps: u64,
-    /// Why the mirror does not come further, if so.
+    /// Why the sync is stuck, if it is.
     pub trouble: Option<String>,
 }
 
 impl SourceStatus {
-    /// About how many bytes are missing where everything up to a revision has arrived.
+    /// The estimated lag in bytes of a sync that is complete up to `reached`.
     #[must_use]
     pub fn bytes_behind(&self, reached: Revision) -> u64 {
         self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
     }
 }
 
-/// Tells how far mirrors are, at each scrape, as long as the node is there.
+/// Collects the metrics of all syncs at each scrape.
 pub(super) struct MirrorCollector(Weak<Inner>);
 
 impl MirrorCollector {
@@ -70,31 +70,32 @@ impl Collector for MirrorCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Some(node) = self.0.upgrade().map(Node::from_inner) else { return Ok(()) };
         let mirrors = node.mirrors();
-        let here = |name: &str| mirrors.get(name).map(|mirror| node.mirror_reached(name, mirror).get() as f64);
-        let seen = |name: &str| node.source_seen(name).filter(|seen| seen.at.is_some());
-        let bytes = |name: &str| Some(seen(name)?.bytes_behind(node.mirror_reached(name, mirrors.get(name)?)) as f64);
-        let behind = |name: &str| Some(seen(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
-        type Figure<'a> = &'a dyn Fn(&str) -> Option<f64>;
-        let figures: [(_, _, Figure<'_>); 5] = [
+        let synced = |name: &str| mirrors.get(name).map(|mirror| node.synced_revision(name, mirror).get() as f64);
+        let status = |name: &str| node.source_status(name).filter(|status| status.at.is_some());
+        let bytes =
+            |name: &str| Some(status(name)?.bytes_behind(node.synced_revision(name, mirrors.get(name)?)) as f64);
+        let behind = |name: &str| Some(status(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
+        type Gauge<'a> = &'a dyn Fn(&str) -> Option<f64>;
+        let gauges: [(_, _, Gauge<'_>); 5] = [
             (
                 "sync_revision",
                 "Source revision up to which a mirror is complete, or a feed has delivered to its sink",
-                &here,
+                &synced,
             ),
             ("sync_source_revision", "Newest revision of the source, as known to the leader", &|name| {
-                Some(seen(name)?.revision.get() as f64)
+                Some(status(name)?.revision.get() as f64)
             }),
             ("sync_behind_seconds", "How long a sync has been behind its source, as known to the leader", &behind),
             ("sync_behind_bytes", "Estimated bytes that a sync is behind its source, as known to the leader", &bytes),
             (
                 "sync_gaps",
                 "Times that changes were compacted before they reached the sink, since this node became leader",
-                &|name| Some(seen(name)?.gaps as f64),
+                &|name| Some(status(name)?.gaps as f64),
             ),
         ];
-        for (metric, help, figure) in figures {
+        for (metric, help, gauge) in gauges {
             let mut family = encoder.encode_descriptor(metric, help, None, ConstGauge::new(0.0_f64).metric_type())?;
-            for (name, value) in mirrors.iter().filter_map(|(name, _)| Some((name, figure(name)?))) {
+            for (name, value) in mirrors.iter().filter_map(|(name, _)| Some((name, gauge(name)?))) {
                 ConstGauge::new(value).encode(family.encode_family(&[("sync", name)])?)?;
             }
         }
@@ -116,9 +117,9 @@ impl Node {
         self.0.raft.get().map_or_else(Mirrors::default, |raft| raft.reader().applied().mirrors.clone())
     }
 
-    /// News of mirrors; `None` while the node starts.
+    /// Subscribes to changes of the mirrors; `None` while the node starts.
     #[must_use]
-    pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
+    pub fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
         self.0.raft.get().map(crate::raft::RaftNode::mirrors)
     }
 
@@ -128,7 +129,7 @@ impl Node {
         self.0.raft.get().is_some_and(crate::raft::RaftNode::leads)
     }
 
-    /// Where clients reach the members, as far as they have told it.
+    /// The advertised client URLs of the members.
     #[must_use]
     pub fn client_urls(&self) -> Vec<String> {
         let members = self.0.raft.get().map(|raft| raft.roster().members).unwrap_or_default();
@@ -209,25 +210,51 @@ impl Node {
         self.change_mirrors(change, deadline).await
     }
 
-    /// Up to which revision of its source a mirror has everything, as far as that is known here.
+    /// The source revision up to which a sync is complete, as far as this node knows.
     #[must_use]
-    pub fn mirror_reached(&self, name: &str, mirror: &Mirror) -> Revision {
-        let seen = self.source_seen(name).filter(|_| mirror.progress.comparing.is_none());
-        seen.map_or(Revision::ZERO, |seen| seen.reached).max(mirror.progress.revision)
+    pub fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
+        let status = self.source_status(name).filter(|_| mirror.progress.comparing.is_none());
+        status.map_or(Revision::ZERO, |status| status.reached).max(mirror.progress.revision)
     }
 
-    /// What is known here of the source of a mirror; `None` if another node brings it further.
+    /// The status of a sync's source; `None` unless this node runs the sync.
     #[must_use]
-    pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
+    pub fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
         self.leads().then(|| self.0.mirrors.by_name.lock().get(mirror).cloned()).flatten()
     }
 
-    /// Takes note of the source of a mirror; `None` once another node brings it further.
-    pub fn note_source(&self, mirror: &str, seen: Option<SourceStatus>) {
+    /// Records the status of a sync's source; `None` when this node stops running the sync.
+    pub fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
         let mut sources = self.0.mirrors.by_name.lock();
-        match seen {
-            Some(seen) => drop(sources.insert(mirror.to_owned(), seen)),
+        match status {
+            Some(status) => drop(sources.insert(mirror.to_owned(), status)),
             None => drop(sources.remove(mirror)),
         }
+    }
+}
+
+// Former names, kept for compatibility.
+impl Node {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
+        self.subscribe_mirrors()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_reached(&self, name: &str, mirror: &Mirror) -> Revision {
+        self.synced_revision(name, mirror)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
+        self.source_status(mirror)
+    }
+
+    #[doc(hidden)]
+    pub fn note_source(&self, mirror: &str, status: Option<SourceStatus>) {
+        self.set_source_status(mirror, status);
     }
 }

@@ -8,14 +8,14 @@ use super::*;
 
 type Keys = BTreeMap<Vec<u8>, u8>;
 
-/// A page behind a key, as either side gives it.
-fn page(all: &Keys, behind: Option<&Bytes>, limit: usize) -> Side {
+/// The page after a key, as either side returns it.
+fn page(all: &Keys, behind: Option<&Bytes>, limit: usize) -> KeyPage {
     let rest = all.iter().filter(|(key, _)| behind.is_none_or(|behind| key[..] > behind[..]));
     let mut records: Vec<_> =
         rest.map(|(key, value)| (Bytes::from(key.clone()), Some(Bytes::from(vec![*value])))).collect();
     let more = records.len() > limit;
     records.truncate(limit);
-    Side { records, more }
+    KeyPage { records, more }
 }
 
 fn keys() -> impl Strategy<Value = Keys> {
@@ -24,30 +24,30 @@ fn keys() -> impl Strategy<Value = Keys> {
 
 proptest! {
     #[test]
-    fn a_comparison_makes_both_sides_equal_and_counts_what_it_met(
+    fn a_comparison_makes_both_sides_equal_and_counts_each_key_once(
         there in keys(), here in keys(), there_at_once in 1..7_usize, here_at_once in 1..7_usize,
     ) {
-        let (mut now, mut mended) = (Progress { comparing: Some(Comparing::default()), ..Progress::default() }, here.clone());
+        let (mut now, mut repaired) = (Progress { comparing: Some(Comparing::default()), ..Progress::default() }, here.clone());
         let counted = loop {
             let comparing = now.comparing.clone().unwrap();
             if comparing.part == 1 {
                 break comparing;
             }
             let behind = comparing.behind.clone();
-            let sides = (page(&there, behind.as_ref(), there_at_once), page(&mended, behind.as_ref(), here_at_once));
+            let sides = (page(&there, behind.as_ref(), there_at_once), page(&repaired, behind.as_ref(), here_at_once));
             for step in differences(&now.clone(), comparing, sides.0, sides.1, "p/") {
                 prop_assert_ne!(&step.now, &now, "it comes further");
                 for (key, value) in step.writes {
                     let key = key.strip_prefix(b"p/").unwrap().to_vec();
                     match value {
-                        Some(value) => drop(mended.insert(key, value[0])),
-                        None => drop(mended.remove(&key)),
+                        Some(value) => drop(repaired.insert(key, value[0])),
+                        None => drop(repaired.remove(&key)),
                     }
                 }
                 now = step.now;
             }
         };
-        prop_assert_eq!(&mended, &there);
+        prop_assert_eq!(&repaired, &there);
         let equal = there.iter().filter(|(key, value)| here.get(*key) == Some(value)).count() as u64;
         let all = there.keys().chain(here.keys()).collect::<std::collections::BTreeSet<_>>().len() as u64;
         prop_assert_eq!((counted.equal, counted.repaired), (equal, all - equal));

@@ -18,7 +18,7 @@ use rskafka::record::Record;
 use super::EVENT_TYPE;
 use crate::clock;
 use crate::sync::event::Event;
-use crate::sync::files::Files;
+use crate::sync::files::SyncFiles;
 use crate::tls::ClientTls;
 use crate::types::Brokers;
 use crate::wire::{SaslMechanism, SyncDeclaration};
@@ -41,7 +41,11 @@ pub(in crate::sync) struct Kafka {
 }
 
 impl Kafka {
-    pub(super) async fn reach(brokers: &Brokers, declaration: &SyncDeclaration, files: &Files) -> Result<Self, String> {
+    pub(super) async fn reach(
+        brokers: &Brokers,
+        declaration: &SyncDeclaration,
+        files: &SyncFiles,
+    ) -> Result<Self, String> {
         let patience = BackoffConfig { deadline: Some(PATIENCE), ..BackoffConfig::default() };
         let servers = brokers.servers.iter().map(ToString::to_string).collect();
         let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(patience);

@@ -9,7 +9,7 @@ use async_nats::{ConnectOptions, jetstream};
 
 use super::{EVENT_TYPE, send_by_key};
 use crate::sync::event::Event;
-use crate::sync::files::Files;
+use crate::sync::files::SyncFiles;
 use crate::types::Brokers;
 use crate::wire::SyncDeclaration;
 
@@ -26,7 +26,11 @@ pub(in crate::sync) struct Nats {
 }
 
 impl Nats {
-    pub(super) async fn reach(brokers: &Brokers, declaration: &SyncDeclaration, files: &Files) -> Result<Self, String> {
+    pub(super) async fn reach(
+        brokers: &Brokers,
+        declaration: &SyncDeclaration,
+        files: &SyncFiles,
+    ) -> Result<Self, String> {
         // Without an end it would try for as long as the node runs, also once nobody wants it any more.
         let tries = brokers.servers.len();
         let mut options = ConnectOptions::new().name("quorate").require_tls(brokers.is_encrypted).max_reconnects(tries);

@@ -15,7 +15,7 @@ use super::{EVENT_TYPE, send_by_key};
 use crate::client::http_client;
 use crate::clock;
 use crate::sync::event::Event;
-use crate::sync::files::Files;
+use crate::sync::files::SyncFiles;
 use crate::wire::SyncDeclaration;
 
 const BATCH_TYPE: &str = "application/cloudevents-batch+json; charset=UTF-8";
@@ -40,7 +40,7 @@ pub(in crate::sync) struct Webhook {
 }
 
 impl Webhook {
-    pub(super) fn new(url: &str, declaration: &SyncDeclaration, files: &Files) -> Result<Self, String> {
+    pub(super) fn new(url: &str, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<Self, String> {
         let http = http_client(files.tls(declaration)?, url.starts_with("https:"), HeaderMap::new())
             .map_err(|error| error.to_string())?;
         let authorization = files.token(declaration)?.map(|token| format!("Bearer {token}"));

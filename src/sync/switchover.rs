@@ -10,7 +10,7 @@
 //! and the two sides are never both writable. Every round reads the phase from the source, so that a new leader, or a round after a
 //! lost response, continues correctly.
 
-use super::runner::{COMMAND_TIMEOUT, Stop, SyncRunner};
+use super::runner::{COMMAND_TIMEOUT, Interrupt, SyncRunner};
 use super::source::Source;
 use crate::client::{Error, SyncOrder};
 use crate::clock;
@@ -25,7 +25,7 @@ const FAILURES_MAX: u32 = 3;
 
 /// What this leader knows about the switchover that it runs.
 #[derive(Debug)]
-pub(super) struct Attempt {
+pub(super) struct SwitchoverAttempt {
     /// Whether the source may be fenced, by this leader or an earlier one.
     may_be_fenced: bool,
     failures: u32,
@@ -33,7 +33,7 @@ pub(super) struct Attempt {
     reason: String,
 }
 
-impl Attempt {
+impl SwitchoverAttempt {
     /// The state of a new leader, which does not know what its predecessor did.
     pub(super) fn inherited() -> Self {
         Self { may_be_fenced: true, ..Self::none() }
@@ -59,13 +59,13 @@ pub(super) enum Phase {
 }
 
 /// The mirror that the source runs after the switchover.
-pub(super) struct Reverse {
+pub(super) struct ReverseMirror {
     pub(super) name: Name,
     pub(super) declaration: SyncDeclaration,
     own_cluster: u64,
 }
 
-impl Reverse {
+impl ReverseMirror {
     pub(super) fn new(node: &Node, name: &str, declaration: &SyncDeclaration) -> Result<Self, String> {
         let source = node.client_urls();
         if source.is_empty() {
@@ -107,11 +107,11 @@ pub(super) fn is_denied(error: &Error) -> bool {
 
 impl SyncRunner {
     /// Runs one round of a switchover or of its rollback.
-    pub(super) async fn switch(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    pub(super) async fn switch(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         if self.attempt.failures < FAILURES_MAX {
-            self.node.note_failed_switch(&self.name, None);
+            self.node.set_failed_switch(&self.name, None);
             let round = Box::pin(self.switch_forward(mirror, declaration)).await;
-            let Err(Stop::Trouble(reason)) = &round else { return round };
+            let Err(Interrupt::Failed(reason)) = &round else { return round };
             self.attempt.failures += 1;
             self.attempt.reason.clone_from(reason);
             if self.attempt.failures < FAILURES_MAX {
@@ -121,13 +121,13 @@ impl SyncRunner {
         Box::pin(self.roll_back(declaration)).await
     }
 
-    async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Stop> {
-        let reverse = Reverse::new(&self.node, &self.name, declaration).map_err(Stop::Trouble)?;
+    async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
+        let reverse = ReverseMirror::new(&self.node, &self.name, declaration).map_err(Interrupt::Failed)?;
         let (source, parts) = (self.connect(declaration).await?, &declaration.data);
         let newest = self.verify_source(&source, parts, &mirror.progress).await?;
         let phase = reverse.phase(&source.current_syncs().await?);
         match phase {
-            Phase::NameTaken => return Err(Stop::Trouble(reverse.name_taken())),
+            Phase::NameTaken => return Err(Interrupt::Failed(reverse.name_taken())),
             // The source's later changes are only copies of the keys here.
             Phase::Committed => return self.complete_switch().await,
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
@@ -136,7 +136,7 @@ impl SyncRunner {
         self.finish_copy(&source, parts, &at, newest).await?;
         if phase == Phase::Open {
             // A mirror that is stuck or far behind must not make the source read-only.
-            at = self.follow(&source, parts, at, Some(newest), true).await?;
+            at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }
         self.attempt.may_be_fenced = true;
         if source.client.put_sync(&reverse.name, &reverse.declaration, true, true).await?.value.state
@@ -144,13 +144,13 @@ impl SyncRunner {
         {
             // Read after the fence, so that it covers the last write.
             let last = self.verify_source(&source, parts, &at).await?;
-            self.follow(&source, parts, at, Some(last), true).await?;
+            self.replicate(&source, parts, at, Some(last), true).await?;
             source.client.order_sync(&reverse.name, SyncOrder::Resume).await?;
         }
         self.complete_switch().await
     }
 
-    async fn complete_switch(&mut self) -> Result<(), Stop> {
+    async fn complete_switch(&mut self) -> Result<(), Interrupt> {
         let name = self.name.clone();
         let change = match self.records_leases() {
             true => MirrorChange::CompleteSwitch { name },
@@ -165,7 +165,7 @@ impl SyncRunner {
     }
 
     /// Makes the source writable again and returns to following, unless the switchover is past its commit point.
-    async fn roll_back(&mut self, declaration: &SyncDeclaration) -> Result<(), Stop> {
+    async fn roll_back(&mut self, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let (name, reason) = (self.name.clone(), self.attempt.reason.clone());
         let remedy = format!("if the source refuses writes, run 'quorate sync promote {name}' there");
         let mut outcome = "the switchover failed and was rolled back".to_owned();
@@ -174,16 +174,16 @@ impl SyncRunner {
                 Ok(Some(Phase::Committed)) => return self.complete_switch().await,
                 Ok(Some(_)) => {}
                 Ok(None) => outcome = format!("the switchover failed, and the source denies access ({remedy})"),
-                Err(Stop::Trouble(why)) => {
+                Err(Interrupt::Failed(why)) => {
                     let state =
                         "the switchover failed, and both clusters may refuse writes until the rollback succeeds";
-                    return Err(Stop::Trouble(format!("{state} ({why}). The cause: {reason}")));
+                    return Err(Interrupt::Failed(format!("{state} ({why}). The cause: {reason}")));
                 }
                 Err(stop) => return Err(stop),
             }
         }
         tracing::warn!(sync = name, reason, "switchover failed; the mirror follows its source again");
-        self.node.note_failed_switch(&name, Some(format!("{outcome}: {reason}")));
+        self.node.set_failed_switch(&name, Some(format!("{outcome}: {reason}")));
         // Only a pause clears the switching state, and a pause stops this runner, so another task must resume the mirror.
         let (done, finished) = tokio::sync::oneshot::channel();
         let (node, stopping) = (self.node.clone(), self.stopping.clone());
@@ -192,14 +192,14 @@ impl SyncRunner {
             let _ = done.send(());
         });
         let _ = finished.await;
-        self.attempt = Attempt::none();
+        self.attempt = SwitchoverAttempt::none();
         Ok(())
     }
 
     /// Removes the fence if there is one. Returns the phase that the source is left in, or `None` if it denies access.
-    async fn unfence(&mut self, declaration: &SyncDeclaration) -> Result<Option<Phase>, Stop> {
+    async fn unfence(&mut self, declaration: &SyncDeclaration) -> Result<Option<Phase>, Interrupt> {
         // Without client URLs there never was a fence.
-        let Ok(reverse) = Reverse::new(&self.node, &self.name, declaration) else { return Ok(Some(Phase::Open)) };
+        let Ok(reverse) = ReverseMirror::new(&self.node, &self.name, declaration) else { return Ok(Some(Phase::Open)) };
         let source = self.connect(declaration).await?;
         match remove_fence(&source, &reverse).await {
             Err(error) if is_denied(&error) => Ok(None),
@@ -208,7 +208,7 @@ impl SyncRunner {
     }
 }
 
-async fn remove_fence(source: &Source, reverse: &Reverse) -> Result<Phase, Error> {
+async fn remove_fence(source: &Source, reverse: &ReverseMirror) -> Result<Phase, Error> {
     let phase = reverse.phase(&source.current_syncs().await?);
     if phase != Phase::Fenced {
         return Ok(phase);

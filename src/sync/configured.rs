@@ -14,7 +14,7 @@ use crate::state::{MirrorRefusal, Rejection};
 use crate::types::Name;
 use crate::wire::SyncDeclaration;
 
-/// Between two tries while the cluster can't take it: it forms, or a member does not know syncs yet.
+/// The pause between retries, while the cluster bootstraps or its format level is too low.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Declares all of them, until the node stops.
@@ -28,7 +28,7 @@ pub(crate) async fn declare(node: Node, syncs: Vec<(Name, SyncDeclaration)>, sto
 }
 
 async fn declare_one(node: &Node, name: &Name, declaration: &SyncDeclaration) {
-    let mut told = None;
+    let mut logged = None;
     loop {
         let why = match try_once(node, name, declaration).await {
             Ok(()) => return,
@@ -38,9 +38,9 @@ async fn declare_one(node: &Node, name: &Name, declaration: &SyncDeclaration) {
             }
             Err(error) => error.to_string(),
         };
-        if told.as_ref() != Some(&why) {
+        if logged.as_ref() != Some(&why) {
             tracing::info!(sync = %name, why, "cannot add a sync from the configuration file yet; retrying");
-            told = Some(why);
+            logged = Some(why);
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! Follows the source of a mirror: turns a watch into commands, one step for each revision.
+//! Replicates the changes of a mirror's source: turns a watch into commands, one step for each revision.
 //!
 //! Also keeps keys out of the log that would be invalid under the local prefix.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 
 use super::leases::lease_of;
-use super::runner::{BYTES_AT_ONCE, KEYS_AT_ONCE, Stop, SyncRunner, covering};
+use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, covering_range};
 use super::source::{Source, local_keys, source_key};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
@@ -23,16 +23,16 @@ const STEP_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 const WRITE_OVERHEAD_BYTES: usize = 80;
 
 /// How often the progress is stored while nothing changes under the prefixes. After a restart the source needs its history from there.
-const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// After this time the source's identity is checked again, and the credential files are read again.
-const FOLLOW_TIME: Duration = Duration::from_secs(60);
+const WATCH_TIME: Duration = Duration::from_secs(60);
 
 /// How many bytes of a key a message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 
 /// The steps that were received and not yet proposed.
-struct Pending<'a> {
+struct PendingSteps<'a> {
     source: &'a Source,
     parts: &'a [SyncPart],
     /// The progress before the steps.
@@ -44,27 +44,27 @@ struct Pending<'a> {
 }
 
 impl SyncRunner {
-    /// Applies changes as they come: up to the revision `until`, or else for [`FOLLOW_TIME`]. Returns the progress. `switches` is the
+    /// Applies changes as they come: up to the revision `until`, or else for [`WATCH_TIME`]. Returns the progress. `switches` is the
     /// state that the caller acted on.
-    pub(super) async fn follow(
+    pub(super) async fn replicate(
         &mut self,
         source: &Source,
         parts: &[SyncPart],
         at: Progress,
         until: Option<Revision>,
         switches: bool,
-    ) -> Result<Progress, Stop> {
+    ) -> Result<Progress, Interrupt> {
         let options = WatchOptions { from_revision: Some(at.revision.next()), ..WatchOptions::default() };
-        let selector = Selector::Range(covering(parts.iter().map(|part| part.from.as_str()))?);
+        let selector = Selector::Range(covering_range(parts.iter().map(|part| part.from.as_str()))?);
         let mut messages = pin!(source.client.watch_once(&selector, options));
         let (mut received, began) = (at.revision, clock::now());
-        let mut pending = Pending { source, parts, at, steps: Vec::new(), keys: 0, bytes: 0, proposed_at: began };
+        let mut pending = PendingSteps { source, parts, at, steps: Vec::new(), keys: 0, bytes: 0, proposed_at: began };
         // The newest revision that a probe reported, and its value at the last progress notification.
         let (mut probed, mut overdue) = (Revision::ZERO, Revision::ZERO);
         loop {
             let is_over = match until {
                 Some(until) => pending.at.revision >= until,
-                None => pending.steps.is_empty() && (began.elapsed() >= FOLLOW_TIME || self.lacks_leases()),
+                None => pending.steps.is_empty() && (began.elapsed() >= WATCH_TIME || self.lacks_leases()),
             };
             if is_over {
                 return Ok(pending.at);
@@ -77,21 +77,21 @@ impl SyncRunner {
                 }
                 None => tokio::select! {
                     message = messages.next() => message,
-                    () = self.changed(&pending.at, |mirror| mirror.is_switching != switches) => return Err(Stop::Changed),
-                    () = source.member_failed(&mut probed) => return Err(self.leave_member()),
+                    () = self.changed(&pending.at, |mirror| mirror.is_switching != switches) => return Err(Interrupt::Changed),
+                    () = source.member_failed(&mut probed) => return Err(self.try_next_member()),
                 },
             };
             match message {
                 Some(Ok(WatchMessage::Changes { revision, events })) => {
                     let leased = step(&pending.at, parts, revision, events);
-                    self.came(revision.saturating_sub(received.get()), leased.step.payload_len());
+                    self.count_received(revision.saturating_sub(received.get()), leased.step.payload_len());
                     received = leased.step.now.revision;
                     self.enqueue(&mut pending, leased).await?;
                 }
                 Some(Ok(WatchMessage::Progress { revision, leader, .. })) => {
                     // Behind a load balancer the probes may reach another member than the watch.
                     if leader.is_none() || revision < overdue.get() {
-                        return Err(self.leave_member());
+                        return Err(self.try_next_member());
                     }
                     (received, overdue) = (received.max(Revision::new(revision)), probed);
                 }
@@ -102,45 +102,50 @@ impl SyncRunner {
                 Some(Ok(WatchMessage::Leader { .. } | WatchMessage::End { .. })) => {}
                 Some(Err(error)) => return Err(error.into()),
                 // Another cluster may answer at that address by now.
-                None => return Err(Stop::Changed),
+                None => return Err(Interrupt::Changed),
             }
             self.advance(&mut pending, received, until.is_some()).await?;
         }
     }
 
     /// Makes the next round start with another member of the source.
-    fn leave_member(&mut self) -> Stop {
+    fn try_next_member(&mut self) -> Interrupt {
         self.member += 1;
-        Stop::Changed
+        Interrupt::Changed
     }
 
     /// Accounts for everything received up to a revision, and proposes the steps if there are enough.
-    async fn advance(&mut self, pending: &mut Pending<'_>, received: Revision, is_urgent: bool) -> Result<(), Stop> {
-        self.saw(received);
+    async fn advance(
+        &mut self,
+        pending: &mut PendingSteps<'_>,
+        received: Revision,
+        is_urgent: bool,
+    ) -> Result<(), Interrupt> {
+        self.observe_revision(received);
         if pending.steps.is_empty() {
-            self.seen.reached = received;
+            self.status.reached = received;
             // The first message of a watch does not show that an earlier problem is over.
-            self.tell(self.seen.trouble.clone().filter(|_| received < self.seen.revision));
-            if received > pending.at.revision && (is_urgent || pending.proposed_at.elapsed() >= NOTE_INTERVAL) {
+            self.report(self.status.trouble.clone().filter(|_| received < self.status.revision));
+            if received > pending.at.revision && (is_urgent || pending.proposed_at.elapsed() >= SAVE_INTERVAL) {
                 let step =
                     MirrorStep { now: Progress { revision: received, ..pending.at.clone() }, writes: Vec::new() };
                 pending.steps.push(LeasedStep { step, leases: Vec::new() });
             }
         }
-        if pending.keys >= KEYS_AT_ONCE || pending.bytes >= BYTES_AT_ONCE {
+        if pending.keys >= BATCH_KEYS_MAX || pending.bytes >= BATCH_BYTES_MAX {
             self.flush(pending).await?;
         }
         Ok(())
     }
 
-    async fn enqueue(&mut self, pending: &mut Pending<'_>, mut leased: LeasedStep) -> Result<(), Stop> {
+    async fn enqueue(&mut self, pending: &mut PendingSteps<'_>, mut leased: LeasedStep) -> Result<(), Interrupt> {
         if is_too_large(&leased.step) {
             self.flush(pending).await?;
             return self.begin_comparing(&pending.at, leased.step.now.revision).await.map(drop);
         }
         if leased.step.writes.iter().any(|(key, _)| !is_valid(key)) {
             self.flush(pending).await?;
-            self.saw(leased.step.now.revision);
+            self.observe_revision(leased.step.now.revision);
             drop_invalid_keys(pending.source, pending.parts, &mut leased.step).await?;
             leased.leases.retain(|(key, _)| is_valid(key));
         }
@@ -153,14 +158,14 @@ impl SyncRunner {
     }
 
     /// Proposes the pending steps.
-    async fn flush(&mut self, pending: &mut Pending<'_>) -> Result<(), Stop> {
+    async fn flush(&mut self, pending: &mut PendingSteps<'_>) -> Result<(), Interrupt> {
         (pending.keys, pending.bytes) = (0, 0);
         let Some(now) = pending.steps.last().map(|leased| leased.step.now.clone()) else { return Ok(()) };
         let steps = std::mem::take(&mut pending.steps);
-        self.take_leased(pending.source, pending.parts, &pending.at, steps).await?;
+        self.apply_leased_steps(pending.source, pending.parts, &pending.at, steps).await?;
         // A quota may have rejected a step after the first.
         if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.progress != now) {
-            return Err(Stop::Changed);
+            return Err(Interrupt::Changed);
         }
         (pending.at, pending.proposed_at) = (now, clock::now());
         Ok(())
@@ -180,14 +185,18 @@ fn is_valid(key: &[u8]) -> bool {
 
 /// Removes the writes of keys that are invalid here and no longer exist at the source. Such a key that still exists stops the mirror:
 /// if it were skipped, a switchover would lose it.
-pub(super) async fn drop_invalid_keys(source: &Source, parts: &[SyncPart], step: &mut MirrorStep) -> Result<(), Stop> {
+pub(super) async fn drop_invalid_keys(
+    source: &Source,
+    parts: &[SyncPart],
+    step: &mut MirrorStep,
+) -> Result<(), Interrupt> {
     for (local, value) in &step.writes {
         if value.is_some()
             && !is_valid(local)
             && let Some(key) = source_key(parts, local)
             && source.client.get(&key, ReadOptions::default()).await?.value.is_some()
         {
-            return Err(Stop::Trouble(invalid_key(&key, local.len())));
+            return Err(Interrupt::Failed(invalid_key(&key, local.len())));
         }
     }
     step.writes.retain(|(key, _)| is_valid(key));

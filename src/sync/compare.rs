@@ -77,7 +77,7 @@ impl SyncRunner {
                 there => there?,
             };
             let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
-            for mut step in differences(&at, comparing, there, here, &part.into) {
+            for mut step in differences(&at, comparing, there, here, &part.into, self.is_first_copy()) {
                 drop_invalid_keys(source, parts, &mut step).await?;
                 let now = step.now.clone();
                 self.log_repairs(&at, &step);
@@ -88,9 +88,13 @@ impl SyncRunner {
         Ok(())
     }
 
+    fn is_first_copy(&self) -> bool {
+        self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.compared.is_none())
+    }
+
     /// Logs the first keys that differ, unless this is the first copy, where all do.
     fn log_repairs(&self, at: &Progress, step: &MirrorStep) {
-        if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.compared.is_none()) {
+        if self.is_first_copy() {
             return;
         }
         let named = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
@@ -217,6 +221,7 @@ fn differences(
     there: KeyPage,
     here: KeyPage,
     prefix: &str,
+    is_first_copy: bool,
 ) -> Vec<MirrorStep> {
     let end = match (there.end(), here.end()) {
         (Some(there), Some(here)) => Some(there.min(here).clone()),
@@ -239,7 +244,12 @@ fn differences(
         if ours == theirs {
             comparing.equal += 1;
         } else {
-            comparing.repaired += 1;
+            // Creating keys is the purpose of the first copy, not a repair.
+            if is_first_copy && ours.is_none() {
+                comparing.equal += 1;
+            } else {
+                comparing.repaired += 1;
+            }
             let value = theirs.and_then(|(_, value)| value);
             bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
             writes.push(([prefix.as_bytes(), &key].concat().into(), value));

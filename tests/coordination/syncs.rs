@@ -87,7 +87,8 @@ async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
     equal((&there, "shop/"), (&http, "copy/")).await;
     assert_eq!(http.revision().await, before + 51, "a revision for each of the source that is about these keys");
     let found = in_step(&http, &there).await;
-    assert_eq!((found.trouble, found.compared.unwrap().repaired), (None, 700));
+    let first_copy = found.compared.unwrap();
+    assert_eq!((found.trouble, first_copy.equal, first_copy.repaired), (None, 700, 0));
     there.put("other", "changes nothing here").await;
     let newest = there.revision().await;
     until("it is known to be in step nevertheless", async || (syncs(&http).await[0].revision == newest).then_some(()))
@@ -265,7 +266,7 @@ async fn history_that_is_gone_and_a_quota_that_is_full_only_put_a_sync_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_keys_those_are_mended_that_differ() {
+async fn of_many_keys_those_are_repaired_that_differ() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     for thousand in 0..12 {
@@ -281,7 +282,7 @@ async fn of_many_keys_those_are_mended_that_differ() {
     let before = http.revision().await;
     add(&http, "/v1/syncs/k?overwrite=true", &[&source.url], "k/", "copy/").await;
     let compared = in_step(&http, &there).await.compared.unwrap();
-    assert_eq!((compared.equal, compared.repaired), (11_998, 3));
+    assert_eq!((compared.equal, compared.repaired), (11_999, 2), "a first copy does not repair the missing key");
     let digest = async |http: &Http, prefix: &str| {
         let told = http.get(&format!("/v1/digest?prefix={prefix}&skip={}&limit=100000", prefix.len())).await;
         let told: serde_json::Value = told.json().await.unwrap();

@@ -26,6 +26,7 @@ proptest! {
     #[test]
     fn a_comparison_makes_both_sides_equal_and_counts_each_key_once(
         there in keys(), here in keys(), there_at_once in 1..7_usize, here_at_once in 1..7_usize,
+        is_first_copy in any::<bool>(),
     ) {
         let (mut now, mut repaired) = (Progress { comparing: Some(Comparing::default()), ..Progress::default() }, here.clone());
         let counted = loop {
@@ -35,7 +36,7 @@ proptest! {
             }
             let behind = comparing.behind.clone();
             let sides = (page(&there, behind.as_ref(), there_at_once), page(&repaired, behind.as_ref(), here_at_once));
-            for step in differences(&now.clone(), comparing, sides.0, sides.1, "p/") {
+            for step in differences(&now.clone(), comparing, sides.0, sides.1, "p/", is_first_copy) {
                 prop_assert_ne!(&step.now, &now, "it comes further");
                 for (key, value) in step.writes {
                     let key = key.strip_prefix(b"p/").unwrap().to_vec();
@@ -48,7 +49,8 @@ proptest! {
             }
         };
         prop_assert_eq!(&repaired, &there);
-        let equal = there.iter().filter(|(key, value)| here.get(*key) == Some(value)).count() as u64;
+        let equal = there.iter().filter(|(key, value)| here.get(*key).map_or(is_first_copy, |own| own == *value));
+        let equal = equal.count() as u64;
         let all = there.keys().chain(here.keys()).collect::<std::collections::BTreeSet<_>>().len() as u64;
         prop_assert_eq!((counted.equal, counted.repaired), (equal, all - equal));
     }

@@ -2,6 +2,8 @@
 //!
 //! A write with a precondition is one transaction, decided when it is applied. Values are not copied.
 
+mod dataref;
+
 use std::time::Duration;
 
 use axum::body::Body;
@@ -9,6 +11,7 @@ use axum::response::Response;
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
 
+use self::dataref::Dataref;
 use super::accept::{VARY, preference};
 use super::body;
 use super::call::{Call, DURABILITY, counted_json, json, json_bytes, only};
@@ -40,6 +43,12 @@ pub(super) const ENCODE_INLINE_BYTES_MAX: usize = 64 * 1024;
 /// The parameters that choose a range.
 const RANGE: &[&str] = &["prefix", "start", "end", DURABILITY];
 
+/// The parameters of a read of one key.
+const GET: &[&str] = &{
+    let [consistency, max_staleness, min_revision, revision] = freshness::PARAMETERS;
+    [consistency, max_staleness, min_revision, revision, "dataref", "as"]
+};
+
 /// The parameters of a put.
 const PUT: &[&str] = &[DURABILITY, "lease", "ttl"];
 
@@ -56,6 +65,9 @@ const DELETE: &[&str] = &[DURABILITY];
     ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
     ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
     ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
+    ("dataref" = Option<String>, Query, description = "in URLs from a feed: value, or data for the event's data; a value \
+        that is still current is returned even if the revision is compacted"),
+    ("as" = Option<String>, Query, description = "with dataref=data: the key to report instead of the stored one"),
     ("If-None-Match" = Option<String>, Header, description = "304 if the key still has this entity tag"),
     ("If-Match" = Option<String>, Header, description = "412 if the key is not at this mod revision"),
     ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
@@ -74,10 +86,21 @@ const DELETE: &[&str] = &[DURABILITY];
 ))]
 pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let key = key_of(call.head.uri.path())?;
-    let freshness = freshness::parse(&call.query(&freshness::PARAMETERS)?, call.prefers("local"))?;
+    let (freshness, dataref) = {
+        let query = call.query(GET)?;
+        (freshness::parse(&query, call.prefers("local"))?, Dataref::parse(&query)?)
+    };
     let precondition = Precondition::parse(call.headers())?;
-    let view = call.read(api, freshness, Some(Keys::one(key.as_ref()))).await?;
-    let record = view.get(&key).map_err(crate::node::ReadError::from)?.ok_or(HttpError::KeyNotFound)?;
+    let record = if dataref.is_some() {
+        Box::pin(dataref::read(api, call, &key, freshness)).await?
+    } else {
+        let view = call.read(api, freshness, Some(Keys::one(key.as_ref()))).await?;
+        view.get(&key).map_err(crate::node::ReadError::from)?
+    };
+    let record = record.ok_or(HttpError::KeyNotFound)?;
+    if let Some(Dataref::Data { key }) = dataref {
+        return Box::pin(dataref::data_response(api, call, record, key)).await;
+    }
     let (meta, form) = (record.meta, form_of(call.headers()));
     let mut response = match precondition.judge_read(meta.mod_revision, form) {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {

@@ -129,6 +129,13 @@ pub(super) struct SinkArgs {
     /// SASL mechanism for Kafka: plain, scram-sha-256 or scram-sha-512 [default: scram-sha-512]
     #[arg(long, value_name = "MECHANISM", requires = "to", value_parser = sasl)]
     sasl: Option<SaslMechanism>,
+    /// Send deletes to Kafka as tombstones, so that a compacted topic drops deleted keys; needs format level 9
+    #[arg(long, requires = "to")]
+    tombstones: bool,
+    /// For a value that is too large for the sink, omit 'data' and serve all of it at 'dataref', as CloudEvents
+    /// requires; needs format level 9
+    #[arg(long, requires = "to")]
+    strict_dataref: bool,
 }
 
 fn sasl(text: &str) -> Result<SaslMechanism, String> {
@@ -287,7 +294,14 @@ impl SyncArgs {
 
 impl Add {
     async fn run(self, global: &Global) -> Result<(), Failure> {
-        let SinkArgs { to, changes_only, hold, batch, secret_file, user, sasl } = self.sink;
+        let SinkArgs { mut to, changes_only, hold, batch, secret_file, user, sasl, tombstones, strict_dataref } =
+            self.sink;
+        for (option, is_set) in [(Sink::TOMBSTONES, tombstones), (Sink::STRICT_DATAREF, strict_dataref)] {
+            if is_set {
+                let sink = to.map(|sink| sink.with_option(option)).transpose();
+                to = sink.map_err(|error| Failure::usage(error.to_string()))?;
+            }
+        }
         let declaration = SyncDeclaration {
             sink: to.map(|sink| sink.as_str().to_owned()),
             changes_only,
@@ -388,7 +402,12 @@ async fn list(global: &Global) -> Result<(), Failure> {
 pub(super) async fn known_to_leader(global: &Global) -> Result<SyncsReply, Failure> {
     let client = global.client()?;
     let reply = client.syncs().await?.value;
-    if reply.syncs.iter().all(|sync| sync.source_revision.is_some() || sync.state == SyncState::Paused) {
+    // The leader may know why a feed is paused.
+    let is_complete = |sync: &SyncInfo| match sync.state {
+        SyncState::Paused => sync.sink.is_none() || sync.trouble.is_some(),
+        _ => sync.source_revision.is_some(),
+    };
+    if reply.syncs.iter().all(is_complete) {
         return Ok(reply);
     }
     let leader = client.status().await?.value.leader.map(|leader| leader.client_url).filter(|url| !url.is_empty());

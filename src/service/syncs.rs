@@ -17,7 +17,7 @@ pub(crate) struct SyncStatus {
     pub(crate) seen: Option<SourceStatus>,
     /// The source revision up to which everything is replicated.
     pub(crate) reached: Revision,
-    /// Why this node recently rolled back a switchover.
+    /// Why this node recently rolled back a switchover, or why it paused a feed.
     pub(crate) failed_switch: Option<String>,
     /// Whether the mirror was just promoted before it had recorded the leases of its keys.
     pub(crate) lost_leases: bool,
@@ -138,7 +138,7 @@ impl Service {
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
         let (seen, reached) = (self.node.source_status(name), self.node.synced_revision(name, mirror));
-        let failed_switch = self.node.failed_switch(name);
+        let failed_switch = self.node.failed_switch(name).or_else(|| self.node.pause_reason(name));
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }
 }

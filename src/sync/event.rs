@@ -1,165 +1,251 @@
 //! The events of a feed, as CloudEvents 1.0 JSON: one for each change of a key, and status events between them.
 //!
 //! A redelivered change has the same id. Events from a listing get new ids, so that a receiver that drops duplicates
-//! does not conclude that a key was deleted.
+//! does not conclude that a key was deleted. A put that is too large for its sink is sent with a `dataref` instead of
+//! its value; `api::kv::dataref` serves those URLs.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
+use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::host;
 use crate::types::{ClusterId, Revision};
 use crate::wire::{Record, SyncPart, WatchEvent};
 
-/// A longer event tells where its value is instead: brokers take messages of 1 MiB at most, unless told otherwise.
-const EVENT_BYTES_MAX: usize = 512 * 1024;
+pub(super) const SPEC_VERSION: &str = "1.0";
+pub(super) const DELETE: &str = "quorate.delete";
+const PUT: &str = "quorate.put";
 
 /// An event, ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Event {
     pub(super) id: String,
-    /// The key it is about. Those of one key are in order; a sign has none, and is for everybody.
+    pub(super) source: Arc<str>,
+    /// The CloudEvents `type`.
+    pub(super) kind: &'static str,
+    /// The key at the destination; `None` for a status event. The events of one key are delivered in order.
     pub(super) key: Option<Bytes>,
     pub(super) json: Bytes,
+    /// Set while the event is a put that still contains its value.
+    reference: Option<Box<Reference>>,
 }
 
-/// What is told between changes.
+/// The parts of a put's `dataref` form.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Reference {
+    /// The record with its key at the destination, and without its value.
+    record: Record,
+    local_key: Bytes,
+    /// A revision at which the key has this value.
+    revision: u64,
+    server: Arc<DatarefServer>,
+}
+
+/// Where the URL in a `dataref` points.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DatarefServer {
+    /// The client URL of a member.
+    pub(super) url: String,
+    pub(super) form: DatarefForm,
+}
+
+/// What the URL in a `dataref` returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DatarefForm {
+    /// The value, until the revision is compacted. Members below format level 9 serve only this form.
+    ValueInHistory,
+    /// The value, also after compaction if it is still current.
+    Value,
+    /// The whole `data` of the event, which is then left out of the event, as CloudEvents requires.
+    Data,
+}
+
+/// An event between changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StatusEvent {
-    /// What follows up to the next [`StatusEvent::Progress`] is all that there was at this revision.
+    /// The events up to the next [`StatusEvent::Progress`] list all keys at this revision.
     Snapshot(Revision),
-    /// Everything up to here was told.
+    /// All changes up to this revision have been delivered.
     Progress(Revision),
-    /// Changes between two revisions were given up, and are never told.
+    /// The changes between two revisions were compacted, and will never be delivered.
     Gap(Revision, Revision),
 }
 
 #[derive(Serialize)]
-struct Form<'a, T> {
+struct Envelope<'a, T> {
     specversion: &'static str,
     id: &'a str,
     source: &'a str,
     #[serde(rename = "type")]
     kind: &'static str,
-    /// The key, where it is text.
     #[serde(skip_serializing_if = "Option::is_none")]
     subject: Option<&'a str>,
     datacontenttype: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     dataref: Option<&'a str>,
-    data: T,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<T>,
 }
 
-/// Makes the events of one feed.
+impl Event {
+    /// The key, if CloudEvents allows it as a subject: text that is not empty, without control characters or Unicode
+    /// noncharacters.
+    pub(super) fn subject(&self) -> Option<&str> {
+        let is_noncharacter = |code: u32| (0xFDD0..=0xFDEF).contains(&code) || code & 0xFFFE == 0xFFFE;
+        let is_forbidden = |character: char| character.is_control() || is_noncharacter(character.into());
+        let key = std::str::from_utf8(self.key.as_deref()?).ok()?;
+        (!key.is_empty() && !key.contains(is_forbidden)).then_some(key)
+    }
+
+    /// Replaces the value with a `dataref` if the JSON is longer than `bytes_max`.
+    pub(super) fn fit(&mut self, bytes_max: usize) {
+        if self.json.len() > bytes_max {
+            self.use_dataref();
+        }
+    }
+
+    /// Replaces the value with a `dataref`. Returns false, and keeps the event, if that would not make it smaller.
+    pub(super) fn use_dataref(&mut self) -> bool {
+        let Some(reference) = self.reference.take() else { return false };
+        let Reference { record, local_key, revision, server } = *reference;
+        let encode = |key: &[u8]| percent_encode(key, NON_ALPHANUMERIC).to_string();
+        let parameters = match server.form {
+            DatarefForm::ValueInHistory => String::new(),
+            DatarefForm::Value => "&dataref=value".to_owned(),
+            DatarefForm::Data if record.key == local_key => "&dataref=data".to_owned(),
+            DatarefForm::Data => format!("&dataref=data&as={}", encode(&record.key)),
+        };
+        let link = format!("{}/v1/kv/{}?revision={revision}{parameters}", server.url, encode(&local_key));
+        let data = (server.form != DatarefForm::Data).then_some(WatchEvent::Put { record, prev: None });
+        let json = self.encode(Some(&link), data);
+        let is_smaller = json.len() < self.json.len();
+        if is_smaller {
+            self.json = json;
+        }
+        is_smaller
+    }
+
+    fn encode(&self, dataref: Option<&str>, data: Option<impl Serialize>) -> Bytes {
+        let envelope = Envelope {
+            specversion: SPEC_VERSION,
+            id: &self.id,
+            source: &self.source,
+            kind: self.kind,
+            subject: self.subject(),
+            datacontenttype: "application/json",
+            dataref,
+            data,
+        };
+        // Cannot fail: all object keys are strings.
+        serde_json::to_vec(&envelope).unwrap_or_default().into()
+    }
+}
+
+/// Builds the events of one feed.
 #[derive(Debug)]
 pub(super) struct EventBuilder {
     cluster: ClusterId,
-    source: String,
+    source: Arc<str>,
     parts: Vec<SyncPart>,
-    /// Tells what is told now from what was told by another member, or another time.
+    /// Makes the ids of listings and status events unique across leaders and restarts.
     run: u64,
-    /// How many signs were made.
-    signs: AtomicU64,
+    status_events: AtomicU64,
 }
 
 impl EventBuilder {
     pub(super) fn new(cluster: ClusterId, parts: Vec<SyncPart>) -> Self {
-        Self { cluster, source: format!("quorate://{cluster}"), parts, run: host::random(), signs: AtomicU64::new(0) }
+        let source = format!("quorate://{cluster}").into();
+        Self { cluster, source, parts, run: host::random(), status_events: AtomicU64::new(0) }
     }
 
-    /// The events of a change; one for each part that it is in. `url` is where clients reach a member.
-    pub(super) fn change(&self, event: &WatchEvent, url: Option<&str>) -> Vec<Event> {
-        let (WatchEvent::Put { record: Record { key, .. }, .. } | WatchEvent::Delete { key, .. }) = event;
-        let parts = self.parts.iter().filter_map(|part| {
+    /// The events of a change: one for each prefix that contains its key.
+    pub(super) fn change(&self, change: &WatchEvent, server: &Arc<DatarefServer>) -> Vec<Event> {
+        let (WatchEvent::Put { record: Record { key, .. }, .. } | WatchEvent::Delete { key, .. }) = change;
+        let keys = self.parts.iter().filter_map(|part| {
             let rest = key.strip_prefix(part.from.as_bytes())?;
             Some(Bytes::from([part.into.as_bytes(), rest].concat()))
         });
-        parts.map(|told| self.event(event, told, url, "")).collect()
+        keys.map(|key| self.key_event(change.clone(), key, None, server)).collect()
     }
 
-    /// The event of a key that is there, under the name that it has here and in this part.
-    pub(super) fn present(&self, record: Record, part: &SyncPart, url: Option<&str>) -> Event {
-        let told = [part.into.as_bytes(), &record.key[part.from.len()..]].concat();
-        let event = WatchEvent::Put { record, prev: None };
-        self.event(&event, told.into(), url, &format!("/{:016x}", self.run))
+    /// The event of a key in a listing of the prefix `part` at a revision.
+    pub(super) fn listed(&self, record: Record, part: &SyncPart, at: Revision, server: &Arc<DatarefServer>) -> Event {
+        let key = [part.into.as_bytes(), &record.key[part.from.len()..]].concat();
+        self.key_event(WatchEvent::Put { record, prev: None }, key.into(), Some(at), server)
     }
 
-    fn event(&self, event: &WatchEvent, told: Bytes, url: Option<&str>, run: &str) -> Event {
-        let (kind, own, revision) = match event {
-            WatchEvent::Put { record, .. } => ("quorate.put", &record.key, record.mod_revision),
-            WatchEvent::Delete { key, mod_revision, .. } => ("quorate.delete", key, *mod_revision),
-        };
-        // Two keys of a revision may be told under one name.
-        let names = [&own[..], &[0], &told].concat();
-        let id = format!("{}/{revision}/{:016x}{run}", self.cluster, xxh3_64(&names));
-        let mut data = event.clone();
-        let (WatchEvent::Put { record: Record { key, .. }, .. } | WatchEvent::Delete { key, .. }) = &mut data;
-        key.clone_from(&told);
-        let json = self.json(&id, kind, Some(&told), None, &data);
-        if json.len() <= EVENT_BYTES_MAX {
-            return Event { id, key: Some(told), json };
-        }
-        if let WatchEvent::Put { record, .. } = &mut data {
-            record.value = None;
-        }
-        let path = percent_encode(own, NON_ALPHANUMERIC);
-        let link = format!("{}/v1/kv/{path}?revision={revision}", url.unwrap_or_default());
-        let json = self.json(&id, kind, Some(&told), Some(&link), &data);
-        Event { id, key: Some(told), json }
-    }
-
-    pub(super) fn sign(&self, sign: StatusEvent) -> Event {
-        let (kind, name, revision, data) = match sign {
-            StatusEvent::Snapshot(at) => {
-                ("quorate.snapshot", "snapshot", at, serde_json::json!({ "revision": at.get() }))
-            }
-            StatusEvent::Progress(to) => {
-                ("quorate.progress", "progress", to, serde_json::json!({ "revision": to.get() }))
-            }
-            StatusEvent::Gap(behind, to) => {
-                ("quorate.gap", "gap", to, serde_json::json!({ "behind": behind.get(), "revision": to.get() }))
-            }
-        };
-        let number = self.signs.fetch_add(1, Ordering::Relaxed);
-        let id = format!("{}/{revision}/{name}/{:016x}-{number}", self.cluster, self.run);
-        let json = self.json(&id, kind, None, None, &data);
-        Event { id, key: None, json }
-    }
-
-    fn json(
+    fn key_event(
         &self,
-        id: &str,
-        kind: &'static str,
-        key: Option<&[u8]>,
-        link: Option<&str>,
-        data: &impl Serialize,
-    ) -> Bytes {
-        let form = Form {
-            specversion: "1.0",
-            id,
-            source: &self.source,
-            kind,
-            subject: key.and_then(|key| std::str::from_utf8(key).ok()),
-            datacontenttype: "application/json",
-            dataref: link,
-            data,
+        mut change: WatchEvent,
+        key: Bytes,
+        listed_at: Option<Revision>,
+        server: &Arc<DatarefServer>,
+    ) -> Event {
+        let (kind, slot, revision) = match &mut change {
+            WatchEvent::Put { record, .. } => (PUT, &mut record.key, record.mod_revision),
+            WatchEvent::Delete { key, mod_revision, .. } => (DELETE, key, *mod_revision),
         };
-        // It has texts for keys alone, and nothing else that could fail.
-        serde_json::to_vec(&form).unwrap_or_default().into()
+        let local_key = std::mem::replace(slot, key.clone());
+        // Two keys of one revision may have the same name at the destination.
+        let names = [&local_key[..], &[0], &key].concat();
+        let run = listed_at.map(|_| format!("/{:016x}", self.run)).unwrap_or_default();
+        let id = format!("{}/{revision}/{:016x}{run}", self.cluster, xxh3_64(&names));
+        let mut event = self.event(id, kind, Some(key), &change);
+        if let WatchEvent::Put { record, .. } = change {
+            // The revision that wrote a listed key may have been compacted long ago.
+            let revision = listed_at.map_or(revision, Revision::get);
+            let record = Record { value: None, ..record };
+            event.reference = Some(Box::new(Reference { record, local_key, revision, server: server.clone() }));
+        }
+        event
+    }
+
+    pub(super) fn status(&self, status: StatusEvent) -> Event {
+        let (kind, revision, data) = match status {
+            StatusEvent::Snapshot(at) => ("quorate.snapshot", at, json!({ "revision": at.get() })),
+            StatusEvent::Progress(to) => ("quorate.progress", to, json!({ "revision": to.get() })),
+            StatusEvent::Gap(after, to) => ("quorate.gap", to, json!({ "behind": after.get(), "revision": to.get() })),
+        };
+        let (name, number) = (kind.trim_start_matches("quorate."), self.status_events.fetch_add(1, Ordering::Relaxed));
+        let id = format!("{}/{revision}/{name}/{:016x}-{number}", self.cluster, self.run);
+        self.event(id, kind, None, &data)
+    }
+
+    fn event(&self, id: String, kind: &'static str, key: Option<Bytes>, data: &impl Serialize) -> Event {
+        let event = Event { id, source: self.source.clone(), kind, key, json: Bytes::new(), reference: None };
+        Event { json: event.encode(None, Some(data)), ..event }
+    }
+}
+
+#[cfg(test)]
+impl Event {
+    /// An event without a body.
+    pub(super) fn bare(id: String, key: Bytes) -> Self {
+        Self { id, source: "".into(), kind: PUT, key: Some(key), json: Bytes::new(), reference: None }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::Value;
 
     use super::*;
 
     fn part(from: &str, into: &str) -> SyncPart {
         SyncPart { from: from.to_owned(), into: into.to_owned() }
+    }
+
+    fn builder(from: &str, into: &str) -> EventBuilder {
+        EventBuilder::new(ClusterId::new(7), vec![part(from, into)])
+    }
+
+    fn server(form: DatarefForm) -> Arc<DatarefServer> {
+        Arc::new(DatarefServer { url: "http://n1:7480".to_owned(), form })
     }
 
     fn record(key: &'static str, value: Vec<u8>) -> Record {
@@ -176,14 +262,15 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_as_a_cloud_event_under_its_new_name() {
+    fn a_change_becomes_a_cloud_event_under_its_new_name() {
         let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
-        let told = builder.change(&put("a/k", "1"), None);
-        assert_eq!(told.len(), 1);
-        assert_eq!(told[0].key.as_deref(), Some(&b"b/k"[..]));
+        let server = server(DatarefForm::Value);
+        let events = builder.change(&put("a/k", "1"), &server);
+        assert_eq!(events.len(), 1);
+        assert_eq!(events[0].key.as_deref(), Some(&b"b/k"[..]));
         let id = format!("{}/9/{:016x}", ClusterId::new(7), xxh3_64(b"a/k\0b/k"));
         assert_eq!(
-            read(&told[0]),
+            read(&events[0]),
             json!({
                 "specversion": "1.0", "id": id, "source": format!("quorate://{}", ClusterId::new(7)), "type": "quorate.put",
                 "subject": "b/k", "datacontenttype": "application/json",
@@ -192,28 +279,60 @@ mod tests {
                 },
             })
         );
-        let gone = WatchEvent::Delete { key: "c/\u{e9}".into(), mod_revision: 10, prev: None };
-        let told = read(&builder.change(&gone, None)[0]);
-        assert_eq!((&told["type"], &told["subject"]), (&json!("quorate.delete"), &json!("c/\u{e9}")));
-        assert_eq!(builder.change(&put("d", "1"), None), []);
+        let delete = WatchEvent::Delete { key: "c/\u{e9}".into(), mod_revision: 10, prev: None };
+        let event = read(&builder.change(&delete, &server)[0]);
+        assert_eq!((&event["type"], &event["subject"]), (&json!("quorate.delete"), &json!("c/\u{e9}")));
+        assert_eq!(builder.change(&put("d", "1"), &server), []);
     }
 
     #[test]
-    fn who_tells_a_change_again_gives_it_the_same_id_and_a_listing_has_its_own() {
-        let builders = [(); 2].map(|()| EventBuilder::new(ClusterId::new(7), vec![part("", "")]));
-        let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), None));
+    fn a_key_that_is_no_valid_subject_is_only_in_the_data() {
+        let (builder, server) = (builder("a/", ""), server(DatarefForm::Value));
+        for key in ["a/", "a/x\n", "a/\0", "a/\u{7f}", "a/\u{85}", "a/\u{fdd0}", "a/\u{ffff}", "a/\u{1fffe}"] {
+            let event = read(&builder.change(&put(key, "1"), &server)[0]);
+            assert_eq!((event.get("subject"), &event["data"]["key"]), (None, &json!(&key[2..])), "{key:?}");
+        }
+        assert_eq!(read(&builder.change(&put("a/x \u{fffd}", "1"), &server)[0])["subject"], "x \u{fffd}");
+    }
+
+    #[test]
+    fn a_redelivered_change_keeps_its_id_and_a_listing_has_its_own() {
+        let (builders, server) = ([(); 2].map(|()| builder("", "")), server(DatarefForm::Value));
+        let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), &server));
         assert_eq!(one, other);
-        let listed =
-            builders.each_ref().map(|builder| builder.present(record("k", b"1".to_vec()), &part("", ""), None).id);
+        let listed = builders
+            .each_ref()
+            .map(|builder| builder.listed(record("k", b"1".to_vec()), &part("", ""), Revision::new(9), &server).id);
         assert!(listed[0] != listed[1] && !listed.contains(&one[0].id), "{listed:?}");
     }
 
     #[test]
-    fn a_long_value_is_told_by_where_it_is() {
-        let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/")]);
-        let told = builder.change(&put("a/k", vec![b'x'; EVENT_BYTES_MAX]), Some("http://n1:7480"));
-        let told = read(&told[0]);
-        assert_eq!(told["dataref"], json!("http://n1:7480/v1/kv/a%2Fk?revision=9"));
-        assert_eq!((&told["data"]["key"], told["data"].get("value")), (&json!("b/k"), None));
+    fn a_value_that_does_not_fit_is_replaced_with_a_dataref() {
+        let abridged =
+            json!({ "type": "put", "key": "b/k", "create_revision": 3, "mod_revision": 9, "version": 2, "lease": 0 });
+        for (form, parameters, data) in [
+            (DatarefForm::ValueInHistory, "", Some(&abridged)),
+            (DatarefForm::Value, "&dataref=value", Some(&abridged)),
+            (DatarefForm::Data, "&dataref=data&as=b%2Fk", None),
+        ] {
+            let mut event = builder("a/", "b/").change(&put("a/k", vec![b'x'; 1_000]), &server(form)).remove(0);
+            event.fit(event.json.len());
+            assert_eq!(read(&event).get("dataref"), None);
+            event.fit(event.json.len() - 1);
+            let json = read(&event);
+            assert_eq!(json["dataref"], format!("http://n1:7480/v1/kv/a%2Fk?revision=9{parameters}"));
+            assert_eq!((json.get("data"), &json["subject"]), (data, &json!("b/k")));
+            assert!(!event.use_dataref(), "it cannot shrink further");
+        }
+        let mut small = builder("", "").change(&put("k", "1"), &server(DatarefForm::Value)).remove(0);
+        assert!(!small.use_dataref() && read(&small)["data"]["value"] == "1");
+    }
+
+    #[test]
+    fn the_dataref_of_a_listed_key_names_the_revision_of_the_listing() {
+        let (record, server) = (record("k", vec![b'x'; 1_000]), server(DatarefForm::ValueInHistory));
+        let mut event = builder("", "").listed(record, &part("", ""), Revision::new(40), &server);
+        assert!(event.use_dataref());
+        assert_eq!(read(&event)["dataref"], "http://n1:7480/v1/kv/k?revision=40");
     }
 }

@@ -1,74 +1,80 @@
 //! A feed: delivers the existing keys to a sink, and then every change.
 //!
 //! Each change is delivered at least once, and in order for each key. A progress notification follows all the changes
-//! that it covers. Compacted changes are reported as a gap. `runner` retries, and `sinks` has the protocols.
+//! that it covers. Compacted changes are reported as a gap. `sinks` has the protocols.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::EventSink;
-use super::event::{Event, EventBuilder, StatusEvent};
+use super::event::{DatarefForm, DatarefServer, Event, EventBuilder, StatusEvent};
 use super::files::SyncFiles;
-use super::runner::{Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, SyncRunner, covering_range, range};
-use super::sinks::SinkClient;
+use super::runner::{COMMAND_TIMEOUT, Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, SyncRunner, covering_range, range};
+use super::sinks::{DeliveryError, SinkClient};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, WatchError, WatchSpec, Watcher};
-use crate::state::{Comparing, Mirror, Progress};
-use crate::types::{Revision, Selector};
+use crate::state::{Comparing, Level, Mirror, MirrorChange, Progress};
+use crate::types::{Revision, Selector, Sink};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
-/// How often it is noted how far the sink was told. What was told since is told again behind a change of leaders.
+/// How often the progress is saved. After a failover, the changes since then are delivered again.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// With a period: how often is looked whether everything up to its end was told.
+/// How often a feed that delivers up to a given revision checks whether it has reached it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a sink is told how far it was told, also where nothing changes.
+/// How often a progress notification is sent, even if nothing changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How one feed speaks.
+/// The sink of one feed. Reconnects after a failure.
 struct SinkConnection {
     declaration: SyncDeclaration,
+    sink: Sink,
     files: SyncFiles,
-    sink: Option<EventSink>,
+    /// Receives the events in place of `sink`.
+    replacement: Option<EventSink>,
     builder: EventBuilder,
     client: Option<SinkClient>,
 }
 
 impl SinkConnection {
-    async fn reach(&mut self) -> Result<&mut SinkClient, String> {
+    async fn connect(&mut self) -> Result<&mut SinkClient, String> {
         Ok(match &mut self.client {
             Some(client) => client,
-            none => none.insert(match &self.sink {
-                Some(sink) => SinkClient::Given(sink.clone()),
-                None => SinkClient::reach(&self.declaration, &self.files).await?,
+            none => none.insert(match &self.replacement {
+                Some(function) => SinkClient::Function(function.clone()),
+                None => SinkClient::connect(&self.sink, &self.declaration, &self.files).await?,
             }),
         })
     }
 
-    /// Has them arrive; leaves those that may not have.
-    async fn take(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
-        let taken = self.reach().await?.take(events).await;
-        if taken.is_err() {
+    /// Sends events, and leaves those that may not have been delivered.
+    async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
+        let sent = self.connect().await?.send(events).await;
+        if sent.is_err() {
             self.client = None;
         }
-        taken
+        sent
     }
 }
 
 impl SyncRunner {
-    /// Does what comes next, until something else does.
+    /// Runs one round of a feed.
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let own = self.node.status_without_sizes().cluster_id;
         let builder = EventBuilder::new(own, declaration.data.clone());
-        let (files, sink) = (self.files.clone(), self.sink.clone());
-        let mut connection = SinkConnection { declaration: declaration.clone(), files, sink, builder, client: None };
-        // It falls behind also while the sink is away.
+        let sink = declaration.sink.as_deref().unwrap_or_default().parse::<Sink>();
+        let sink = sink.map_err(|error| Interrupt::Failed(error.to_string()))?;
+        let (files, replacement) = (self.files.clone(), self.sink.clone());
+        let mut connection =
+            SinkConnection { declaration: declaration.clone(), sink, files, replacement, builder, client: None };
+        // The lag is reported even if the sink is unreachable.
         self.observe_revision(self.node.revision());
-        // Whoever declares one wants to know at once whether that will do, also while there is nothing to tell.
-        connection.reach().await.map_err(Interrupt::Failed)?;
+        // Connect at once, so that a wrong address is reported even if there is nothing to deliver.
+        connection.connect().await.map_err(Interrupt::Failed)?;
         let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
-            // Restored: what was told behind this revision has never been.
+            // The cluster was restored. The sink may have received changes that no longer exist.
             if at.source.is_some() {
                 return self.report_gap(&mut connection, at, self.node.revision()).await;
             }
@@ -95,7 +101,7 @@ impl SyncRunner {
         self.deliver_changes(&mut connection, at).await
     }
 
-    /// Tells that changes are lost, and goes on at a revision.
+    /// Reports lost changes to the sink, and continues at a revision.
     async fn report_gap(
         &mut self,
         connection: &mut SinkConnection,
@@ -109,22 +115,21 @@ impl SyncRunner {
             "changes were compacted before they were delivered to the sink"
         );
         self.status.gaps += 1;
-        let gap = connection.builder.sign(StatusEvent::Gap(at.revision, to));
-        self.deliver(connection, vec![gap]).await;
+        self.deliver_status(connection, StatusEvent::Gap(at.revision, to)).await?;
         let comparing = (!connection.declaration.changes_only).then(Comparing::default);
         let now = Progress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
         self.save_progress(&mut at, now).await?;
         Err(Interrupt::Changed)
     }
 
-    /// Tells of changes up to now, so that what follows is told as of then: the sink may have been told of more than was noted, and would
-    /// take what is older than that for what there is.
+    /// Delivers the changes up to now, before a snapshot. The sink may be ahead of the saved progress, and an older
+    /// snapshot would overwrite its newer values.
     async fn catch_up(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
         let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(connection, at)?);
-        while watcher.given() < to {
+        while watcher.delivered() < to {
             self.deliver_next(connection, &mut watcher, at, clock::now() + POLL_INTERVAL).await?;
         }
-        let now = Progress { revision: watcher.given(), ..at.clone() };
+        let now = Progress { revision: watcher.delivered(), ..at.clone() };
         self.save_progress(at, now).await
     }
 
@@ -132,29 +137,28 @@ impl SyncRunner {
         let selector =
             Selector::Range(covering_range(connection.declaration.data.iter().map(|part| part.from.as_str()))?);
         let wanted = WatchSpec { selector, behind: at.revision, previous: false, deletes: None };
-        self.node.follow(wanted).map_err(|error| Interrupt::Failed(error.to_string()))
+        self.node.watch(wanted).map_err(|error| Interrupt::Failed(error.to_string()))
     }
 
-    /// Tells of everything that was there at a revision.
+    /// Delivers all keys as they were at the revision of `at`.
     async fn deliver_snapshot(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = connection.declaration.data.get(comparing.part as usize).cloned() else {
-                let sign = connection.builder.sign(StatusEvent::Progress(at.revision));
-                self.deliver(connection, vec![sign]).await;
+                self.deliver_status(connection, StatusEvent::Progress(at.revision)).await?;
                 let now = Progress { comparing: None, ..at.clone() };
                 return self.save_progress(at, now).await;
             };
             if comparing.part == 0 && comparing.behind.is_none() {
-                let sign = connection.builder.sign(StatusEvent::Snapshot(at.revision));
-                self.deliver(connection, vec![sign]).await;
+                self.deliver_status(connection, StatusEvent::Snapshot(at.revision)).await?;
             }
             let page = self.page(range(&part.from, comparing.behind.as_ref())?, Some(at.revision)).await?;
             let last = page.records.last().map(|last| last.key.as_bytes().slice(part.from.len()..));
-            let url = self.node.client_urls().into_iter().next();
-            let present = |record| connection.builder.present(Record::from_state(record, false), &part, url.as_deref());
-            let events: Vec<Event> = page.records.into_iter().map(present).collect();
+            let server = self.dataref_server(&connection.sink);
+            let listed =
+                |record| connection.builder.listed(Record::from_state(record, false), &part, at.revision, &server);
+            let events: Vec<Event> = page.records.into_iter().map(listed).collect();
             let equal = comparing.equal + events.len() as u64;
-            self.deliver(connection, events).await;
+            self.deliver(connection, events).await?;
             let comparing = match last.filter(|_| page.more) {
                 Some(last) => Comparing { behind: Some(last), equal, ..comparing },
                 None => Comparing { part: comparing.part + 1, behind: None, equal, ..comparing },
@@ -165,19 +169,18 @@ impl SyncRunner {
         Ok(())
     }
 
-    /// Tells of every change, as it comes or once in a period.
+    /// Delivers every change, at once or at the end of each period.
     async fn deliver_changes(&mut self, connection: &mut SinkConnection, mut at: Progress) -> Result<(), Interrupt> {
         let mut watcher = self.watcher(connection, &at)?;
         let (mut saved_at, mut notified_at) = (clock::now(), clock::now());
         while let Some(period) = connection.declaration.period_ms.map(Duration::from_millis) {
             let to = self.node.revision();
-            while watcher.given() < to {
+            while watcher.delivered() < to {
                 self.deliver_next(connection, &mut watcher, &at, clock::now() + POLL_INTERVAL).await?;
                 self.save_progress_periodically(&mut at, &mut saved_at).await?;
             }
             if self.status.reached > at.revision {
-                let sign = connection.builder.sign(StatusEvent::Progress(self.status.reached));
-                self.deliver(connection, vec![sign]).await;
+                self.deliver_status(connection, StatusEvent::Progress(self.status.reached)).await?;
                 let now = Progress { revision: self.status.reached, ..at.clone() };
                 self.save_progress(&mut at, now).await?;
             }
@@ -188,15 +191,14 @@ impl SyncRunner {
             let until = if is_saved { notified_at + PROGRESS_INTERVAL } else { saved_at + SAVE_INTERVAL };
             self.deliver_next(connection, &mut watcher, &at, until).await?;
             if notified_at.elapsed() >= PROGRESS_INTERVAL {
-                let sign = connection.builder.sign(StatusEvent::Progress(self.status.reached));
-                self.deliver(connection, vec![sign]).await;
+                self.deliver_status(connection, StatusEvent::Progress(self.status.reached)).await?;
                 notified_at = clock::now();
             }
             self.save_progress_periodically(&mut at, &mut saved_at).await?;
         }
     }
 
-    /// Notes how far the sink was told, now and then.
+    /// Saves the progress, at most once in [`SAVE_INTERVAL`].
     async fn save_progress_periodically(&mut self, at: &mut Progress, saved_at: &mut Instant) -> Result<(), Interrupt> {
         if self.status.reached > at.revision && saved_at.elapsed() >= SAVE_INTERVAL {
             let now = Progress { revision: self.status.reached, ..at.clone() };
@@ -206,7 +208,7 @@ impl SyncRunner {
         Ok(())
     }
 
-    /// Tells of the next changes, if there are some in time.
+    /// Delivers the next changes, if any arrive before `until`.
     async fn deliver_next(
         &mut self,
         connection: &mut SinkConnection,
@@ -224,45 +226,92 @@ impl SyncRunner {
             None => {}
             Some(Ok(batch)) => {
                 let events = self.events(connection, &batch);
-                self.count_received(watcher.given().get().saturating_sub(self.status.reached.get()), batch.bytes());
-                self.deliver(connection, events).await;
+                self.count_received(watcher.delivered().get().saturating_sub(self.status.reached.get()), batch.bytes());
+                self.deliver(connection, events).await?;
             }
             Some(Err(WatchError::Compacted { oldest })) => {
                 return self.report_gap(connection, at.clone(), oldest).await;
             }
             Some(Err(WatchError::Failed(error))) => return Err(Interrupt::Failed(error.to_string())),
         }
-        self.status.reached = watcher.given();
+        self.status.reached = watcher.delivered();
         self.observe_revision(self.node.revision());
         Ok(())
     }
 
     fn events(&self, connection: &SinkConnection, batch: &ChangeBatch) -> Vec<Event> {
-        let url = self.node.client_urls().into_iter().next();
+        let server = self.dataref_server(&connection.sink);
         let changes = batch.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
-        changes.flat_map(|change| connection.builder.change(&change, url.as_deref())).collect()
+        changes.flat_map(|change| connection.builder.change(&change, &server)).collect()
     }
 
-    /// Returns once all have arrived, however long that takes: whoever began anew would tell old changes behind newer ones.
-    async fn deliver(&mut self, connection: &mut SinkConnection, mut events: Vec<Event>) {
+    fn dataref_server(&self, sink: &Sink) -> Arc<DatarefServer> {
+        let form = if sink.has_option(Sink::STRICT_DATAREF) {
+            DatarefForm::Data
+        } else if self.node.applied_level() >= Level::CHECKED_APPLY {
+            DatarefForm::Value
+        } else {
+            DatarefForm::ValueInHistory
+        };
+        Arc::new(DatarefServer { url: self.node.client_urls().into_iter().next().unwrap_or_default(), form })
+    }
+
+    async fn deliver_status(&mut self, connection: &mut SinkConnection, status: StatusEvent) -> Result<(), Interrupt> {
+        let event = connection.builder.status(status);
+        self.deliver(connection, vec![event]).await
+    }
+
+    /// Retries until all events are delivered or the feed is paused. A new round would deliver old changes after newer
+    /// ones.
+    async fn deliver(&mut self, connection: &mut SinkConnection, mut events: Vec<Event>) -> Result<(), Interrupt> {
         let mut pause = RETRY_PAUSE_MIN;
         while !events.is_empty() {
             let before = events.len();
-            match connection.take(&mut events).await {
+            match connection.send(&mut events).await {
                 Ok(()) => {}
-                Err(why) => {
+                Err(error @ DeliveryError::Gone) => return self.pause_feed(connection, &error).await,
+                Err(error) => {
                     if events.len() < before {
                         pause = RETRY_PAUSE_MIN;
                     }
-                    self.observe_revision(self.node.revision());
-                    self.report(Some(why));
-                    tokio::time::sleep(pause).await;
+                    self.back_off(&error, pause.max(error.delay())).await;
                     pause = (pause * 2).min(RETRY_PAUSE_MAX);
                 }
             }
         }
         if self.status.trouble.is_some() {
+            self.node.set_pause_reason(&self.name, None);
             self.report(None);
         }
+        Ok(())
+    }
+
+    /// Reports a failure and waits. The reported lag keeps growing during a long wait.
+    async fn back_off(&mut self, error: &DeliveryError, mut delay: Duration) {
+        self.report(Some(error.to_string()));
+        while !delay.is_zero() {
+            self.observe_revision(self.node.revision());
+            let step = delay.min(RETRY_PAUSE_MAX);
+            tokio::time::sleep(step).await;
+            delay -= step;
+        }
+    }
+
+    /// Pauses the feed because its sink wants no more events. Never returns `Ok`: the events were not delivered.
+    async fn pause_feed(&mut self, connection: &SinkConnection, cause: &DeliveryError) -> Result<(), Interrupt> {
+        // The response of a former sink must not pause a feed that was pointed elsewhere meanwhile.
+        let has_same_sink = |mirror: &Mirror| {
+            let declaration = serde_json::from_slice::<SyncDeclaration>(&mirror.declaration);
+            declaration.is_ok_and(|declaration| declaration.sink == connection.declaration.sink)
+        };
+        if self.node.mirrors().get(&self.name).is_some_and(has_same_sink) {
+            tracing::warn!(sync = self.name, reason = %cause, "pausing a feed");
+            // Recorded first, because the pause cancels this runner.
+            self.node.set_pause_reason(&self.name, Some(format!("the feed is paused because {cause}")));
+            let pause = MirrorChange::Pause { name: self.name.clone(), is_paused: true };
+            let paused = self.node.change_mirrors(pause, clock::now() + COMMAND_TIMEOUT).await;
+            paused.map_err(|error| Interrupt::Failed(format!("{cause}, and the feed could not be paused: {error}")))?;
+        }
+        Err(Interrupt::Changed)
     }
 }

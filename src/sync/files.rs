@@ -5,8 +5,8 @@
 
 use std::path::{Component, PathBuf};
 
-use super::sinks::webhook_key;
-use crate::codec::text;
+use super::sinks::Signer;
+use crate::codec::secret;
 use crate::tls::ClientTls;
 use crate::wire::SyncDeclaration;
 
@@ -25,27 +25,35 @@ impl SyncFiles {
         Ok(path)
     }
 
-    /// The text of a file, without surrounding white space.
-    pub(super) fn line(&self, name: &str) -> Result<String, String> {
+    /// The secret in a file, with any quotes.
+    fn read(&self, name: &str) -> Result<String, String> {
         let path = self.path(name)?;
-        let wrong = |error: String| format!("{}: {error}", path.display());
-        let bytes = std::fs::read(&path).map_err(|error| wrong(error.to_string()))?;
-        let text = text::read(&bytes).map_err(|error| wrong(error.to_string()))?;
-        Ok(text.trim().to_owned())
+        secret::read_with_quotes(&path).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// Checks that all files of a declaration can be used. The error never quotes their contents.
     pub(super) fn check(&self, declaration: &SyncDeclaration) -> Result<(), String> {
-        self.token(declaration)?;
-        if let Some(name) = &declaration.secret_file {
-            webhook_key(&self.line(name)?).map_err(|error| format!("{name}: {error}"))?;
-        }
+        self.sink_token(declaration)?;
+        self.signer(declaration)?;
         self.tls(declaration).map(drop)
     }
 
-    /// The token or password of a declaration.
-    pub(super) fn token(&self, declaration: &SyncDeclaration) -> Result<Option<String>, String> {
-        declaration.token_file.as_deref().map(|name| self.line(name)).transpose()
+    /// The token or password for a sink. Quotes are kept: they may be part of a password that works today.
+    pub(super) fn sink_token(&self, declaration: &SyncDeclaration) -> Result<Option<String>, String> {
+        declaration.token_file.as_deref().map(|name| self.read(name)).transpose()
+    }
+
+    /// The token for a source cluster, without quotes.
+    pub(super) fn source_token(&self, declaration: &SyncDeclaration) -> Result<Option<String>, String> {
+        let Some(name) = &declaration.token_file else { return Ok(None) };
+        let path = self.path(name)?;
+        secret::read(&path).map(Some).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    /// The signing keys of a webhook.
+    pub(super) fn signer(&self, declaration: &SyncDeclaration) -> Result<Option<Signer>, String> {
+        let Some(name) = &declaration.secret_file else { return Ok(None) };
+        Signer::new(&self.read(name)?).map(Some).map_err(|error| format!("{name}: {error}"))
     }
 
     /// The CA certificates and the client certificate, if the declaration names any.
@@ -75,13 +83,23 @@ mod tests {
         let files = SyncFiles(inner.clone());
         let whole = inner.join("token").display().to_string();
         for name in ["token", "./token", &whole] {
-            assert_eq!(files.line(name).as_deref(), Ok("secret"), "{name}");
+            assert_eq!(files.read(name).as_deref(), Ok("secret"), "{name}");
         }
         let outside = folder.path().join("other").display().to_string();
         for name in ["../other", "/etc/hostname", &outside, "a/../../other"] {
-            let error = files.line(name).unwrap_err();
+            let error = files.read(name).unwrap_err();
             assert!(error.contains("is outside") && error.contains("--sync-files"), "{error}");
         }
-        assert!(files.line("none").unwrap_err().contains("none"));
+        assert!(files.read("none").unwrap_err().contains("none"));
+    }
+
+    #[test]
+    fn quotes_are_dropped_from_the_token_of_a_source_but_not_from_a_password() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("token"), "\"abc\"\n").unwrap();
+        let files = SyncFiles(folder.path().to_owned());
+        let declaration = SyncDeclaration { token_file: Some("token".to_owned()), ..SyncDeclaration::default() };
+        assert_eq!(files.source_token(&declaration).unwrap().as_deref(), Some("abc"));
+        assert_eq!(files.sink_token(&declaration).unwrap().as_deref(), Some("\"abc\""));
     }
 }

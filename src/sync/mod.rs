@@ -98,6 +98,10 @@ async fn supervise(context: Context) {
             }
             is_current
         });
+        // A running feed records its reason before its pause is applied.
+        node.retain_pause_reasons(|name| {
+            running.contains_key(name) || mirrors.get(name).is_some_and(|mirror| mirror.is_paused)
+        });
         for (name, mirror) in mirrors.iter() {
             if !running.contains_key(name) && wanted(name).is_some() {
                 let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());

@@ -149,7 +149,9 @@ impl SyncRunner {
 
     /// Runs the step that the sync's state calls for, until that state changes.
     async fn run_round(&mut self) -> Result<(), Interrupt> {
-        let mirror = self.node.mirrors().get(&self.name).cloned().ok_or(Interrupt::Changed)?;
+        // A feed that has paused itself is cancelled a moment later.
+        let mirror = self.node.mirrors().get(&self.name).filter(|mirror| !mirror.is_paused).cloned();
+        let mirror = mirror.ok_or(Interrupt::Changed)?;
         let declaration: SyncDeclaration = serde_json::from_slice(&mirror.declaration)
             .map_err(|error| Interrupt::Failed(format!("its declaration can't be read: {error}")))?;
         if mirror.is_feed() {

@@ -5,10 +5,12 @@
 
 mod kafka;
 mod nats;
+mod signing;
 mod webhook;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -16,45 +18,81 @@ use futures::stream;
 
 use self::kafka::Kafka;
 use self::nats::Nats;
+pub(super) use self::signing::Signer;
 use self::webhook::Webhook;
-pub(super) use self::webhook::key_of as webhook_key;
 use super::EventSink;
 use super::event::Event;
 use super::files::SyncFiles;
 use crate::types::{Sink, SinkKind};
 use crate::wire::SyncDeclaration;
 
-/// What an event is in, as the CloudEvents of all three name it.
+/// The media type of an event in the structured mode of CloudEvents.
 const EVENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
 
-/// Somebody who takes events, as long as the connection holds.
+/// The largest event with a value, for a sink that does not announce a limit.
+const EVENT_BYTES_MAX: usize = 512 * 1024;
+
+/// Why events were not delivered.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DeliveryError {
+    /// Retry with the usual backoff.
+    #[error("{0}")]
+    Failed(String),
+    /// Retry no sooner than after the delay.
+    #[error("{reason}; waiting {} s, as its Retry-After asks", .delay.as_secs())]
+    RetryAfter { delay: Duration, reason: String },
+    /// Do not retry: the receiver wants no more events.
+    #[error("the webhook answered 410 Gone")]
+    Gone,
+}
+
+impl DeliveryError {
+    /// The least time until the next attempt.
+    pub(super) fn delay(&self) -> Duration {
+        match self {
+            Self::Failed(_) => Duration::ZERO,
+            Self::RetryAfter { delay, .. } => *delay,
+            Self::Gone => Duration::MAX,
+        }
+    }
+}
+
+impl From<String> for DeliveryError {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+/// A connection to a sink.
 pub(super) enum SinkClient {
     Webhook(Webhook),
     Nats(Nats),
     Kafka(Kafka),
     /// A function in place of the declared sink.
-    Given(EventSink),
+    Function(EventSink),
 }
 
 impl SinkClient {
-    /// Reaches a sink. The files are read each time, so that new ones count.
-    pub(super) async fn reach(declaration: &SyncDeclaration, files: &SyncFiles) -> Result<Self, String> {
-        let sink: Sink = declaration.sink.as_deref().unwrap_or_default().parse().map_err(|error| format!("{error}"))?;
+    /// Connects to a sink. Reads the files again, so that new credentials take effect.
+    pub(super) async fn connect(sink: &Sink, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<Self, String> {
         Ok(match sink.kind() {
-            SinkKind::Webhook => Self::Webhook(Webhook::new(sink.as_str(), declaration, files)?),
-            SinkKind::Nats(brokers) => Self::Nats(Nats::reach(brokers, declaration, files).await?),
-            SinkKind::Kafka(brokers) => Self::Kafka(Kafka::reach(brokers, declaration, files).await?),
+            SinkKind::Webhook => Self::Webhook(Webhook::new(sink.address(), declaration, files)?),
+            SinkKind::Nats(brokers) => Self::Nats(Nats::connect(brokers, declaration, files).await?),
+            SinkKind::Kafka(brokers) => {
+                Self::Kafka(Kafka::connect(brokers, sink.has_option(Sink::TOMBSTONES), declaration, files).await?)
+            }
         })
     }
 
-    /// Has all of them arrive. Where that fails, those are left that may not have.
-    pub(super) async fn take(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
+    /// Sends all events. After a failure, `events` holds those that may not have been delivered.
+    pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
         match self {
-            Self::Webhook(webhook) => webhook.take(events).await,
-            Self::Nats(nats) => nats.take(events).await,
-            Self::Kafka(kafka) => kafka.take(events).await,
-            Self::Given(sink) => {
-                while let Some(event) = events.first() {
+            Self::Webhook(webhook) => webhook.send(events).await,
+            Self::Nats(nats) => nats.send(events).await,
+            Self::Kafka(kafka) => Ok(kafka.send(events).await?),
+            Self::Function(sink) => {
+                while let Some(event) = events.first_mut() {
+                    event.fit(EVENT_BYTES_MAX);
                     sink(event.json.clone()).await?;
                     events.remove(0);
                 }
@@ -64,13 +102,13 @@ impl SinkClient {
     }
 }
 
-/// Sends several at a time, but those of one key one behind the other. Ends with the first that fails, and leaves those that may not have
-/// arrived.
-async fn send_by_key<F: Future<Output = Result<(), String>>>(
+/// Sends events concurrently, but those of one key in order. Stops at the first failure, and leaves the events that may
+/// not have been delivered. Of several failures, returns the one with the longest delay.
+async fn send_by_key<F: Future<Output = Result<(), DeliveryError>>>(
     events: &mut Vec<Event>,
-    at_once: usize,
+    concurrency: usize,
     send: impl Fn(Event) -> F,
-) -> Result<(), String> {
+) -> Result<(), DeliveryError> {
     let mut by_key = BTreeMap::<Option<Bytes>, Vec<Event>>::new();
     for event in events.drain(..) {
         by_key.entry(event.key.clone()).or_default().push(event);
@@ -81,20 +119,20 @@ async fn send_by_key<F: Future<Output = Result<(), String>>>(
             if has_failed.load(Ordering::Relaxed) {
                 return (lane.split_off(at), None);
             }
-            if let Err(why) = send(lane[at].clone()).await {
+            if let Err(error) = send(lane[at].clone()).await {
                 has_failed.store(true, Ordering::Relaxed);
-                return (lane.split_off(at), Some(why));
+                return (lane.split_off(at), Some(error));
             }
         }
         (Vec::new(), None)
     };
-    let mut trouble = None;
-    let mut lanes = stream::iter(by_key.into_values().map(lane)).buffer_unordered(at_once);
-    while let Some((left, why)) = lanes.next().await {
-        events.extend(left);
-        trouble = trouble.or(why);
+    let mut errors = Vec::new();
+    let mut lanes = stream::iter(by_key.into_values().map(lane)).buffer_unordered(concurrency);
+    while let Some((undelivered, error)) = lanes.next().await {
+        events.extend(undelivered);
+        errors.extend(error);
     }
-    trouble.map_or(Ok(()), Err)
+    errors.into_iter().max_by_key(DeliveryError::delay).map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -106,12 +144,26 @@ mod tests {
     use super::*;
 
     fn event(key: u8, number: usize) -> Event {
-        Event { id: number.to_string(), key: Some(vec![key].into()), json: Bytes::new() }
+        Event::bare(number.to_string(), vec![key].into())
+    }
+
+    #[tokio::test]
+    async fn of_concurrent_failures_the_longest_delay_counts() {
+        let send = |event: Event| async move {
+            tokio::task::yield_now().await;
+            Err::<(), _>(DeliveryError::RetryAfter {
+                delay: Duration::from_secs(event.id.parse().unwrap()),
+                reason: String::new(),
+            })
+        };
+        let mut events = vec![event(0, 1), event(1, 30), event(2, 2)];
+        assert_eq!(send_by_key(&mut events, 3, send).await.unwrap_err().delay(), Duration::from_secs(30));
+        assert_eq!(events.len(), 3);
     }
 
     proptest! {
         #[test]
-        fn those_of_a_key_arrive_in_order_whatever_fails(
+        fn the_events_of_a_key_arrive_in_order_whatever_fails(
             keys in prop::collection::vec(0..4_u8, 0..30),
             fails in prop::collection::vec(any::<bool>(), 60),
             at_once in 1..5_usize,
@@ -125,7 +177,7 @@ mod tests {
                 async move {
                     tokio::task::yield_now().await;
                     if fails {
-                        return Err("it fails".to_owned());
+                        return Err(DeliveryError::Failed("it fails".to_owned()));
                     }
                     arrived.lock().unwrap().push(event);
                     Ok(())

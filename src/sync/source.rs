@@ -8,7 +8,8 @@ use std::time::Duration;
 use super::files::SyncFiles;
 use super::runner::Interrupt;
 use crate::client::{Builder, Client, Error, ReadOptions};
-use crate::types::{ClusterId, Key, Revision};
+use crate::state::Level;
+use crate::types::{ClusterId, Key, Name, Revision};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart};
 
 /// How long a member has to answer a probe.
@@ -23,6 +24,8 @@ pub(super) struct Source {
     pub(super) client: Client,
     /// Asks only the chosen member.
     member: Client,
+    /// The URL of the chosen member.
+    url: String,
     builder: Builder,
     /// The position of the chosen member in the declaration.
     pub(super) position: usize,
@@ -41,7 +44,7 @@ impl Source {
         if let Some(tls) = files.tls(declaration)? {
             builder = builder.tls(tls);
         }
-        if let Some(token) = files.token(declaration)? {
+        if let Some(token) = files.source_token(declaration)? {
             builder = builder.token(token);
         }
         let urls = &declaration.source;
@@ -62,7 +65,7 @@ impl Source {
         let rotated = urls[position..].iter().chain(&urls[..position]).cloned();
         let client = builder.clone().endpoints(rotated).build().map_err(|error| error.to_string())?;
         let member = single(&builder, &urls[position])?;
-        Ok(Self { client, member, builder, position, unreachable })
+        Ok(Self { client, member, url: urls[position].clone(), builder, position, unreachable })
     }
 
     /// Returns once the chosen member fails a probe. Stores the newest revision that it reports in `newest`.
@@ -89,6 +92,18 @@ impl Source {
         });
         let key = key.map_err(|error| Interrupt::Failed(error.to_string()))?;
         Ok((cluster, self.client.get(&key, ReadOptions::default()).await?.revision))
+    }
+
+    /// Whether the chosen member runs a release that has no dry run for syncs.
+    pub(super) async fn lacks_dry_run(&self) -> Result<bool, Error> {
+        let format = self.member.status().await?.value.format;
+        Ok(format.is_none_or(|format| format.newest < Level::CHECKED_APPLY.get()))
+    }
+
+    /// Has the chosen member check that it could run a sync.
+    pub(super) async fn dry_run(&self, name: &Name, declaration: &SyncDeclaration) -> Result<(), Error> {
+        // Not `member`: the check takes longer than a probe.
+        self.builder.clone().endpoints([self.url.as_str()]).build()?.check_sync(name, declaration).await
     }
 
     /// The syncs of the source, including every change that was committed before the call.

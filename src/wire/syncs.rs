@@ -66,7 +66,8 @@ pub struct SyncDeclaration {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub source: Vec<String>,
     /// The receiver of changes: the URL of a webhook, `nats://HOST:PORT/SUBJECT` or
-    /// `kafka://HOST:PORT,HOST:PORT/TOPIC`.
+    /// `kafka://HOST:PORT,HOST:PORT/TOPIC`. From format level 9 on, options can follow, as in
+    /// `#tombstones,strict-dataref`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
     /// The prefixes to sync.
@@ -136,7 +137,7 @@ pub struct ComparedInfo {
     pub at_unix_ms: u64,
     /// The source revision that was compared.
     pub revision: u64,
-    /// How many keys were the same.
+    /// How many keys needed no repair. This includes the keys that the first copy created.
     pub equal: u64,
     /// How many keys differed and were repaired.
     pub repaired: u64,

@@ -1,4 +1,8 @@
-//! Feeds: what a webhook is told of, in which order, and what it misses.
+//! Feeds: which events a sink receives, in which order, and how gaps are reported.
+
+mod kafka;
+mod nats;
+mod webhooks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -32,7 +36,7 @@ fn receiver() -> Server {
     Server::start(|_, _| answer(204))
 }
 
-fn told(receiver: &Server) -> Vec<Value> {
+fn received(receiver: &Server) -> Vec<Value> {
     receiver.requests().iter().flat_map(events).collect()
 }
 
@@ -68,13 +72,13 @@ async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
     let data = json!([{ "from": "shop/", "into": "s/" }]);
     let declared = json!({ "sink": url, "data": data, "secret_file": "hook.secret", "token_file": "hook.token" });
     add(&http, "/v1/syncs/hook", declared).await;
-    until("everything there is told", async || (told(&receiver).len() == 3).then_some(())).await;
+    until("everything there is told", async || (received(&receiver).len() == 3).then_some(())).await;
     http.put("shop/2", "two").await;
     http.put("other", "not told").await;
     http.txn(json!({ "success": [{ "delete": { "key": "shop/1" } }, { "put": { "key": "shop/3", "value": "x" } }] }))
         .await;
-    until("the changes are told", async || (told(&receiver).len() == 6).then_some(())).await;
-    let events = told(&receiver);
+    until("the changes are told", async || (received(&receiver).len() == 6).then_some(())).await;
+    let events = received(&receiver);
     assert_eq!(shown(&events[..4]), ["snapshot", "put s/1 one", "progress", "put s/2 two"]);
     // They are of one revision, and different keys.
     assert_eq!(
@@ -166,7 +170,7 @@ async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
     let receiver = Server::start(move |_, _| answer(if away.load(Ordering::Relaxed) { 500 } else { 200 }));
     http.put("k/1", "a").await;
     add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "k/" }] })).await;
-    until("everything there is told", async || (told(&receiver).len() == 3).then_some(())).await;
+    until("everything there is told", async || (received(&receiver).len() == 3).then_some(())).await;
     is_away.store(true, Ordering::Relaxed);
     http.put("k/2", "b").await;
     let trouble = until("the trouble is told", async || syncs(&http).await.remove(0).trouble).await;
@@ -180,7 +184,7 @@ async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
     is_away.store(false, Ordering::Relaxed);
     let before = receiver.requests().len();
     assert_eq!(http.send("POST", "/v1/syncs/hook/resume", &[], "").await.status(), 200);
-    let since = async || told(&receiver).split_off(before);
+    let since = async || received(&receiver).split_off(before);
     until("everything is told once more", async || (since().await.len() >= 5).then_some(())).await;
     let events = since().await;
     let mut kinds = shown(&events);
@@ -204,7 +208,7 @@ async fn a_feed_can_be_sent_elsewhere_and_has_no_files_read_but_its_own() {
     let other = refused("PUT", "/v1/syncs/hook", 409, "conflict");
     http.refused(&Refused { body: to(&receiver.url).to_string(), ..other }).await;
     add(&http, "/v1/syncs/hook?overwrite=true", to(&receiver.url)).await;
-    until("it is told there", async || (shown(&told(&receiver)) == ["put k/1 a"]).then_some(())).await;
+    until("it is told there", async || (shown(&received(&receiver)) == ["put k/1 a"]).then_some(())).await;
     let switch = refused("POST", "/v1/syncs/hook/switch", 400, "bad_request");
     http.refused(&switch).await;
 
@@ -212,7 +216,7 @@ async fn a_feed_can_be_sent_elsewhere_and_has_no_files_read_but_its_own() {
     stealing["token_file"] = json!("/etc/hostname");
     let refusal = Refused { body: stealing.to_string(), ..refused("PUT", "/v1/syncs/other", 400, "bad_request") };
     assert!(http.refused(&refusal).await.detail.contains("--sync-files"));
-    assert_eq!(shown(&told(&receiver)), ["put k/1 a"]);
+    assert_eq!(shown(&received(&receiver)), ["put k/1 a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -231,8 +235,8 @@ async fn with_a_period_everything_comes_together_and_then_how_far_that_was() {
     }
     let newest = http.revision().await;
     let is_last = |event: &Value| event["type"] == "quorate.progress" && event["data"]["revision"] == newest;
-    until("how far it was is told", async || told(&receiver).iter().any(is_last).then_some(())).await;
-    let events = told(&receiver);
+    until("how far it was is told", async || received(&receiver).iter().any(is_last).then_some(())).await;
+    let events = received(&receiver);
     assert_eq!(events.iter().filter(|event| event["type"] == "quorate.put").count(), 3_000);
     assert!(is_last(events.last().unwrap()), "{:?}", events.last());
 }
@@ -245,6 +249,6 @@ async fn on_an_empty_store_a_feed_begins_with_nothing_and_misses_nothing() {
     add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "" }] })).await;
     http.put("k", "1").await;
     http.put("k", "2").await;
-    until("both are told", async || (told(&receiver).len() == 4).then_some(())).await;
-    assert_eq!(shown(&told(&receiver)), ["snapshot", "progress", "put k 1", "put k 2"]);
+    until("both are told", async || (received(&receiver).len() == 4).then_some(())).await;
+    assert_eq!(shown(&received(&receiver)), ["snapshot", "progress", "put k 1", "put k 2"]);
 }

@@ -42,6 +42,8 @@ pub(super) struct Health {
     file_problems: Mutex<BTreeMap<String, String>>,
     /// When and why the last switchover was rolled back, by name.
     failed_switches: Mutex<BTreeMap<String, (Instant, String)>>,
+    /// Why this node paused a feed, by name.
+    pause_reasons: Mutex<BTreeMap<String, String>>,
 }
 
 impl Node {
@@ -81,6 +83,26 @@ impl Node {
         }
     }
 
+    /// Records why this node pauses a feed; `None` clears the record.
+    pub(crate) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
+        let mut reasons = self.0.mirrors.health.pause_reasons.lock();
+        match reason {
+            Some(reason) => drop(reasons.insert(name.to_owned(), reason)),
+            None => drop(reasons.remove(name)),
+        }
+    }
+
+    /// Keeps only the reasons of the syncs for which `keep` holds.
+    pub(crate) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
+        self.0.mirrors.health.pause_reasons.lock().retain(|name, _| keep(name));
+    }
+
+    /// Why a feed is paused, if this node paused it.
+    pub(crate) fn pause_reason(&self, name: &str) -> Option<String> {
+        let is_paused = self.mirrors().get(name).is_some_and(|mirror| mirror.is_paused);
+        self.0.mirrors.health.pause_reasons.lock().get(name).filter(|_| is_paused).cloned()
+    }
+
     /// Why this node recently rolled back a switchover.
     pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
         let mirrors = self.mirrors();
@@ -110,7 +132,7 @@ pub(in crate::node) fn causes(node: &Node) -> Causes {
         }
         if mirror.is_paused && node.leads() {
             let (detail, action) = paused(mirror);
-            raise("sync_paused", detail, action);
+            raise("sync_paused", node.pause_reason(name).as_deref().unwrap_or(detail), action);
         }
     }
     found
@@ -119,7 +141,8 @@ pub(in crate::node) fn causes(node: &Node) -> Causes {
 /// The detail and action of the alarm for a paused sync.
 fn paused(mirror: &Mirror) -> (&'static str, &'static str) {
     if mirror.is_feed() {
-        let detail = "the feed is paused, by 'sync pause', 'recover' or 'restore'; its sink receives no changes";
+        let detail = "the feed is paused, by 'sync pause', 'recover' or 'restore', or because its webhook answered 410; \
+                      its sink receives no changes";
         (detail, "run 'quorate sync resume', or 'quorate sync remove' if this cluster must not send changes")
     } else if mirror.progress.source.is_none() {
         // Resuming it in the middle of a switchover would discard the writes that the other cluster has not fetched yet.

@@ -20,7 +20,7 @@ use super::{Inner, Node};
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
-use crate::types::{Revision, WallTime};
+use crate::types::{Revision, Sink, WallTime};
 
 /// The status of a sync's source, as known to the leader that runs the sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -151,11 +151,16 @@ impl Node {
         self.raft().map_err(WriteError::NotReady)?;
         change.check_keys()?;
         let needed = match &change {
+            MirrorChange::Add { declaration, .. } | MirrorChange::Declare { declaration, .. }
+                if has_sink_options(declaration) =>
+            {
+                Level::CHECKED_APPLY
+            }
             MirrorChange::Add { prefixes, .. } if prefixes.is_empty() => Level::FEEDS,
             change => change.level(),
         };
         if needed >= Level::CHECKED_APPLY {
-            self.has_level(needed)?;
+            self.require_level(needed)?;
         } else if self.applied_level() < needed {
             self.raise_level(needed, deadline).await?;
         }
@@ -231,6 +236,12 @@ impl Node {
             None => drop(sources.remove(mirror)),
         }
     }
+}
+
+/// Whether a declaration has a sink with options, which a member of an earlier release could not run.
+fn has_sink_options(declaration: &[u8]) -> bool {
+    let json: serde_json::Value = serde_json::from_slice(declaration).unwrap_or_default();
+    json["sink"].as_str().and_then(|sink| sink.parse::<Sink>().ok()).is_some_and(|sink| sink.has_options())
 }
 
 // Former names, kept for compatibility.

@@ -2,53 +2,68 @@
 //!
 //! An event is delivered once all in-sync replicas have it. The events of a key go to one partition, chosen as Kafka's
 //! own clients choose it. Status events go to every partition.
+//!
+//! The client cannot read a topic's settings, so it learns them from rejections. It splits a batch that is too large,
+//! and replaces a value that is too large by itself with a `dataref`. It gives status events a key if the topic is
+//! compacted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use rskafka::BackoffConfig;
 use rskafka::chrono::DateTime;
+use rskafka::client::error::{Error, ProtocolError};
 use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
 use rskafka::client::{Client, ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::Record;
 
-use super::EVENT_TYPE;
+use super::{EVENT_BYTES_MAX, EVENT_TYPE};
 use crate::clock;
-use crate::sync::event::Event;
+use crate::sync::event::{DELETE, Event, SPEC_VERSION};
 use crate::sync::files::SyncFiles;
 use crate::tls::ClientTls;
 use crate::types::Brokers;
 use crate::wire::{SaslMechanism, SyncDeclaration};
 
-/// How long the client tries by itself.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long the client retries by itself.
+const RETRY_TIME: Duration = Duration::from_secs(5);
 
-/// The most bytes of events in one request: brokers take batches of 1 MiB, unless told otherwise.
+/// The most bytes of events in one request: by default, `max.message.bytes` is 1 MiB.
 const BATCH_BYTES_MAX: usize = 768 * 1024;
 const RECORD_OVERHEAD_BYTES: usize = 100;
 
-/// The client waits for ever for a broker that does not answer. One that does has 30 seconds by itself to have all replicas follow.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
+/// The client has no timeout of its own. A broker waits up to 30 seconds for the replicas.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// See the module.
+/// The client of a topic.
 pub(in crate::sync) struct Kafka {
     client: Client,
     topic: String,
-    partitions: Vec<PartitionClient>,
+    /// Whether a delete is a record without a value.
+    tombstones: bool,
+    partitions: Vec<Partition>,
+}
+
+/// The client of a partition, and the rules that it has learned.
+struct Partition {
+    client: PartitionClient,
+    batch_bytes_max: usize,
+    /// Whether status events get a key. Not by default: consumers may recognize them by the missing key.
+    needs_keys: bool,
 }
 
 impl Kafka {
-    pub(super) async fn reach(
+    pub(super) async fn connect(
         brokers: &Brokers,
+        tombstones: bool,
         declaration: &SyncDeclaration,
         files: &SyncFiles,
     ) -> Result<Self, String> {
-        let patience = BackoffConfig { deadline: Some(PATIENCE), ..BackoffConfig::default() };
+        let backoff = BackoffConfig { deadline: Some(RETRY_TIME), ..BackoffConfig::default() };
         let servers = brokers.servers.iter().map(ToString::to_string).collect();
-        let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(patience);
+        let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(backoff);
         if brokers.is_encrypted {
             let tls = match files.tls(declaration)? {
                 Some(tls) => tls,
@@ -56,7 +71,7 @@ impl Kafka {
             };
             builder = builder.tls_config(Arc::new(tls.config()));
         }
-        if let (Some(user), Some(password)) = (declaration.user.clone(), files.token(declaration)?) {
+        if let (Some(user), Some(password)) = (declaration.user.clone(), files.sink_token(declaration)?) {
             let credentials = Credentials::new(user, password);
             builder = builder.sasl_config(match declaration.sasl.unwrap_or_default() {
                 SaslMechanism::Plain => SaslConfig::Plain(credentials),
@@ -64,16 +79,16 @@ impl Kafka {
                 SaslMechanism::ScramSha512 => SaslConfig::ScramSha512(credentials),
             });
         }
-        let client = in_time(builder.build()).await.map_err(|why| format!("Kafka can't be reached: {why}"))?;
-        let mut kafka = Self { client, topic: brokers.name.clone(), partitions: Vec::new() };
-        kafka.look().await?;
+        let client = with_timeout(builder.build()).await.map_err(|why| format!("Kafka can't be reached: {why}"))?;
+        let mut kafka = Self { client, topic: brokers.name.clone(), tombstones, partitions: Vec::new() };
+        kafka.find_partitions().await?;
         Ok(kafka)
     }
 
     /// Finds the partitions of the topic; there may be more than before.
-    async fn look(&mut self) -> Result<(), String> {
+    async fn find_partitions(&mut self) -> Result<(), String> {
         let wrong = |error: &dyn std::fmt::Display| format!("the Kafka topic {} can't be used: {error}", self.topic);
-        let topics = in_time(self.client.list_topics()).await.map_err(|why| wrong(&why))?;
+        let topics = with_timeout(self.client.list_topics()).await.map_err(|why| wrong(&why))?;
         let topic = topics.into_iter().find(|topic| topic.name == self.topic);
         let partitions = topic.map(|topic| topic.partitions).unwrap_or_default();
         if partitions.is_empty() {
@@ -81,70 +96,116 @@ impl Kafka {
         }
         if partitions.len() != self.partitions.len() {
             let client = |partition| self.client.partition_client(&self.topic, partition, UnknownTopicHandling::Error);
-            let clients = join_all(partitions.into_iter().map(|partition| in_time(client(partition)))).await;
-            self.partitions = clients.into_iter().collect::<Result<_, _>>().map_err(|why| wrong(&why))?;
+            let clients = join_all(partitions.into_iter().map(|partition| with_timeout(client(partition)))).await;
+            let clients: Vec<_> = clients.into_iter().collect::<Result<_, _>>().map_err(|why| wrong(&why))?;
+            let needs_keys = self.tombstones;
+            let partition = |client| Partition { client, batch_bytes_max: BATCH_BYTES_MAX, needs_keys };
+            self.partitions = clients.into_iter().map(partition).collect();
         }
         Ok(())
     }
 
-    pub(super) async fn take(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
+    pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
         if events.iter().any(|event| event.key.is_none()) {
-            self.look().await?;
+            self.find_partitions().await?;
         }
-        let mut by_partition = BTreeMap::<usize, Vec<usize>>::new();
-        for (at, event) in events.iter().enumerate() {
-            let own = event.key.as_ref().map(|key| partition_of(key, self.partitions.len()));
-            for partition in own.map_or(0..self.partitions.len(), |own| own..own + 1) {
-                by_partition.entry(partition).or_default().push(at);
+        let mut queues = vec![Vec::new(); self.partitions.len()];
+        for (index, event) in events.iter_mut().enumerate() {
+            event.fit(EVENT_BYTES_MAX);
+            let own = event.key.as_ref().map(|key| partition_of(key, queues.len()));
+            for partition in own.map_or(0..queues.len(), |own| own..own + 1) {
+                queues[partition].push((index, event.clone()));
             }
         }
-        let (all, partitions, topic) = (&events[..], &self.partitions, &self.topic);
-        let appended = join_all(by_partition.into_iter().map(|(partition, places)| async move {
-            let (left, why) = append(&partitions[partition], all, places).await;
-            (left, why.map(|why| format!("partition {partition} of the topic {topic} does not accept events: {why}")))
-        }));
-        let (left, troubles): (Vec<_>, Vec<_>) = appended.await.into_iter().unzip();
-        let left: BTreeSet<usize> = left.into_iter().flatten().collect();
-        let mut at = 0;
-        events.retain(|_| {
-            at += 1;
-            left.contains(&(at - 1))
-        });
-        troubles.into_iter().flatten().next().map_or(Ok(()), Err)
-    }
-}
-
-/// Appends events to a partition, in as few batches as it takes; returns the places of those that may not be there.
-async fn append(partition: &PartitionClient, events: &[Event], mut places: Vec<usize>) -> (Vec<usize>, Option<String>) {
-    while !places.is_empty() {
-        let mut bytes = 0;
-        let fits = |at: &&usize| {
-            let event = &events[**at];
-            bytes += event.json.len() + event.key.as_ref().map_or(0, Bytes::len) + RECORD_OVERHEAD_BYTES;
-            bytes <= BATCH_BYTES_MAX
-        };
-        let count = places.iter().take_while(fits).count().max(1);
-        let records = places[..count].iter().map(|at| record(&events[*at])).collect();
-        if let Err(why) = in_time(partition.produce(records, Compression::NoCompression)).await {
-            return (places, Some(why));
+        let mut appends = Vec::new();
+        for (partition, queue) in self.partitions.iter_mut().zip(&mut queues) {
+            appends.push(partition.append(queue, self.tombstones));
         }
-        places.drain(..count);
+        let results = join_all(appends).await;
+        let undelivered: BTreeSet<usize> = queues.iter().flatten().map(|(index, _)| *index).collect();
+        let mut indexes = 0_usize..;
+        events.retain(|_| indexes.next().is_some_and(|index| undelivered.contains(&index)));
+        results.into_iter().enumerate().try_for_each(|(partition, result)| {
+            result.map_err(|why| {
+                format!("partition {partition} of the topic {} does not accept events: {why}", self.topic)
+            })
+        })
     }
-    (places, None)
 }
 
-async fn in_time<T, E: std::fmt::Display>(asked: impl Future<Output = Result<T, E>>) -> Result<T, String> {
-    match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
-        Ok(answer) => answer.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
+impl Partition {
+    /// Appends events in order, in as few batches as possible. Leaves those that may not have been appended in `queue`.
+    async fn append(&mut self, queue: &mut Vec<(usize, Event)>, tombstones: bool) -> Result<(), String> {
+        while !queue.is_empty() {
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for (_, event) in queue.iter() {
+                let record = record(event, tombstones, self.needs_keys);
+                let size = record.approximate_size() + RECORD_OVERHEAD_BYTES;
+                if !records.is_empty() && bytes + size > self.batch_bytes_max {
+                    break;
+                }
+                bytes += size;
+                records.push(record);
+            }
+            let (count, lacks_key) = (records.len(), records.iter().any(|record| record.key.is_none()));
+            // A rejected batch is not appended in part, so sending it in another form creates no duplicates.
+            match with_timeout(self.produce(records)).await? {
+                None => drop(queue.drain(..count)),
+                Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => {
+                    if count > 1 {
+                        self.batch_bytes_max = bytes / 2;
+                    } else if !queue[0].1.use_dataref() {
+                        return Err(format!("a record of about {bytes} bytes is too large; raise max.message.bytes"));
+                    }
+                }
+                // Older brokers report a missing key as a corrupt message.
+                Some(ProtocolError::InvalidRecord | ProtocolError::CorruptMessage) if lacks_key => {
+                    self.needs_keys = true;
+                }
+                Some(error) => return Err(format!("the broker answered {error}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends one batch. Returns the broker's error code if it rejects the batch.
+    async fn produce(&self, records: Vec<Record>) -> Result<Option<ProtocolError>, Error> {
+        match self.client.produce(records, Compression::NoCompression).await {
+            Ok(_) => Ok(None),
+            Err(Error::ServerError { protocol_error, .. }) => Ok(Some(protocol_error)),
+            Err(error) => Err(error),
+        }
     }
 }
 
-fn record(event: &Event) -> Record {
+async fn with_timeout<T, E: std::fmt::Display>(request: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
+        Ok(response) => response.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())),
+    }
+}
+
+fn record(event: &Event, tombstones: bool, needs_key: bool) -> Record {
+    // One key for each type, so that compaction keeps the newest of each. The cluster id sets it apart from data keys.
+    let status_key = || needs_key.then(|| format!("{}/{}", event.source, event.kind).into_bytes());
+    let (value, headers) = if tombstones && event.kind == DELETE {
+        // The binary mode of CloudEvents: the attributes are headers, so the value can be null.
+        let mut headers = vec![
+            ("ce_specversion", SPEC_VERSION),
+            ("ce_id", event.id.as_str()),
+            ("ce_source", &*event.source),
+            ("ce_type", event.kind),
+        ];
+        headers.extend(event.subject().map(|subject| ("ce_subject", subject)));
+        (None, headers)
+    } else {
+        (Some(event.json.to_vec()), vec![("content-type", EVENT_TYPE)])
+    };
+    let header = |(name, value): (&str, &str)| (name.to_owned(), value.as_bytes().to_vec());
     Record {
-        key: event.key.as_ref().map(|key| key.to_vec()),
-        value: Some(event.json.to_vec()),
-        headers: BTreeMap::from([("content-type".to_owned(), EVENT_TYPE.as_bytes().to_vec())]),
+        key: event.key.as_ref().map(|key| key.to_vec()).or_else(status_key),
+        value,
+        headers: headers.into_iter().map(header).collect(),
         timestamp: i64::try_from(clock::wall().get())
             .ok()
             .and_then(DateTime::from_timestamp_millis)
@@ -152,7 +213,7 @@ fn record(event: &Event) -> Record {
     }
 }
 
-/// Where Kafka's own clients put a key, so that what they put under the same keys into other topics can be joined with it.
+/// The partition that Kafka's own clients choose for a key, so that topics with the same keys can be joined.
 fn partition_of(key: &[u8], partitions: usize) -> usize {
     (murmur2(key) & 0x7fff_ffff) as usize % partitions
 }

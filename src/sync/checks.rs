@@ -17,7 +17,7 @@ use crate::host;
 use crate::node::{Node, SyncCheck};
 use crate::state::{Level, Mirror, Progress};
 use crate::types::{Revision, Selector, redact_urls};
-use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
+use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// How long a mirror gets to finish its first copy, or to recover from a problem, before its switchover is refused.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -122,17 +122,13 @@ async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -
         false => error.into(),
     })?;
     check_no_conflict(&reverse, &syncs).map_err(Interrupt::Failed)?;
-    match source.client.check_sync(&reverse.name, &reverse.declaration).await {
-        Err(error) if error.code() == Some(Code::BadRequest) && error.to_string().contains("dry_run") => {
-            tracing::warn!(
-                sync = name,
-                "the source runs an earlier release; whether it can reach this cluster is not checked"
-            );
-        }
-        Err(error) => {
-            return Err(Interrupt::Failed(format!("the source could not mirror this cluster afterwards: {error}")));
-        }
-        Ok(()) => {}
+    if source.lacks_dry_run().await? {
+        tracing::warn!(
+            sync = name,
+            "the source runs an earlier release; whether it can reach this cluster is not checked"
+        );
+    } else if let Err(error) = source.dry_run(&reverse.name, &reverse.declaration).await {
+        return Err(Interrupt::Failed(format!("the source could not mirror this cluster afterwards: {error}")));
     }
     let level = node.applied_level();
     if force || level >= Level::CHECKED_APPLY {

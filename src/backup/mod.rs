@@ -20,6 +20,7 @@ pub mod manifest;
 pub mod marker;
 pub mod plan;
 pub mod point_in_time;
+mod predating;
 pub mod probe;
 pub mod prune;
 pub mod rebuild;

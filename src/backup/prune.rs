@@ -9,7 +9,7 @@
 //! drop comes from the pruning reports or, for a merged log segment, from the upload time of its replacement. A writer
 //! must list an object in a manifest within [`NAME_WITHIN`] or upload it again, so the grace period can't be shorter.
 //!
-//! Objects older than the archive come from an earlier archive whose manifests are lost, or from a failed first upload.
+//! Objects that predate the archive (`predating`) come from an earlier archive whose manifests are lost.
 //! They are kept unless [`PruneOptions::lost`] is set, because they can be restored if the manifests are recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use super::report::{self, ReportKind, StoredReport};
 use super::repository::{ObjectInfo, Repository, StoreError};
 use super::retention::{self, RetentionPlan, RetentionPolicy};
 use super::trim::{self, TrimError};
-use super::verify;
+use super::{predating, verify};
 use crate::clock;
 use crate::types::{ClusterId, WallTime};
 
@@ -138,7 +138,7 @@ pub async fn run(
     marker::check(repository).await?;
     let mut catalogue = Catalogue::read(repository, cluster).await?;
     let mut listed = verify::listed(repository, cluster).await?;
-    let dropped = recently_dropped(repository, cluster, how.grace, now).await?;
+    let dropped = report::dropped_objects(repository, cluster, |at| !is_older(at, how.grace, now)).await?;
     let mut pruned = PruneSummary {
         plan: drop_objects(repository, &mut catalogue, &mut listed, how, now).await?,
         ..PruneSummary::default()
@@ -146,7 +146,7 @@ pub async fn run(
     let gone: BTreeSet<&str> = pruned.plan.drops.iter().map(|object| object.name.as_str()).collect();
     let spared = how.grace.max(how.keep.object_lock);
     let replaced = RecentMerges::of(cluster, listed.values().filter(|object| !is_older(object.stored_at, spared, now)));
-    let before = PredatesArchive::of(repository, &catalogue, &listed, now).await?;
+    let predating = predating::objects(repository, &catalogue, &listed).await?;
     for (name, object) in listed {
         // In a dry run the catalogue still has what would be dropped.
         if catalogue.object(&name).is_some() && !gone.contains(name.as_str()) {
@@ -154,7 +154,7 @@ pub async fn run(
         }
         let lately = dropped.contains(&name) || gone.contains(name.as_str()) || replaced.holds(&name);
         let free = is_older(object.stored_at, spared, now) && !lately;
-        if !how.lost && !lately && before.holds(&object) {
+        if !how.lost && !lately && predating.contains(&name) {
             pruned.lost.push(object);
         } else if free {
             pruned.deleted.push(object);
@@ -218,52 +218,6 @@ async fn drop_objects(
 
 fn is_older(at: WallTime, than: Duration, now: WallTime) -> bool {
     u128::from(now.get().saturating_sub(at.get())) >= than.as_millis()
-}
-
-/// What earlier runs took out of the archive, not longer than the grace ago.
-async fn recently_dropped(
-    repository: &Repository,
-    cluster: ClusterId,
-    grace: Duration,
-    now: WallTime,
-) -> Result<BTreeSet<String>, PruneError> {
-    let mut dropped = BTreeSet::new();
-    for summary in report::list(repository, cluster).await? {
-        if summary.kind == ReportKind::Prune
-            && !is_older(summary.stored_at, grace, now)
-            && let Some(report) = report::read(repository, &summary.name).await?
-        {
-            dropped.extend(report.drops);
-        }
-    }
-    Ok(dropped)
-}
-
-/// Identifies the objects that were stored before the archive began, and were never listed in it.
-struct PredatesArchive {
-    /// Nothing if there is no archive: then all was.
-    began: Option<WallTime>,
-    /// What was taken out of the archive, of what the reports tell. Two nodes may both send a first full snapshot.
-    dropped: BTreeSet<String>,
-}
-
-impl PredatesArchive {
-    async fn of(
-        repository: &Repository,
-        catalogue: &Catalogue,
-        listed: &BTreeMap<String, ObjectInfo>,
-        now: WallTime,
-    ) -> Result<Self, PruneError> {
-        let mut before = Self { began: catalogue.began(repository).await?, dropped: BTreeSet::new() };
-        if listed.values().any(|object| catalogue.object(&object.name).is_none() && before.holds(object)) {
-            before.dropped = recently_dropped(repository, catalogue.cluster(), Duration::MAX, now).await?;
-        }
-        Ok(before)
-    }
-
-    fn holds(&self, object: &ObjectInfo) -> bool {
-        self.began.is_none_or(|began| object.stored_at < began) && !self.dropped.contains(&object.name)
-    }
 }
 
 /// The entry ranges of recently uploaded log objects, which may have replaced smaller ones.

@@ -6,7 +6,7 @@
 //! Reports are not part of the archive and may be deleted. They affect only reported ages, alarms, and how long a
 //! dropped object is kept. They are not signed: anyone with write access to the repository can create one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -167,6 +167,24 @@ pub async fn list(repository: &Repository, cluster: ClusterId) -> Result<Vec<Rep
 pub async fn read(repository: &Repository, name: &str) -> Result<Option<StoredReport>, StoreError> {
     let bytes = repository.get(name, REPORT_BYTES_MAX).await?;
     Ok(serde_json::from_slice(&bytes).ok().filter(|report: &StoredReport| report.format <= FORMAT_VERSION))
+}
+
+/// The names of the objects that pruning runs have dropped. `counts` selects the reports by their upload time.
+pub(super) async fn dropped_objects(
+    repository: &Repository,
+    cluster: ClusterId,
+    counts: impl Fn(WallTime) -> bool,
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut dropped = BTreeSet::new();
+    for summary in list(repository, cluster).await? {
+        if summary.kind == ReportKind::Prune
+            && counts(summary.stored_at)
+            && let Some(report) = read(repository, &summary.name).await?
+        {
+            dropped.extend(report.drops);
+        }
+    }
+    Ok(dropped)
 }
 
 /// The newest report of a kind; `passed` asks for the newest of those where all was well.

@@ -148,7 +148,7 @@ impl<S: LogSource> Worker<'_, S> {
         self.handle.clear_snapshot_request();
         if !is_named {
             let (backup, position) = (&self.context.settings.name, object.last.index);
-            tracing::info!(backup, position, "full snapshot skipped: another node has archived a newer one");
+            tracing::info!(backup, position, "full snapshot skipped: another node has already archived one");
             self.handle.update_status(|status| status.full_under_way = false);
             self.mark_healthy();
             return Ok(());
@@ -202,11 +202,22 @@ impl<S: LogSource> Worker<'_, S> {
         Ok(())
     }
 
-    /// Names a full snapshot in the chain, unless there is a newer one: it came late, and the log that is sent follows the other
-    /// one. Nothing would ever follow this one. Tells whether it is named.
+    /// Whether another node's snapshot makes this one unnecessary. `is_first` says that it was uploaded only because the
+    /// archive was empty.
+    fn is_redundant(&self, snapshot: &Object, is_first: bool) -> bool {
+        let Some(newest) = self.newest_full().filter(|newest| newest.name != snapshot.name) else { return false };
+        let purged = self.context.source.log_begins_behind();
+        let log_continues =
+            self.context.settings.log && purged.is_none_or(|purged| purged.index.get() <= newest.last.index);
+        // The archived log follows the newer snapshot, so nothing would ever follow an older one.
+        newest.last.index > snapshot.last.index || (is_first && (log_continues || newest.last == snapshot.last))
+    }
+
+    /// Lists a full snapshot in a manifest, unless it is redundant. Returns whether it is listed.
     async fn append_full(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<bool, ArchiveError> {
+        let is_first = self.full.is_none() && self.absent.is_none() && !self.handle.is_snapshot_requested();
         for _ in 0..APPEND_TRIES {
-            if self.newest_full().is_some_and(|newest| newest.last.index > stored.object.last.index) {
+            if self.is_redundant(&stored.object, is_first) {
                 return Ok(false);
             }
             match self.append(stored, drops.clone()).await {

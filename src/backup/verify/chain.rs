@@ -1,6 +1,6 @@
 //! Verification levels 1 and 2: checks that need only manifests and listings, and read no data objects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::catalogue::{Catalogue, CatalogueError};
 use super::super::layout::Layout;
@@ -8,7 +8,6 @@ use super::super::manifest::{ManifestPosition, ManifestState, Object};
 use super::super::probe::SKEW_MILLIS_MAX;
 use super::super::repository::{ObjectInfo, Repository, StoreError};
 use super::{Finding, Level, Report, VerifyError};
-use crate::types::WallTime;
 
 /// How often a walk is begun again because a manifest that was listed is gone.
 const WALKS_MAX: usize = 3;
@@ -88,7 +87,7 @@ fn broken(error: CatalogueError) -> Result<Finding, StoreError> {
 pub(super) fn existence(
     catalogue: &Catalogue,
     listed: &BTreeMap<String, ObjectInfo>,
-    began: Option<WallTime>,
+    predating: &BTreeSet<String>,
     report: &mut Report,
 ) {
     for object in catalogue.objects() {
@@ -102,7 +101,7 @@ pub(super) fn existence(
         }
     }
     let unnamed = listed.values().filter(|found| catalogue.object(&found.name).is_none()).cloned();
-    (report.lost, report.orphans) = unnamed.partition(|found| began.is_none_or(|began| found.stored_at < began));
+    (report.lost, report.orphans) = unnamed.partition(|found| predating.contains(&found.name));
     for (objects, what, advice) in [
         (&report.orphans, "do not belong to the archive", ORPHANS),
         (&report.lost, "were stored before this archive began", LOST_ARCHIVE),

@@ -24,6 +24,7 @@ use super::catalogue::{Catalogue, Head};
 use super::layout::{self, Kind, Layout, is_encrypted};
 use super::manifest::Object;
 use super::marker::{self, MarkerError};
+use super::predating;
 use super::rebuild::RebuildError;
 use super::report::{ReportKind, StoredReport};
 use super::repository::{ObjectInfo, Repository, StoreError};
@@ -285,7 +286,8 @@ pub async fn verify(
     report.bytes = catalogue.objects().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
     report.runs = runs(&catalogue);
     let listed = listed(repository, cluster).await?;
-    chain::existence(&catalogue, &listed, catalogue.began(repository).await?, &mut report);
+    let predating = predating::objects(repository, &catalogue, &listed).await?;
+    chain::existence(&catalogue, &listed, &predating, &mut report);
     chain::clock(repository, &catalogue, &mut report).await?;
     if scope.level >= Level::Chain {
         chain::consistency(&catalogue, &mut report);

@@ -10,7 +10,7 @@ use crate::backup::faults::{Fault, Faults};
 use crate::backup::manifest::{Manifest, ManifestState, Sha};
 use crate::backup::sample::{Archive, CLUSTER, Sample};
 use crate::backup::seal::Recipients;
-use crate::backup::transfer::store_entries;
+use crate::backup::transfer::{store_entries, store_snapshot};
 use crate::codec::framed;
 
 const LEVELS: [Level; 4] = [Level::Exist, Level::Chain, Level::Content, Level::Replay];
@@ -375,4 +375,25 @@ async fn progress_ends_with_every_byte() {
     assert_eq!((seen.into_inner(), total.into_inner()), (report.bytes, report.bytes));
     assert_ne!(report.bytes, 0);
     let _: Sha = setup.object(Kind::Log, 0).sha256;
+}
+
+#[tokio::test]
+async fn an_abandoned_first_snapshot_is_an_orphan_and_an_older_one_is_lost() {
+    for (minutes_earlier, lost_and_orphans) in [(1, (0, 1)), (61, (1, 0))] {
+        let (repository, faults) = Faults::repository();
+        let mut archive = Archive::new(repository.clone(), Recipients::default()).await;
+        repository.create(&Layout::new(CLUSTER).full(1, 1, false), "x".into()).await.unwrap();
+        faults.set_ahead(std::time::Duration::from_secs(60 * minutes_earlier));
+        let sample = Sample::new(1, 30);
+        let (path, meta) = sample.snapshot();
+        let first = store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
+        // The test store shifts only the times of single-request uploads.
+        let content = repository.get(&first.name, usize::MAX).await.unwrap();
+        repository.delete(&first.name).await.unwrap();
+        repository.create(&first.name, content).await.unwrap();
+        archive.catalogue.append(&repository, "n1", vec![first], vec![]).await.unwrap();
+        let setup = Setup { archive, sample, faults, identities: Identities::default() };
+        let report = setup.check(Level::Chain).await.unwrap();
+        assert_eq!((report.lost.len(), report.orphans.len()), lost_and_orphans, "{minutes_earlier} minutes");
+    }
 }

@@ -370,11 +370,14 @@ impl Archiving {
             };
             let mut candidates = vec![candidate(raft.id(), own.leads, own.applied, reported)];
             let received = self.peer_statuses(&reported.name, reported.url_hash);
-            candidates.extend(
-                received.iter().map(|(id, _, leads, applied, reported)| candidate(*id, *leads, *applied, reported)),
-            );
+            candidates.extend(received.iter().map(|(id, _, leads, applied, peer)| Candidate {
+                healthy: selection::is_eligible(peer, target.began.elapsed()),
+                ..candidate(*id, *leads, *applied, peer)
+            }));
             let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(target, received.len());
-            let active = settled && selection::choose(&candidates) == Some(raft.id());
+            // Before the first election nothing is applied. A node chosen then may become the leader, and hand over in
+            // the middle of its first upload.
+            let active = settled && own.applied > 0 && selection::choose(&candidates) == Some(raft.id());
             target.active.send_if_modified(|before| std::mem::replace(before, active) != active);
         }
     }

@@ -1,12 +1,14 @@
 //! Chooses the node that archives to a backup target, and the index up to which the log may be purged.
 //!
 //! Nodes with the same information make the same choice. The archiving node keeps its role until another one is better suited.
+//! A peer that is still testing a new target counts as able to archive.
 //! A node whose requests to the store fail is never chosen. It is safe for two nodes to disagree for a while (see `backup`).
 //! Log entries are kept until they are known to be archived, up to the limit that `raft::retention` sets.
 
 use std::time::Duration;
 
 use super::PEER_TIMEOUT;
+use super::messages::PeerTargetStatus;
 use crate::types::{LogIndex, NodeId};
 
 /// A node that lacks more entries than this of those another candidate has applied is passed over for it: what it archives
@@ -59,6 +61,15 @@ pub(super) fn is_settled(declared: bool, reporting: usize, live: usize, known: D
     !declared || reporting >= live || known >= PEER_TIMEOUT
 }
 
+/// Whether a peer counts as able to archive to a target that this node has known for `known`.
+///
+/// At the start, all nodes test the store at once. If only those that have reported success counted, each would see
+/// itself as the only candidate, and upload its own first snapshot.
+pub(super) fn is_eligible(peer: &PeerTargetStatus, known: Duration) -> bool {
+    let is_testing = peer.errors == 0 && peer.trouble.is_none();
+    peer.healthy || (is_testing && known < PEER_TIMEOUT)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,6 +96,15 @@ mod tests {
     fn without_a_target_for_the_log_none_is_kept() {
         assert_eq!(held(&[]), None);
         assert_eq!(held(&[(false, None), (false, Some(3))]), None);
+    }
+
+    #[test]
+    fn a_peer_that_is_still_testing_the_store_is_waited_for_but_not_for_long() {
+        let (testing, soon) = (PeerTargetStatus::default(), Duration::from_millis(100));
+        assert!(is_eligible(&testing, soon));
+        assert!(!is_eligible(&testing, PEER_TIMEOUT), "its store may hang");
+        assert!(!is_eligible(&PeerTargetStatus { errors: 1, ..testing.clone() }, soon));
+        assert!(is_eligible(&PeerTargetStatus { healthy: true, errors: 1, ..testing }, PEER_TIMEOUT));
     }
 
     fn candidate(id: u64) -> Candidate {

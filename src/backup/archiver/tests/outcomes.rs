@@ -91,3 +91,29 @@ async fn a_full_snapshot_that_comes_behind_a_newer_one_begins_no_part_of_the_arc
     let chain = check(&repository, &node, &Identities::default()).await;
     assert_eq!(chain.fulls().len(), 1);
 }
+
+#[tokio::test]
+async fn of_two_concurrent_first_snapshots_only_one_is_listed() {
+    for entries_between in [0, 5] {
+        let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+        node.write(10);
+        let running = Running::start(&node, &repository, settings(), "n1");
+        running.archived(9).await;
+        drop(running);
+        node.write(entries_between);
+        // This node found the archive empty before the other one wrote its first manifest.
+        let context = Arc::new(JobContext {
+            cluster: CLUSTER,
+            author: "n2".into(),
+            settings: settings(),
+            repository: repository.clone(),
+            source: Arc::clone(&node),
+            bandwidth: ByteRateLimiter::new(None),
+        });
+        let outcome = context.full().await.unwrap();
+        let mut worker = Worker::new(context, &handle, Catalogue::empty(CLUSTER), None);
+        worker.finish(outcome).await.unwrap();
+        assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap().fulls().len(), 1);
+        assert_eq!(worker.shipped, Some(position(&node, 9)), "the log continues after the other snapshot");
+    }
+}

@@ -14,7 +14,7 @@ use object_store::path::Path;
 use url::Url;
 
 use super::address;
-use super::bucket::Cloud;
+use super::bucket::{self, Cloud};
 use super::repository::Repository;
 use crate::tls;
 
@@ -177,6 +177,15 @@ pub fn redacted(url: &str) -> String {
 // Names from earlier releases.
 #[doc(hidden)]
 pub use self::StoreProvider as Stores;
+
+/// Adds each default whose option is not set under any of its names.
+pub(crate) fn add_default_options(options: &mut Options, defaults: &Options) {
+    for (name, value) in defaults {
+        if !options.keys().any(|given| bucket::is_same_option(given, name)) {
+            options.insert(name.clone(), value.clone());
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

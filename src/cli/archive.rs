@@ -36,6 +36,9 @@ pub(super) struct StoreArgs {
     /// More of them, that come from the node which has started this.
     #[arg(skip)]
     given: StoreOptions,
+    /// The options of a backup target that was given by name. All other sources override them.
+    #[arg(skip)]
+    defaults: target::Options,
 }
 
 /// The private keys that open what is encrypted.
@@ -57,12 +60,17 @@ pub(super) struct ClusterArg {
 impl StoreArgs {
     /// Of another store than the one that the usual flags are for.
     pub(super) fn new(store_option: Vec<String>, credentials_file: Option<PathBuf>) -> Self {
-        Self { store_option, credentials_file, given: StoreOptions::default() }
+        Self { store_option, credentials_file, given: StoreOptions::default(), defaults: target::Options::new() }
     }
 
     /// Takes settings besides those of arguments.
     pub(super) fn take(&mut self, given: StoreOptions) {
         self.given = given;
+    }
+
+    /// Sets the options that apply unless a flag or the credentials file overrides them.
+    pub(super) fn with_defaults(self, defaults: target::Options) -> Self {
+        Self { defaults, ..self }
     }
 
     /// Opens the repository. Nothing is written, and of a folder not even the folder.
@@ -93,7 +101,15 @@ impl StoreArgs {
                 .ok_or_else(|| Failure::usage("--store-option must be NAME=VALUE, like aws_region=eu-central-1"))?;
             options.insert(key.trim().to_ascii_lowercase(), value.to_owned());
         }
+        target::add_default_options(&mut options, &self.defaults);
         Ok(options)
+    }
+}
+
+impl ClusterArg {
+    /// This argument, or `default` if it was not given.
+    pub(super) fn or(&self, default: Option<String>) -> Self {
+        Self { cluster: self.cluster.clone().or(default) }
     }
 }
 

@@ -4,9 +4,11 @@
 
 use std::path::PathBuf;
 
+use super::location::Location;
 use crate::backup::report::{self, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
+use crate::cli::archive::{ClusterArg, KeyArgs, StoreArgs};
+use crate::cli::connect::Global;
 use crate::cli::interrupt::interruptible;
 use crate::cli::scratch::{Scratch, scratch};
 use crate::cli::{Failure, failure};
@@ -17,8 +19,8 @@ use crate::types::ClusterId;
 /// What every check is told.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
-    /// Repository URL: s3://, az://, gs:// or file:///
-    #[arg(value_name = "URL")]
+    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     repository: String,
     #[command(flatten)]
     cluster: ClusterArg,
@@ -65,9 +67,10 @@ impl CheckArgs {
     }
 
     /// The repository, and the cluster whose archive is meant.
-    pub(super) async fn open(&self) -> Result<(Repository, ClusterId), Failure> {
-        let repository = self.store.open(&self.repository)?.limited(self.bandwidth);
-        let cluster = archive::cluster(&repository, &self.cluster).await?;
+    pub(super) async fn open(&self, global: &Global) -> Result<(Repository, ClusterId), Failure> {
+        let location = Location::resolve(global, &self.repository, &self.store).await?;
+        let repository = location.open()?.limited(self.bandwidth);
+        let cluster = location.cluster(&repository, &self.cluster).await?;
         Ok((repository, cluster))
     }
 

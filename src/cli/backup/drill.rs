@@ -95,7 +95,7 @@ impl Drill {
     }
 
     async fn once(&self, global: &Global) -> Result<(), Failure> {
-        let (repository, cluster) = self.check.open().await?;
+        let (repository, cluster) = self.check.open(global).await?;
         let (begun_at, begun) = (clock::wall(), clock::now());
         let author = self.by_node.as_deref().unwrap_or(AUTHOR);
         let report = |passed, manifest| StoredReport {

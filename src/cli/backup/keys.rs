@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use super::location::Location;
 use crate::backup::layout::is_encrypted;
 use crate::backup::manifest::Object;
 use crate::backup::repository::Repository;
@@ -38,8 +39,8 @@ pub(in crate::cli) struct Generate {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup keys check s3://bucket/prefix --identity key.txt")]
 pub(in crate::cli) struct Check {
-    /// Repository URL: s3://, az://, gs:// or file:///
-    #[arg(value_name = "URL")]
+    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     repository: String,
     #[command(flatten)]
     cluster: ClusterArg,
@@ -73,8 +74,9 @@ impl Check {
         if identities.is_empty() {
             return Err(Failure::usage("give a private key file with --identity"));
         }
-        let repository = self.store.open(&self.repository)?;
-        let catalogue = archive::catalogue(&repository, &self.cluster).await?;
+        let location = Location::resolve(global, &self.repository, &self.store).await?;
+        let repository = location.open()?;
+        let catalogue = archive::read(&repository, location.cluster(&repository, &self.cluster).await?).await?;
         let segments = catalogue.segments();
         let ends = segments.first().into_iter().chain(segments.last()).copied();
         let mut found = Vec::new();

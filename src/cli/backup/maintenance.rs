@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use super::location::{self, Location};
 use crate::backup::address::normal;
 use crate::backup::copy::{self, CopyError, CopySummary, ReencryptOptions};
 use crate::backup::layout::cluster_name;
@@ -82,6 +83,13 @@ pub(in crate::cli) struct Prune {
 
 impl Prune {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        if location::is_name(&self.repository) {
+            return Err(Failure::usage(format!(
+                "'{}' is not a URL. prune takes no target name, because it applies its own flags instead of the \
+                 target's [backup.keep]; 'quorate backup status' shows the URL",
+                self.repository
+            )));
+        }
         let repository = self.store.open(&self.repository)?;
         let cluster = archive::cluster(&repository, &self.cluster).await?;
         let keep = RetentionPolicy {
@@ -185,8 +193,8 @@ fn print(global: &Global, pruned: &PruneSummary, dry_run: bool) -> Result<(), Fa
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup copy s3://bucket/prefix file:///mnt/usb/quorate")]
 pub(in crate::cli) struct Copy {
-    /// Source repository
-    #[arg(value_name = "URL")]
+    /// Source repository, or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     from: String,
     /// Destination repository; an empty location is initialized
     #[arg(value_name = "URL")]
@@ -219,12 +227,13 @@ impl Copy {
     async fn copy(self, global: &Global) -> Result<(), Failure> {
         secret_file::require("--to-credentials-file", self.to_credentials_file.as_deref())?;
         let to = StoreArgs::new(self.to_store_option, self.to_credentials_file);
-        if normal(&self.from) == normal(&self.to) && self.store.options()? == to.options()? {
+        let source = Location::resolve(global, &self.from, &self.store).await?;
+        if normal(&source.url) == normal(&self.to) && source.store.options()? == to.options()? {
             return Err(Failure::usage("both URLs refer to the same repository; choose another destination"));
         }
-        let from = self.store.open(&self.from)?;
+        let from = source.open()?;
         let to = to.open_or_make(&self.to)?;
-        let cluster = archive::cluster(&from, &self.cluster).await?;
+        let cluster = source.cluster(&from, &self.cluster).await?;
         let identities = self.keys.identities()?;
         let recipients = Recipients::parse(&self.recipient).map_err(|error| Failure::usage(error.to_string()))?;
         let folder = scratch(self.scratch.as_ref())?;

@@ -1,11 +1,12 @@
 //! `backup`: backup targets and their status, and commands that inspect, verify and maintain an archive.
 //!
-//! Commands that take a repository URL need no running cluster. The nodes write the archives, and `restore` reads them
-//! back.
+//! Commands that are given a repository URL need no running cluster; `location` looks up target names. The nodes write
+//! the archives, and `restore` reads them back.
 
 mod check;
 mod drill;
 mod keys;
+mod location;
 mod maintenance;
 mod resources;
 mod show;
@@ -23,7 +24,7 @@ use super::connect::Global;
     quorate backup add main s3://bucket/prefix --recipient age1… full='0 3 * * *'\n  \
     quorate backup run main --wait\n  \
     quorate backup list s3://bucket/prefix\n  \
-    quorate backup drill s3://bucket/prefix --identity key.txt\n\n\
+    quorate backup drill main --identity key.txt\n\n\
     For a restore or point-in-time recovery, see 'quorate restore --help'.")]
 pub(super) enum BackupCommand {
     Status(status::Status),

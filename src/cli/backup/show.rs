@@ -4,6 +4,7 @@
 
 use serde_json::{Value, json};
 
+use super::location::Location;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::Object;
@@ -22,8 +23,8 @@ use crate::types::{ClusterId, Revision, WallTime};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup list s3://bucket/prefix")]
 pub(in crate::cli) struct List {
-    /// Repository URL: s3://, az://, gs:// or file:///
-    #[arg(value_name = "URL")]
+    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     repository: String,
     #[command(flatten)]
     store: StoreArgs,
@@ -33,8 +34,8 @@ pub(in crate::cli) struct List {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate backup show s3://bucket/prefix --output json")]
 pub(in crate::cli) struct Show {
-    /// Repository URL: s3://, az://, gs:// or file:///
-    #[arg(value_name = "URL")]
+    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     repository: String,
     #[command(flatten)]
     cluster: ClusterArg,
@@ -44,7 +45,7 @@ pub(in crate::cli) struct Show {
 
 impl List {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let repository = self.store.open(&self.repository)?;
+        let repository = Location::resolve(global, &self.repository, &self.store).await?.open()?;
         let clusters = archive::catalogues(&repository).await?;
         let mut out = global.out();
         match out.format {
@@ -136,8 +137,9 @@ fn of(catalogue: &Catalogue) -> Vec<Field> {
 
 impl Show {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let repository = self.store.open(&self.repository)?;
-        let catalogue = archive::catalogue(&repository, &self.cluster).await?;
+        let location = Location::resolve(global, &self.repository, &self.store).await?;
+        let repository = location.open()?;
+        let catalogue = archive::read(&repository, location.cluster(&repository, &self.cluster).await?).await?;
         let gaps = gaps(&catalogue);
         let reports = latest_reports(&repository, catalogue.cluster()).await?;
         let mut out = global.out();

@@ -35,7 +35,7 @@ const AUTHOR: &str = "quorate backup verify";
 /// The result is stored in the repository as a verification report.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
-    quorate backup verify s3://bucket/prefix --level 2\n  \
+    quorate backup verify main --level 2\n  \
     quorate backup verify s3://bucket/prefix --identity key.txt --every 24h")]
 pub(in crate::cli) struct Verify {
     #[command(flatten)]
@@ -51,7 +51,7 @@ impl Verify {
     }
 
     async fn once(&self, global: &Global) -> Result<(), Failure> {
-        let (repository, cluster) = self.check.open().await?;
+        let (repository, cluster) = self.check.open(global).await?;
         let catalogue = match archive::read(&repository, cluster).await {
             Ok(catalogue) => Some(catalogue),
             // A chain that can't be read is a finding of its own, with advice.

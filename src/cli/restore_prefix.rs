@@ -1,49 +1,47 @@
-//! `restore --prefix … --into …`: restores one prefix from an archive into a running cluster, in one transaction.
+//! `restore --prefix … --into …`: restores one prefix from an archive into a running cluster.
 //!
-//! Existing keys with the prefix are an error, unless `--replace` is given; replaced values stay in history. A prefix
-//! that exceeds the limits of a transaction is rejected. The keys get new revisions. `leases` handles keys that had a
-//! lease.
+//! A prefix that fits in one transaction is restored atomically. A larger one is split into key ranges (`batches`), which
+//! are written in order, each atomically (`writer`). The keys get new revisions.
+//!
+//! Existing keys are an error unless `--replace` is given; replaced values stay in history. If several transactions are
+//! needed, keys that equal the archive's are accepted, so the same command resumes an interrupted restore.
 
-mod leases;
+mod batches;
+mod writer;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use serde_json::json;
 
-use self::leases::Subtree;
+use self::batches::{Batch, Survey};
+use self::writer::Writer;
 use super::Failure;
 use super::archive::{fetch, restore_failure};
 use super::connect::Global;
+use super::failure::note;
 use super::fields::{self, size};
 use super::prompt::ask;
 use super::scratch::scratch;
 use crate::backup::plan::Plan;
-use crate::backup::rebuild::ReplaySummary;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
-use crate::client::{Client, ListOptions};
 use crate::encryption::{self, Keyring};
-use crate::node;
-use crate::state::{RangeRead, Record};
-use crate::storage::Order;
+use crate::node::{self, RestoreError};
+use crate::state::StateView;
 use crate::types::KeyRange;
-use crate::types::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
-use crate::wire::{Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnReply, TxnRequest};
+use crate::types::limits::TXN_KEYS_MAX;
 
-/// Keys in one transaction: beside their puts there is one delete.
-const KEYS_MAX: usize = TXN_OPERATIONS_MAX - 1;
-
-/// A part of the data, into a cluster that runs.
+/// The options for restoring one prefix into a running cluster.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct PrefixArgs {
-    /// Restore only the keys with this prefix into a running cluster, in one transaction
+    /// Restore only the keys with this prefix into a running cluster; atomic up to 1,023 keys and 8 MiB
     #[arg(long, value_name = "PREFIX", requires = "into", conflicts_with_all = ["data_dir", "name", "peer_addr", "client_url", "bump_revision"])]
     prefix: Option<OsString>,
     /// With --prefix: client URL of a node of that cluster
     #[arg(long, value_name = "URL", requires = "prefix")]
     into: Option<String>,
-    /// With --prefix: replace all existing keys with the prefix; without it, any such key is an error
+    /// With --prefix: replace all existing keys with the prefix; without it, existing keys are an error
     #[arg(long, requires = "prefix")]
     replace: bool,
     /// With --prefix: directory for temporary files [default: the system's temporary directory]
@@ -66,105 +64,144 @@ impl PrefixArgs {
         asks: bool,
         encrypts: bool,
     ) -> Result<(), Failure> {
-        let prefix = self.prefix.unwrap_or_default().into_encoded_bytes();
+        let prefix = KeyRange::prefix(self.prefix.unwrap_or_default().into_encoded_bytes());
+        let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
         let into = self.into.unwrap_or_default();
-        let range = KeyRange::prefix(prefix.clone()).map_err(|error| Failure::usage(error.to_string()))?;
-        let client = global.client_at(&into)?;
-        let there = there(&client, &range).await?;
-        if there > 0 && !self.replace {
-            return Err(Failure::refused(format!(
-                "{into} has {there} keys with this prefix; give --replace to replace them"
-            )));
-        }
+        let writer = Writer::new(global.client_at(&into)?);
+        // Before the download, so that a wrong URL or a missing permission is reported at once.
+        writer.count(&prefix).await?;
+
         let folder = scratch(self.scratch.as_ref())?;
         if encrypts {
             encryption::unlock(folder.path(), Keyring::ephemeral());
         }
         let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
-        let (target, workshop, wanted) = (plan.target, folder.path().join("state"), range.clone());
-        let reading = tokio::task::spawn_blocking(move || {
-            let (machine, reached) = node::state_at(&staged, target, &workshop, |_| {})?;
-            let read = RangeRead {
-                range: wanted,
-                order: Order::Ascending,
-                limit: KEYS_MAX + 1,
-                bytes_max: TXN_BYTES_MAX,
-                keys_only: false,
-            };
-            let view = machine.reader().view();
-            let page = view.range(&read)?;
-            let subtree = Subtree::new(&view, &page.records)?;
-            Ok((page, subtree, reached))
-        });
-        let read = reading.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-        let (page, subtree, reached) = read.map_err(restore_failure)?;
-        let bytes = page.records.iter().map(|record| record.key.as_bytes().len() + record.value.len()).sum::<usize>();
-        if page.more || page.records.len() > KEYS_MAX || bytes + prefix.len() > TXN_BYTES_MAX {
-            return Err(Failure::usage(format!(
-                "the archive has more data with this prefix than fits in one transaction (at most {KEYS_MAX} keys and {}); \
-                 restore longer prefixes one at a time, or restore a separate cluster and copy the keys from it",
-                size(TXN_BYTES_MAX as u64)
+        let (point, state_dir, scanned) = (plan.target, folder.path().join("state"), prefix.clone());
+        let (machine, survey, reached) = blocking(move || {
+            let (machine, reached) = node::state_at(&staged, point, &state_dir, |_| {})?;
+            let survey = Survey::of(&machine.reader().view(), &scanned)?;
+            Ok((machine, survey, reached))
+        })
+        .await?;
+        let (cluster, revision) = (plan.cluster, reached.revision);
+        if survey.skipped_claims > 0 {
+            note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));
+        }
+        if survey.keys == 0 {
+            return Err(Failure::refused(format!(
+                "cluster {cluster} had no key with this prefix at revision {revision}; nothing was changed"
             )));
         }
-        subtree.note_skipped_claims();
-        if subtree.records.is_empty() {
+
+        let (existing, ranges) = (writer.count(&prefix).await?, survey.ranges(&prefix, self.replace));
+        let mut job = PrefixRestore { view: machine.reader().view(), ranges, writer, existing, replace: self.replace };
+        if !job.is_allowed().await? {
             return Err(Failure::refused(format!(
-                "cluster {} had no key with this prefix at revision {}; nothing was changed",
-                plan.cluster, reached.revision
+                "{into} has {existing} keys with this prefix; give --replace to replace them"
             )));
+        }
+        let (replaced, already_restored) = if self.replace { (existing, 0) } else { (0, existing) };
+        if !job.is_atomic() {
+            note(&format!(
+                "this restore needs several transactions, so clients can see a partly restored prefix. If it is \
+                 interrupted, run it again with --to-revision {revision} as the restore point"
+            ));
         }
         if asks {
             ask(&format!(
-                "{} keys ({}) from revision {} of cluster {} will be written to {into}, replacing {there} existing keys.",
-                subtree.records.len(),
-                size(bytes as u64),
-                reached.revision,
-                plan.cluster
+                "{} keys ({}) from revision {revision} of cluster {cluster} will be written to {into}, replacing \
+                 {replaced} existing keys.",
+                survey.keys,
+                size(survey.bytes),
             ))
             .await?;
         }
-        let answer = subtree.write(&client, |records| transaction(&prefix, records, self.replace)).await?;
-        report(global, &answer, subtree.records.len(), there, &reached)
+        job.write_all().await?;
+        let result = vec![
+            ("keys", json!(survey.keys)),
+            ("replaced", json!(replaced)),
+            ("already_restored", json!(already_restored)),
+            ("transactions", json!(job.ranges.len())),
+            ("from_revision", json!(revision.get())),
+            ("from_index", json!(reached.position.index.get())),
+            ("revision", json!(job.writer.revision)),
+        ];
+        fields::print(global, result)
     }
 }
 
-/// How many keys a range has now.
-async fn there(client: &Client, range: &KeyRange) -> Result<u64, Failure> {
-    let options = ListOptions { page_records: Some(1), keys_only: true, ..ListOptions::default() };
-    Ok(client.list_page(range, None, options).await?.value.count)
+/// The restore of a prefix, from the rebuilt state to the running cluster.
+struct PrefixRestore {
+    view: StateView,
+    /// The key range of each transaction.
+    ranges: Vec<KeyRange>,
+    writer: Writer,
+    /// How many keys the running cluster had under the prefix.
+    existing: u64,
+    replace: bool,
 }
 
-fn report(global: &Global, answer: &TxnReply, keys: usize, there: u64, reached: &ReplaySummary) -> Result<(), Failure> {
-    if !answer.succeeded {
-        return Err(Failure::refused(
-            "a key with this prefix was created during the restore; nothing was changed. Run it again",
-        ));
+impl PrefixRestore {
+    /// Whether there are more existing keys than one transaction can delete.
+    fn has_excess(&self) -> bool {
+        self.replace && self.existing > TXN_KEYS_MAX as u64
     }
-    let fields = vec![
-        ("keys", json!(keys)),
-        ("replaced", json!(there)),
-        ("from_revision", json!(reached.revision.get())),
-        ("from_index", json!(reached.position.index.get())),
-        ("revision", json!(answer.revision)),
-    ];
-    fields::print(global, fields)
+
+    fn is_atomic(&self) -> bool {
+        self.ranges.len() == 1 && !self.has_excess()
+    }
+
+    async fn read(&self, range: &KeyRange) -> Result<Batch, Failure> {
+        let (view, range) = (self.view.clone(), range.clone());
+        blocking(move || Ok(Batch::read(&view, &range)?)).await
+    }
+
+    /// Whether the existing keys allow the restore. All ranges are checked first, so that a refusal changes nothing.
+    async fn is_allowed(&mut self) -> Result<bool, Failure> {
+        if self.replace || self.existing == 0 {
+            return Ok(true);
+        }
+        // An atomic restore leaves nothing to resume.
+        if self.is_atomic() {
+            return Ok(false);
+        }
+        for range in &self.ranges {
+            let mut batch = self.read(range).await?;
+            if !self.writer.skip_restored(range, &mut batch).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn write_all(&mut self) -> Result<(), Failure> {
+        for (done, range) in self.ranges.clone().iter().enumerate() {
+            if let Err(failure) = self.write(range).await {
+                return Err(failure.with(&match self.ranges.len() {
+                    1 => "it is safe to run the restore again".to_owned(),
+                    all => format!("{done} of {all} transactions are confirmed; it is safe to run the restore again"),
+                }));
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&mut self, range: &KeyRange) -> Result<(), Failure> {
+        let mut batch = self.read(range).await?;
+        if self.has_excess() {
+            self.writer.delete_excess(range).await?;
+        }
+        if !self.replace && self.existing > 0 && !self.writer.skip_restored(range, &mut batch).await? {
+            return Err(Failure::refused("a key with this prefix was changed during the restore"));
+        }
+        self.writer.write(&batch, self.replace.then_some(range)).await
+    }
 }
 
-/// All puts, behind a delete of what is there or on the condition that none of the keys is.
-///
-/// Comparisons are of single keys, so without `replace` a key that was made since the subtree was found empty is only seen
-/// if the archive has it, too; another one stays beside what is restored.
-fn transaction(prefix: &[u8], records: Vec<Record>, replace: bool) -> TxnRequest {
-    let absent = |record: &Record| Compare {
-        key: record.key.as_bytes().clone(),
-        target: CompareTarget::Version(0),
-        op: CompareOperator::Equal,
-    };
-    let compare = if replace { Vec::new() } else { records.iter().map(absent).collect() };
-    let delete = TxnOp::Delete(TxnDelete { selector: Selector::Prefix(prefix.to_vec().into()) });
-    let put = |Record { key, value, meta }: Record| {
-        TxnOp::Put(TxnPut { key: key.into_bytes(), value, lease: meta.lease.get() })
-    };
-    let success = replace.then_some(delete).into_iter().chain(records.into_iter().map(put)).collect();
-    TxnRequest { compare, success, failure: Vec::new() }
+/// Runs work that reads the rebuilt state on a blocking thread.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())).map_err(restore_failure)
 }

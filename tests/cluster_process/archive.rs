@@ -400,3 +400,89 @@ async fn a_log_removed_before_it_was_archived_is_bridged_and_told() {
     let chain = archived.catalogue().await;
     assert!(chain.fulls().len() >= 2, "a full snapshot bridges it");
 }
+
+/// Runs the program against the cluster. Returns its exit code, its output as JSON, and its standard error.
+fn quorate(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, serde_json::Value, String) {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(arguments).args(["--output", "json", "--timeout", "60s"]);
+    let output = command.args(["--endpoint", &cluster.endpoints().join(",")]).output().unwrap();
+    let json = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    (output.status.code(), json, String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_archive_has_one_snapshot_and_is_verified_and_drilled_by_name() {
+    let archived = Archived::start("flush_interval = '100ms'", &[]).await;
+    let cluster = &archived.cluster;
+    let (status, body) = put_offsite(&cluster.nodes[cluster.leader().await], "key", "30s").await;
+    assert_eq!(status, 201, "{body}");
+    // With a second cluster in the repository, a URL alone is ambiguous.
+    std::fs::create_dir_all(archived.folder.join("0000000000000001/chain")).unwrap();
+    std::fs::write(archived.folder.join("0000000000000001/chain/other"), "").unwrap();
+    assert_eq!(quorate(cluster, &["backup", "verify", &archived.url()]).0, Some(2));
+
+    let (code, report, errors) = quorate(cluster, &["backup", "verify", MAIN]);
+    assert_eq!((code, &report["lost"]), (Some(0), &0.into()), "{report} {errors}");
+    assert_eq!(quorate(cluster, &["backup", "show", MAIN]).1["fulls"], 1);
+    let (code, _, errors) = quorate(cluster, &["backup", "drill", MAIN]);
+    assert_eq!(code, Some(0), "{errors}");
+    let (code, _, errors) = quorate(cluster, &["backup", "verify", "mian"]);
+    assert!(code == Some(2) && errors.contains("known targets: main"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_resumes() {
+    use quorate::client::{Client, ListOptions, WriteOptions};
+    use quorate::types::KeyRange;
+    use quorate::wire::{TxnOp, TxnPut, TxnRequest};
+
+    let archived = Archived::start("flush_interval = '100ms'", &[]).await;
+    let cluster = &archived.cluster;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).repeats_writes(true);
+    let (client, options) = (client.build().unwrap(), WriteOptions::default());
+    let (lease, prefix) = (client.grant_lease(900).await.unwrap().value.id, KeyRange::prefix("p/").unwrap());
+    let put = |number: u64| {
+        let lease = if number.is_multiple_of(1_000) { lease } else { 0 };
+        TxnOp::Put(TxnPut { key: format!("p/{number:04}").into(), value: number.to_string().into(), lease })
+    };
+    for first in (0..2_500).step_by(500) {
+        let request = TxnRequest { success: (first..first + 500).map(put).collect(), ..TxnRequest::default() };
+        client.txn(&request, options).await.unwrap();
+    }
+    let list = async || {
+        let all = ListOptions { page_records: Some(10_000), ..ListOptions::default() };
+        client.list_page(&prefix, None, all).await.unwrap().value
+    };
+    let original = list().await;
+    archived.until("the keys are archived", |info| info.archived_revision >= Some(original.revision)).await;
+    let (url, revision, into) = (archived.url(), original.revision.to_string(), cluster.nodes[0].url(""));
+    let restore = |more: &[&str]| {
+        let from = ["restore", "--yes", "--from", &url, "--to-revision", &revision, "--prefix", "p/", "--into", &into];
+        quorate(cluster, &[&from[..], more].concat())
+    };
+    let assert_restored = async || {
+        let now = list().await.items;
+        assert!(now.iter().map(|it| (&it.key, &it.value)).eq(original.items.iter().map(|it| (&it.key, &it.value))));
+        let leases: Vec<_> = now.iter().map(|record| record.lease).filter(|lease| *lease != 0).collect();
+        assert_eq!(leases, [now[0].lease; 3], "keys that shared a lease still share one");
+    };
+
+    // What a run leaves that is interrupted after its first transaction.
+    client.delete_range(&KeyRange::new("p/1023", Some("p0".into())).unwrap(), options).await.unwrap();
+    let (code, result, errors) = restore(&[]);
+    assert_eq!((code, &result["already_restored"]), (Some(0), &1_023.into()), "{result} {errors}");
+    assert_restored().await;
+
+    client.delete_range(&KeyRange::prefix("p/00").unwrap(), options).await.unwrap();
+    for foreign in ["p/2499", "p/zzz"] {
+        client.put(&Key::new(foreign).unwrap(), "other".into(), options).await.unwrap();
+    }
+    let before = list().await.revision;
+    let (code, _, errors) = restore(&[]);
+    assert!(code == Some(1) && errors.contains("give --replace"), "{errors}");
+    assert_eq!(list().await.revision, before, "a conflict in the last range stops the first from being written");
+
+    let (code, result, errors) = restore(&["--replace"]);
+    assert_eq!((code, &result["keys"], &result["transactions"]), (Some(0), &2_500.into(), &3.into()), "{errors}");
+    assert_restored().await;
+}

@@ -14,7 +14,7 @@ use super::archive::bytes_bar;
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, Output};
-use crate::workload::history::{self, FileError, History, Judgement, Verdict};
+use crate::workload::history::{self, CheckResult, FileError, History, Verdict};
 
 /// What is read from a file at a time, in bytes.
 const READ_BYTES: usize = 1024 * 1024;
@@ -39,7 +39,7 @@ impl CheckHistory {
             match read(file) {
                 Err(error) => unreadable.push(format!("{name}: {error}")),
                 Ok(history) => {
-                    let judgement = history::judge(&history.operations);
+                    let judgement = history::check_history(&history.operations);
                     wrong += usize::from(judgement.verdict != Verdict::Right);
                     print(&mut out, &name, &history, &judgement)?;
                 }
@@ -70,7 +70,7 @@ fn read(path: &Path) -> Result<History, FileError> {
     read
 }
 
-fn print(out: &mut Output, name: &str, history: &History, judgement: &Judgement) -> Result<(), Failure> {
+fn print(out: &mut Output, name: &str, history: &History, judgement: &CheckResult) -> Result<(), Failure> {
     match out.format {
         Format::Json => {
             let mut report = json!(judgement);
@@ -83,7 +83,7 @@ fn print(out: &mut Output, name: &str, history: &History, judgement: &Judgement)
     }
 }
 
-fn text_of(name: &str, history: &History, judgement: &Judgement) -> String {
+fn text_of(name: &str, history: &History, judgement: &CheckResult) -> String {
     let summary = &judgement.summary;
     let verdict = match judgement.verdict {
         Verdict::Right => "right",

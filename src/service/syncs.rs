@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Caller, Request, Service, ServiceError};
 use crate::node::{SourceStatus, SyncCheck, WriteError};
-use crate::state::{Denial, Level, Mirror, MirrorChange, MirrorRefusal, Rejection};
+use crate::state::{Denial, Level, Mirror, MirrorChange, MirrorRejection, Rejection};
 use crate::types::Revision;
 
 /// A sync and its progress, as this node knows it.
@@ -81,7 +81,7 @@ impl Service {
             node.check_sync(SyncCheck::Files(declaration.clone()), deadline).await?;
         }
         match (node.change_mirrors(add, deadline).await, replace) {
-            (Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))), Some(replace)) => {
+            (Err(WriteError::Rejected(Rejection::Mirror(MirrorRejection::Exists { .. }))), Some(replace)) => {
                 node.change_mirrors(replace, deadline).await?;
             }
             (added, _) => added?,
@@ -132,7 +132,7 @@ impl Service {
 
     fn sync_status(&self, name: &str) -> Result<SyncStatus, ServiceError> {
         let mirrors = self.node.mirrors();
-        let unknown = || WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { name: name.to_owned() }));
+        let unknown = || WriteError::Rejected(Rejection::Mirror(MirrorRejection::Unknown { name: name.to_owned() }));
         Ok(self.status_of(name, mirrors.get(name).ok_or_else(unknown)?))
     }
 

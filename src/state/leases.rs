@@ -133,7 +133,7 @@ impl<'a> LeaseChanges<'a> {
     /// Makes the caller the owner of leases granted from now on, if authentication is enabled.
     pub(super) fn set_owner(&mut self, principal: &Principal, applied: &Applied) {
         if let Some(name) = principal.user()
-            && applied.users.are_asked()
+            && applied.users.auth_enabled()
         {
             self.owner = Some(name.to_owned());
         }

@@ -13,7 +13,7 @@ use super::Failure;
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, json_text, readable};
-use crate::audit::{Chain, Fault, Record};
+use crate::audit::{ChainError, ChainVerifier, Record};
 use crate::clock;
 use crate::config::Span;
 
@@ -110,10 +110,10 @@ impl Search {
             self.since.map(|since| std::time::Duration::from_millis(clock::wall().get()).saturating_sub(since.0));
         let since =
             since.map_or_else(String::new, |since| humantime::format_rfc3339_millis(UNIX_EPOCH + since).to_string());
-        let (mut found, mut unread, mut chain) = (Vec::new(), 0, Chain::default());
+        let (mut found, mut unread, mut chain) = (Vec::new(), 0, ChainVerifier::default());
         let mut each = |Line { log_begins, text, .. }: Line<'_>| {
             if log_begins {
-                chain = Chain::default();
+                chain = ChainVerifier::default();
             }
             // What does not belong there is shown as well; 'verify' tells it.
             match chain.read(text).or_else(|fault| serde_json::from_str(text).map_err(|_| fault)) {
@@ -166,10 +166,10 @@ fn row(record: &Record) -> Vec<String> {
 impl Verify {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let (mut logs, mut chain, mut held) =
-            (Vec::<LogSummary>::new(), Chain::default(), vec![false; self.holds.len()]);
+            (Vec::<LogSummary>::new(), ChainVerifier::default(), vec![false; self.holds.len()]);
         let mut each = |Line { log, log_begins, location, text }: Line<'_>| {
             if log_begins {
-                chain = Chain::default();
+                chain = ChainVerifier::default();
                 logs.push(LogSummary { log: log.to_owned(), ..LogSummary::default() });
             }
             let Some(found) = logs.last_mut() else { return };
@@ -217,6 +217,6 @@ impl Verify {
     }
 }
 
-fn describe(location: &str, fault: &Fault) -> String {
+fn describe(location: &str, fault: &ChainError) -> String {
     format!("{location}: {fault}")
 }

@@ -43,7 +43,10 @@ impl ResponseLookup<'_> {
         }
         // Without authentication the client may read everything. A cluster without users is spared the scan.
         let has_users = self.users.users().next().is_some();
-        if self.users.are_asked() || !has_users || *self.principal == Principal::System || name.len() >= NAME_BYTES_MAX
+        if self.users.auth_enabled()
+            || !has_users
+            || *self.principal == Principal::System
+            || name.len() >= NAME_BYTES_MAX
         {
             return Ok(Vec::new());
         }

@@ -3,7 +3,7 @@
 //! After [`install`], every TLS connection of this process uses ring, and outbound connections are verified against the
 //! system's root certificates. Members accept only each other as peers (`members`).
 
-mod authority;
+mod ca;
 mod client;
 mod der;
 mod expiry;
@@ -14,25 +14,29 @@ mod node;
 mod pem;
 mod stream;
 
-pub use authority::{Authority, Issued};
+pub use ca::{CertificateAuthority, IssuedCertificate};
 pub(crate) use client::certificate_rejection;
-pub use client::{ClientTls, what_to_do};
+pub use client::{ClientTls, remedy};
 pub(crate) use expiry::{ChainLink, Expiry};
 pub use node::{NodeTls, TlsFiles};
 pub(crate) use pem::ignored_certificates;
 pub use stream::Stream;
 
-/// What to do where [`has_roots`] says no.
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{CertificateAuthority as Authority, IssuedCertificate as Issued, remedy as what_to_do};
+
+/// The error message if [`has_roots`] is false.
 pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \
                             ca-certificates), or set SSL_CERT_FILE to a CA bundle";
 
-/// Chooses ring for the whole process. Done again, it changes nothing.
+/// Selects ring as the crypto provider of the process. Idempotent.
 pub fn install() {
     // An error says that one is installed already, which is the same one: nothing else in this program does.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// Whether the system trusts anybody. Where it does not, no client can be built that should check certificates.
+/// Whether the system has root certificates. Without them, a client needs its own CA file.
 #[must_use]
 pub fn has_roots() -> bool {
     !rustls_native_certs::load_native_certs().certs.is_empty()

@@ -30,10 +30,10 @@ pub(super) fn normalized(definition: Command, variables: &Variables) -> Command 
 fn with_normalized_value(mut argument: Arg, variables: &Variables) -> Arg {
     let is_path = argument.get_value_hint() == ValueHint::AnyPath;
     if is_path {
-        argument = argument.value_parser(PathBufValueParser::new().try_map(paths::at_home));
+        argument = argument.value_parser(PathBufValueParser::new().try_map(paths::expand_home));
     }
     let Some(given) = argument.get_env().and_then(|name| variables.get(name)?.to_str()) else { return argument };
-    let value = if is_path { paths::named(given) } else { bare(given) };
+    let value = if is_path { paths::unquote_unless_exists(given) } else { bare(given) };
     if value == given && !value.is_empty() {
         return argument;
     }

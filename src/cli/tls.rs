@@ -17,7 +17,7 @@ use super::Failure;
 use super::connect::Global;
 use super::output::Format;
 use crate::config::{InvalidValue, Name};
-use crate::tls::{Authority, Issued};
+use crate::tls::{CertificateAuthority, IssuedCertificate};
 
 /// How long an authority is valid, in days: it goes with the machines that trust it.
 const AUTHORITY_DAYS: u32 = 3_650;
@@ -116,7 +116,7 @@ impl Init {
     }
 
     /// The one that is there, or a new one.
-    fn authority(&self) -> Result<(Authority, bool), Failure> {
+    fn authority(&self) -> Result<(CertificateAuthority, bool), Failure> {
         let [certificate, key] = self.paths(AUTHORITY);
         let usage = |error: InvalidValue| Failure::usage(error.to_string());
         if !certificate.exists() && !key.exists() {
@@ -124,9 +124,9 @@ impl Init {
                 return Err(Failure::usage("no node was given; give each one, like --node n1=10.0.0.1"));
             }
             let cluster = self.cluster.clone().map_or_else(|| "quorate".parse(), Ok).map_err(usage)?;
-            return Ok((Authority::new(cluster, AUTHORITY_DAYS).map_err(usage)?, true));
+            return Ok((CertificateAuthority::new(cluster, AUTHORITY_DAYS).map_err(usage)?, true));
         }
-        let authority = Authority::read(&certificate, &key).map_err(usage)?;
+        let authority = CertificateAuthority::read(&certificate, &key).map_err(usage)?;
         match &self.cluster {
             Some(cluster) if cluster != authority.cluster() => Err(Failure::usage(format!(
                 "{} is the CA of the cluster {}, not of {cluster}; omit --cluster, or give another --dir",
@@ -141,10 +141,10 @@ impl Init {
         ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")))
     }
 
-    fn write(&self, files: &BTreeMap<String, Issued>) -> std::io::Result<Vec<String>> {
+    fn write(&self, files: &BTreeMap<String, IssuedCertificate>) -> std::io::Result<Vec<String>> {
         fs::create_dir_all(&self.dir)?;
         let mut written = Vec::new();
-        for (name, Issued { certificate, key }) in files {
+        for (name, IssuedCertificate { certificate, key }) in files {
             let [certificate_path, key_path] = self.paths(name);
             write(&key_path, key, 0o600)?;
             write(&certificate_path, certificate, 0o644)?;

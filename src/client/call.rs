@@ -499,7 +499,7 @@ pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(deeper) = cause.source() {
         cause = deeper;
     }
-    match tls::what_to_do(cause) {
+    match tls::remedy(cause) {
         Some(what) => format!("{cause}; {what}"),
         None => cause.to_string(),
     }

@@ -8,22 +8,22 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
 use super::{Client, Error, WriteOptions};
-use crate::tls::{Authority, ClientTls, Issued, NodeTls, TlsFiles};
+use crate::tls::{CertificateAuthority, ClientTls, IssuedCertificate, NodeTls, TlsFiles};
 use crate::types::Key;
 use crate::wire::Code;
 
-fn new_ca(cluster: &str) -> Authority {
-    Authority::new(cluster.parse().unwrap(), 10).unwrap()
+fn new_ca(cluster: &str) -> CertificateAuthority {
+    CertificateAuthority::new(cluster.parse().unwrap(), 10).unwrap()
 }
 
 /// Saves a certificate and its key in one file.
-fn save(folder: &Path, name: &str, issued: &Issued) -> PathBuf {
+fn save(folder: &Path, name: &str, issued: &IssuedCertificate) -> PathBuf {
     std::fs::write(folder.join(name), format!("{}{}", issued.certificate, issued.key)).unwrap();
     folder.join(name)
 }
 
 /// The URL of a server that requires a client certificate, and hangs up when a request arrives.
-async fn serve(folder: &Path, ca: &Authority, client_ca: &Authority) -> String {
+async fn serve(folder: &Path, ca: &CertificateAuthority, client_ca: &CertificateAuthority) -> String {
     let own = save(folder, "node", &ca.member("n1".parse().unwrap(), &[], 10).unwrap());
     let (authority, clients) = (save(folder, "ca", &ca.files()), Some(save(folder, "clients", &client_ca.files())));
     let tls = NodeTls::open(TlsFiles { certificate: own.clone(), key: own, authority, clients }, "n1", false).unwrap();
@@ -40,7 +40,7 @@ async fn serve(folder: &Path, ca: &Authority, client_ca: &Authority) -> String {
 }
 
 /// The error of a write by a client whose certificate is signed by `signer`.
-async fn write_error(folder: &Path, urls: &[&str], signer: Option<&Authority>, value_bytes: usize) -> Error {
+async fn write_error(folder: &Path, urls: &[&str], signer: Option<&CertificateAuthority>, value_bytes: usize) -> Error {
     let own = signer.map(|ca| save(folder, "client", &ca.client(&"ada".parse().unwrap(), 10).unwrap()));
     let tls = ClientTls::new(Some(&folder.join("ca")), own.as_deref().map(|own| (own, own))).unwrap();
     let client = Client::builder().endpoints(urls.iter().copied()).tls(tls).timeout(Duration::from_secs(60));

@@ -10,13 +10,13 @@ use super::settings::Settings;
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
 use crate::node::{AdvertisedAddress, AdvertisedLocation};
 
-/// What a node's settings say of its place.
+/// A node's advertised addresses, and its role when it joins.
 pub(super) struct Advertised {
     pub(super) client_url: BaseUrl,
     pub(super) peer_addr: HostPort,
-    /// What of it was said, rather than taken for granted.
-    pub(super) said: AdvertisedLocation,
-    /// Whether it joins without a vote.
+    /// The addresses and zone that were configured explicitly.
+    pub(super) explicit: AdvertisedLocation,
+    /// Whether it joins as a learner.
     pub(super) learner: bool,
 }
 
@@ -28,20 +28,25 @@ impl Advertised {
         (scheme, client_listener): (&str, &HostPort),
         peer_listener: &HostPort,
     ) -> Result<Self, ConfigError> {
-        let forms =
+        let bootstraps =
             settings.initial_cluster.is_some() && settings.join.is_none() && !data_dir.join("identity").exists();
         let client_url = client_url(settings.advertise_client_url.clone(), scheme, client_listener)?;
-        let (peer_addr, peer_named) = advertised_peer(settings, name, peer_listener, forms)?;
+        let (peer_addr, peer_named) = advertised_peer(settings, name, peer_listener, bootstraps)?;
         let client_named = settings.advertise_client_url.is_some();
-        let said = |address: String, named: bool, listener: &HostPort, listens: bool| {
+        let configured = |address: String, named: bool, listener: &HostPort, listens: bool| {
             (named || listens).then_some(AdvertisedAddress { address, named, listener: listener.to_string() })
         };
-        let said = AdvertisedLocation {
-            peer_addr: said(peer_addr.to_string(), peer_named, peer_listener, settings.peer_addr.is_some()),
-            client_url: said(client_url.to_string(), client_named, client_listener, settings.client_addr.is_some()),
+        let explicit = AdvertisedLocation {
+            peer_addr: configured(peer_addr.to_string(), peer_named, peer_listener, settings.peer_addr.is_some()),
+            client_url: configured(
+                client_url.to_string(),
+                client_named,
+                client_listener,
+                settings.client_addr.is_some(),
+            ),
             zone: settings.zone.as_ref().map(ToString::to_string),
         };
-        Ok(Self { client_url, peer_addr, said, learner: joins_without_vote(settings, forms)? })
+        Ok(Self { client_url, peer_addr, explicit, learner: joins_as_learner(settings, bootstraps)? })
     }
 }
 
@@ -59,26 +64,26 @@ fn client_url(given: Option<BaseUrl>, scheme: &str, listener: &HostPort) -> Resu
     }
 }
 
-/// What the other members dial: as said, or as the list of first members has it, or where this node listens; and whether it
-/// was named as such.
+/// The advertised peer address: from its own setting, from `--initial-cluster`, or else the listen address. Also returns
+/// whether it was given explicitly.
 fn advertised_peer(
     settings: &Settings,
     name: &Name,
     listener: &HostPort,
-    forms: bool,
+    bootstraps: bool,
 ) -> Result<(HostPort, bool), ConfigError> {
     let given = settings.advertise_peer_addr.as_ref();
     let cluster = settings.initial_cluster.as_ref();
     let listed = cluster.and_then(|cluster| cluster.find(name)).map(|member| &member.peer_addr);
     match (given, listed) {
-        (_, None) if forms => {
+        (_, None) if bootstraps => {
             let cluster = cluster.map(ToString::to_string).unwrap_or_default();
             invalid(format!(
                 "--name {name} is not in --initial-cluster {cluster}; the list must include this node and every other \
                  initial member"
             ))
         }
-        (Some(address), Some(listed)) if forms && address != listed => invalid(format!(
+        (Some(address), Some(listed)) if bootstraps && address != listed => invalid(format!(
             "--advertise-peer-addr is {address}, but --initial-cluster has {name}={listed}; make them the same"
         )),
         (Some(address), _) => Ok((advertisable(address)?, true)),
@@ -107,12 +112,12 @@ fn advertisable(address: &HostPort) -> Result<HostPort, ConfigError> {
     Ok(address.clone())
 }
 
-fn joins_without_vote(settings: &Settings, forms: bool) -> Result<bool, ConfigError> {
+fn joins_as_learner(settings: &Settings, bootstraps: bool) -> Result<bool, ConfigError> {
     let learner = settings.learner.unwrap_or(false);
-    if learner && forms {
+    if learner && bootstraps {
         return invalid("--learner needs --join; all initial members are voters".to_owned());
     }
-    if settings.replaces.is_some() && (learner || forms) {
+    if settings.replaces.is_some() && (learner || bootstraps) {
         return invalid(
             "--replaces needs --join, and can't be used with --learner: the new member must be a voter".to_owned(),
         );

@@ -198,8 +198,8 @@ impl KeepSettings {
     }
 }
 
-/// What is done for an archive beside filling it.
-fn care(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
+/// The maintenance of an archive: verification and pruning.
+fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
     let schedule = |key: &str, given: Option<&String>, default: &str| -> Result<Schedule, String> {
         let text = given.map_or(default, String::as_str);
         text.parse().map_err(|error| format!("{key}: {error}"))
@@ -249,14 +249,14 @@ fn drill(block: &BackupSettings, encrypted: bool) -> Result<Option<Schedule>, St
 /// When credentials that are referred to are looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lookup {
-    /// Now: what is missing is told at the start.
+    /// Now, so that a missing one is reported at start-up.
     Now,
     /// When the store is set up.
     Later,
 }
 
 /// What the credentials of a block are, looked up or as references.
-fn looked_up(block: &BackupSettings, lookup: Lookup) -> Result<(Options, Credentials), String> {
+fn resolve_credentials(block: &BackupSettings, lookup: Lookup) -> Result<(Options, Credentials), String> {
     let variables = block.credentials_env.clone().unwrap_or_default();
     for (option, variable) in &variables {
         Credentials::check_pair(option, variable).map_err(|error| format!("credentials_env: {error}"))?;
@@ -303,7 +303,7 @@ pub(super) fn target_settings(block: &BackupSettings, lookup: Lookup) -> Result<
         return Err(wrong(format!("bandwidth is {rate}; it must be at least {BANDWIDTH_MIN}; omit it for no limit")));
     }
     let recipients = Recipients::parse(block.recipients.as_deref().unwrap_or_default());
-    let (options, credentials) = looked_up(block, lookup).map_err(wrong)?;
+    let (options, credentials) = resolve_credentials(block, lookup).map_err(wrong)?;
     target::check_options(&block.url, &options).map_err(|error| wrong(error.to_string()))?;
     let (least, most) = (FLUSH_INTERVAL_MIN, FLUSH_INTERVAL_MAX);
     let recipients = recipients.map_err(|error| wrong(format!("recipients: {error}")))?;
@@ -312,7 +312,7 @@ pub(super) fn target_settings(block: &BackupSettings, lookup: Lookup) -> Result<
         url: block.url.clone(),
         options,
         credentials,
-        care: care(block, !recipients.is_empty()).map_err(wrong)?,
+        care: maintenance(block, !recipients.is_empty()).map_err(wrong)?,
         drill: drill(block, !recipients.is_empty()).map_err(wrong)?,
         recipients,
         log: data.contains(&Data::Log),

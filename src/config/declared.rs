@@ -60,14 +60,14 @@ const OPTIONS_BY_NODE: [&str; 12] = [
 ];
 
 /// Reads what is declared to a cluster, for [`ArchiveConfig`](crate::node::ArchiveConfig); refers to nothing of the node.
-pub const DECLARE: Declare = Declare { read: declared, allow: Vec::new() };
+pub const DECLARE: Declare = Declare { read: parse_declaration, allow: Vec::new() };
 
 /// What a declaration means, as a block of the file would. Credentials are not looked up: they may differ from node to node,
 /// and be there later. `allow` is what [`allowed`] gave.
 ///
 /// # Errors
 /// What is wrong with it, and what is allowed.
-fn declared(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
+fn parse_declaration(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
     let block: BackupSettings = serde_json::from_str(json)
         .map_err(|error| format!("the declaration: {}", without_values(&error.to_string())))?;
     check_bucket(&block.url)?;
@@ -77,7 +77,7 @@ fn declared(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
     }
     let settings = target_settings(&block, Lookup::Later).map_err(|error| error.to_string())?;
     for (option, variable) in &settings.credentials.variables {
-        let option = plain(option);
+        let option = without_cloud_prefix(option);
         check_allowed(&format!("credentials_env.{option}"), variable, allow)?;
     }
     if let Some(file) = &settings.credentials.file {
@@ -103,17 +103,18 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
     if table == "credentials_env" {
         Credentials::check_pair(option, value)?;
     }
-    let setting = if option.is_empty() { table.to_owned() } else { format!("{table}.{}", plain(option)) };
+    let setting =
+        if option.is_empty() { table.to_owned() } else { format!("{table}.{}", without_cloud_prefix(option)) };
     let known = match (table, option) {
         ("credentials_file" | "identity_file", "") => true,
         ("credentials_env", option) => !option.is_empty(),
-        ("options", option) => OPTIONS_BY_NODE.contains(&plain(option).as_str()),
+        ("options", option) => OPTIONS_BY_NODE.contains(&without_cloud_prefix(option).as_str()),
         _ => false,
     };
     if known && !value.is_empty() {
         // As a declaration's own paths are read.
         let value = if option.is_empty() {
-            paths::at_home(value.into()).map_err(|error| error.to_string())?
+            paths::expand_home(value.into()).map_err(|error| error.to_string())?
         } else {
             value.into()
         };
@@ -127,7 +128,7 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
 }
 
 /// The name of an option, without the name of the cloud in front.
-fn plain(option: &str) -> String {
+fn without_cloud_prefix(option: &str) -> String {
     let lower = option.to_ascii_lowercase();
     ["aws_", "azure_", "google_"].iter().find_map(|cloud| lower.strip_prefix(cloud)).unwrap_or(&lower).to_owned()
 }
@@ -145,7 +146,7 @@ fn check_bucket(url: &str) -> Result<(), String> {
 }
 
 fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), String> {
-    let name = plain(option);
+    let name = without_cloud_prefix(option);
     let by_node = OPTIONS_BY_NODE.contains(&name.as_str());
     let mut open = [&OPTIONS_OPEN[..], &OPTIONS_IN_ADDRESS].concat();
     open.sort_unstable();
@@ -193,7 +194,7 @@ mod tests {
 
     /// As a node reads it that allows nothing by its configuration.
     fn declared(json: &str) -> Result<TargetSettings, String> {
-        super::declared(json, &[])
+        super::parse_declaration(json, &[])
     }
 
     /// A declaration with one field more than it must have.
@@ -219,7 +220,7 @@ mod tests {
             ("s3://b/x", "identity_file", r#""~/key.txt""#),
         ] {
             let json = with(url, field, value);
-            super::declared(&json, &allow).unwrap();
+            super::parse_declaration(&json, &allow).unwrap();
             let error = declared(&json).unwrap_err();
             assert!(error.contains("backup_declare_allow") && error.contains("nothing"), "{json}: {error}");
         }
@@ -241,7 +242,7 @@ mod tests {
             ("s3://b/x", "credentials_env", r#"{"token": "AWS_SESSION_TOKEN"}"#),
         ] {
             let json = with(url, field, value);
-            let error = super::declared(&json, &allow).unwrap_err();
+            let error = super::parse_declaration(&json, &allow).unwrap_err();
             assert!(error.contains("backup_declare_allow") && error.contains("minio.example"), "{json}: {error}");
         }
         // Not even where it is allowed does a secret go into an option that is sent as it is.
@@ -284,7 +285,7 @@ mod tests {
             "credentials_env.aws_secret_access_key=QUORATE_BACKUP_SECRET",
             "options.aws_endpoint=https://s3.example.com",
         ];
-        let settings = super::declared(json, &allowed(&allow.map(str::to_owned)).unwrap()).unwrap();
+        let settings = super::parse_declaration(json, &allowed(&allow.map(str::to_owned)).unwrap()).unwrap();
         assert_eq!((settings.name.as_str(), settings.flush_bytes), ("main", 1 << 20));
         assert!(settings.care.keep.is_some() && settings.log && settings.durable);
         let variables = [("aws_secret_access_key".to_owned(), "QUORATE_BACKUP_SECRET".to_owned())].into();

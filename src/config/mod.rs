@@ -40,13 +40,13 @@ use crate::server::Audit;
 use crate::tls::TlsFiles;
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// The client port where none is named.
+/// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 7480;
 
-/// The peer port where none is named.
+/// The default peer port.
 pub const PEER_PORT_DEFAULT: u16 = 7481;
 
-/// The round-trip time between members that is reckoned with where none is named: a LAN with room for a busy disk.
+/// The default round-trip time between members: a LAN, with a margin for a busy disk.
 pub const RTT_DEFAULT: Duration = Duration::from_millis(10);
 
 /// The least round-trip time that can be set.
@@ -103,7 +103,7 @@ const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 /// The round trips that are added to the time that writes may take where none is named.
 const WRITE_ROUND_TRIPS: u32 = 4;
 
-/// What a node weighs memory and disk by.
+/// A node's limits for memory, disk and connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tuning {
     /// The largest value a client may store, in bytes.
@@ -126,7 +126,7 @@ pub struct Tuning {
     pub state_cache_bytes: u64,
     /// Memory for latest values, in bytes.
     pub value_cache_bytes: u64,
-    /// Memory for applied writes that do not stand in the state on disk yet, in bytes.
+    /// Memory for applied writes that are not in the on-disk state yet, in bytes.
     pub write_buffer_bytes: u64,
     /// Threads that serve requests.
     pub runtime_threads: usize,
@@ -141,7 +141,7 @@ impl Tuning {
     }
 }
 
-/// A setting as it was given, or else its default, within its bounds. The last word chooses how a refusal tells them.
+/// A setting as it was given, or else its default, within its bounds. The last argument is the function that checks them.
 macro_rules! checked {
     ($settings:ident . $field:ident, $default:expr, $least:expr, $most:expr, $check:ident) => {
         $check(stringify!($field), $settings.$field.unwrap_or($default), $least, $most)
@@ -161,23 +161,23 @@ pub struct ServeConfig {
     pub peer_addr: HostPort,
     /// The URL under which clients reach it.
     pub advertise_client_url: BaseUrl,
-    /// Where members reach it; the same as its entry in `initial_cluster` while the cluster is formed.
+    /// Where members reach it; the same as its entry in `initial_cluster` during bootstrap.
     pub advertise_peer_addr: HostPort,
-    /// What of its place was said by somebody, rather than taken for granted.
+    /// The advertised addresses and zone that were configured explicitly.
     pub said: AdvertisedLocation,
     /// Its data centre; empty if none was named.
     pub zone: String,
-    /// The first members; this one is among them if it is to form the cluster.
+    /// The initial members; this node is one of them if it bootstraps the cluster.
     pub initial_cluster: Option<InitialCluster>,
-    /// Members of the cluster it joins, if its directory has no identity. Then it forms none.
+    /// Members of the cluster it joins, if its directory has no identity. Then it does not bootstrap.
     pub join: Option<Addresses>,
     /// Whether it joins without a vote.
     pub learner: bool,
-    /// The name of the member whose place it takes when it joins.
+    /// The member that it replaces when it joins.
     pub replaces: Option<Name>,
-    /// Whether it comes back as a new member where its data is damaged or gone.
+    /// Whether it rejoins as a new member if its data is corrupt or missing.
     pub rejoins: bool,
-    /// A member that was silent for so long is taken out by the leader; `None`: never.
+    /// The leader removes a member that has been silent for this long; `None`: never.
     pub remove_silent_after: Option<Duration>,
     /// Voters that this leaves at least.
     pub remove_silent_floor: usize,
@@ -185,17 +185,17 @@ pub struct ServeConfig {
     pub rtt: Duration,
     /// Its certificates, if it speaks TLS.
     pub tls: Option<TlsFiles>,
-    /// Whether it also serves in the clear.
+    /// Whether it also accepts plaintext connections.
     pub tls_is_optional: bool,
-    /// Whose web tokens name users, if any do.
+    /// JWT authentication, if it is enabled.
     pub jwt: Option<JwtSettings>,
-    /// The file with what orders take until users are asked for.
+    /// The file with the secret that admin requests need while authentication is disabled.
     pub setup_secret_file: Option<PathBuf>,
     /// Where the key comes from, if its directory is encrypted.
     pub encryption_key: Option<KeySource>,
-    /// How often each client may ask in a second.
+    /// The rate limit per client, in requests per second.
     pub client_rate_max: Option<u32>,
-    /// What it records of who does what.
+    /// The audit log.
     pub audit: Audit,
     /// How it logs.
     pub log_format: LogFormat,
@@ -207,7 +207,7 @@ pub struct ServeConfig {
     pub history: History,
     /// Syncs that it declares to the cluster.
     pub syncs: Vec<SyncSettings>,
-    /// Where files lie that syncs refer to, unless in its directory.
+    /// The directory with the files that syncs refer to; by default in the data directory.
     pub sync_files: Option<PathBuf>,
 }
 
@@ -238,12 +238,12 @@ impl ServeConfig {
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
         let (tls, tls_is_optional) = (tls_files(&settings)?, settings.tls_optional.unwrap_or(false));
         let scheme = if tls.is_some() && !tls_is_optional { "https" } else { "http" };
-        let place = Advertised::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
+        let advertised = Advertised::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
         Ok(Self {
-            advertise_client_url: place.client_url,
-            advertise_peer_addr: place.peer_addr,
-            said: place.said,
-            learner: place.learner,
+            advertise_client_url: advertised.client_url,
+            advertise_peer_addr: advertised.peer_addr,
+            said: advertised.explicit,
+            learner: advertised.learner,
             name,
             data_dir,
             client_addr,
@@ -346,7 +346,7 @@ fn tls_files(settings: &Settings) -> Result<Option<TlsFiles>, ConfigError> {
     }
 }
 
-/// Web tokens count only where it is said who makes them and for whom: otherwise one for another service would open this one.
+/// Issuer and audience are required; otherwise a JWT for another service would be accepted.
 fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
     let Settings { jwt_keys, jwt_issuer, jwt_audience, jwt_claim, .. } = settings.clone();
     match (jwt_keys, jwt_issuer, jwt_audience) {
@@ -358,7 +358,7 @@ fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
     }
 }
 
-/// Below this a restart would cost a member its place.
+/// Below this a restart would cost a member its advertised.
 const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// Above this nobody waits.
@@ -370,7 +370,7 @@ fn remove_silent_after(settings: &Settings, rtt: Duration) -> Result<Option<Dura
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
 }
 
-/// The defaults and bounds of what a node weighs memory and disk by.
+/// Applies the defaults and bounds of the tuning settings.
 fn tuning(settings: &Settings, rtt: Duration) -> Result<Tuning, ConfigError> {
     let bytes = |size: Size| usize::try_from(size.0).unwrap_or(usize::MAX);
     let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
@@ -414,7 +414,7 @@ fn between<T: PartialOrd + fmt::Display>(key: &str, value: T, least: T, most: T)
     Ok(value)
 }
 
-/// As [`between`]; sizes are told with the one bound that was passed.
+/// As [`between`]; the error names only the bound that was exceeded.
 fn size(key: &str, value: Size, least: Size, most: Size) -> Result<Size, ConfigError> {
     let allowed = if value < least {
         format!("at least {least}")

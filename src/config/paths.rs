@@ -10,9 +10,9 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 use crate::codec::secret::unquote;
 use crate::types::InvalidValue;
 
-/// The name without what stands around it by accident, unless something is really called that.
+/// The path without surrounding quotes and whitespace, unless a file has exactly that name.
 #[must_use]
-pub fn named(text: &str) -> &str {
+pub fn unquote_unless_exists(text: &str) -> &str {
     if Path::new(text).exists() { text } else { unquote(text) }
 }
 
@@ -20,7 +20,7 @@ pub fn named(text: &str) -> &str {
 ///
 /// # Errors
 /// [`InvalidValue`] for the home of somebody else, or if this user has none.
-pub fn at_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
+pub fn expand_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
     let mut parts = path.components();
     let first = parts.next().map(|part| Path::new(part.as_os_str()));
     let Some(first) = first.filter(|first| first.as_os_str().as_encoded_bytes().starts_with(b"~") && !first.exists())
@@ -45,8 +45,12 @@ pub fn at_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
 /// Reads a path that may be left out of the file.
 pub(super) fn from_file<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
-    text.map(|text| at_home(named(&text).into())).transpose().map_err(D::Error::custom)
+    text.map(|text| expand_home(unquote_unless_exists(&text).into())).transpose().map_err(D::Error::custom)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{expand_home as at_home, unquote_unless_exists as named};
 
 #[cfg(test)]
 mod tests {
@@ -55,7 +59,7 @@ mod tests {
     #[test]
     fn a_tilde_is_the_home_directory_unless_there_is_a_folder_of_that_name() {
         let home = std::env::home_dir().unwrap();
-        let path = |text: &str| at_home(text.into());
+        let path = |text: &str| expand_home(text.into());
         assert_eq!(path("~/quorate/n1"), Ok(home.join("quorate/n1")));
         assert_eq!(path("~"), Ok(home));
         for plain in ["/data/~", "./~/data", "data~", "~old.snapshot", ""] {
@@ -68,8 +72,8 @@ mod tests {
     fn what_is_there_keeps_its_name() {
         let folder = tempfile::tempdir().unwrap();
         let quoted = format!("{}/data\r", folder.path().display());
-        assert_eq!(named(&quoted), quoted.trim_end());
+        assert_eq!(unquote_unless_exists(&quoted), quoted.trim_end());
         std::fs::create_dir(&quoted).unwrap();
-        assert_eq!(named(&quoted), quoted);
+        assert_eq!(unquote_unless_exists(&quoted), quoted);
     }
 }

@@ -16,13 +16,13 @@ use crate::state::Grant;
 use crate::types::units;
 pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 
-/// The most members a cluster can be formed with. A group of more than seven voters only gets slower.
+/// The most members a cluster can be bootstrapped with. A group of more than seven voters only gets slower.
 pub const INITIAL_MEMBERS_MAX: usize = 15;
 
 /// The most members that can be named to be asked: one that answers is enough.
 const ADDRESSES_MAX: usize = 64;
 
-/// Lets a type with [`FromStr`] stand as a string in the file; one with commas in it also as a list of strings.
+/// Reads a [`FromStr`] type from a string in the file; a comma-separated one also from a list of strings.
 macro_rules! from_file_as_string {
     ($name:ty, $what:literal $(, joined by $comma:literal)?) => {
         impl<'de> Deserialize<'de> for $name {
@@ -198,11 +198,11 @@ impl fmt::Display for Rate {
 
 from_file_as_string!(Rate, "bytes per second, or a string like \"50MiB/s\"");
 
-/// The members a cluster is formed with: the same list, in any order, on each of them. Names and addresses are unique.
+/// The members a cluster is bootstrapped with: the same list, in any order, on each of them. Names and addresses are unique.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialCluster(Vec<InitialMember>);
 
-/// One of the members a cluster is formed with.
+/// One of the members a cluster is bootstrapped with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMember {
     /// Its name.
@@ -307,7 +307,7 @@ impl FromStr for Addresses {
     }
 }
 
-/// What is recorded of work with keys: rights with the keys that they are about.
+/// The key accesses that the audit log records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuditRules(pub Vec<Grant>);
 
@@ -335,7 +335,7 @@ impl FromStr for KeyFrom {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let file = |name| paths::at_home(paths::named(name).into()).map(KeySource::File);
+        let file = |name| paths::expand_home(paths::unquote_unless_exists(name).into()).map(KeySource::File);
         let source = match text.trim().split_once(':').unwrap_or(("file", text.trim())) {
             ("file" | "env" | "command", "") => Err(InvalidValue::new("it must be FILE, env:NAME or command:LINE")),
             ("env", name) => Ok(KeySource::Variable(name.trim().to_owned())),

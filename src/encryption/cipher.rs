@@ -53,21 +53,21 @@ impl Key {
         std::array::from_fn(|at| digest.as_ref()[at])
     }
 
-    /// Adds a message to `out`. `place` says where it stands, and is not stored.
-    pub(super) fn encrypt(&self, place: &[u8], plain: &[u8], out: &mut Vec<u8>) {
+    /// Adds a message to `out`. `location` says where it stands, and is not stored.
+    pub(super) fn encrypt(&self, location: &[u8], plain: &[u8], out: &mut Vec<u8>) {
         let salt: [u8; SALT_BYTES] = rand::rng().random();
         out.extend_from_slice(&salt);
         let begin = out.len();
         out.extend_from_slice(plain);
         let (key, nonce) = self.derived(&salt);
-        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(place), &mut out[begin..]);
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(location), &mut out[begin..]);
         out.extend_from_slice(tag.expect("nothing here has the 64 GiB that GCM refuses").as_ref());
     }
 
-    pub(super) fn decrypt(&self, place: &[u8], message: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
+    pub(super) fn decrypt(&self, location: &[u8], message: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
         let (salt, rest) = message.split_first_chunk().ok_or(NotAuthentic)?;
         let ((key, nonce), mut plain) = (self.derived(salt), rest.to_vec());
-        let len = key.open_in_place(nonce, Aad::from(place), &mut plain).map_err(|_| NotAuthentic)?.len();
+        let len = key.open_in_place(nonce, Aad::from(location), &mut plain).map_err(|_| NotAuthentic)?.len();
         plain.truncate(len);
         Ok(plain)
     }

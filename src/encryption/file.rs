@@ -147,7 +147,7 @@ impl Blocks {
         Ok(Self { keyring, head, stored: Mutex::new(stored) })
     }
 
-    fn place(&self, block: u64) -> Vec<u8> {
+    fn location(&self, block: u64) -> Vec<u8> {
         [&self.head[..], &block.to_be_bytes()].concat()
     }
 
@@ -158,7 +158,7 @@ impl Blocks {
             return Ok(bytes);
         }
         file.read_exact_at(&mut bytes, begin_of(block))?;
-        Ok(self.keyring.decrypt(&self.place(block), &bytes)?)
+        Ok(self.keyring.decrypt(&self.location(block), &bytes)?)
     }
 }
 
@@ -185,7 +185,7 @@ impl FileExt for DataFile {
         let (over, behind) = bytes[..taken].split_at(taken.min(plain.len() - begin));
         plain[begin..begin + over.len()].copy_from_slice(over);
         plain.extend_from_slice(behind);
-        let encrypted = blocks.keyring.encrypt(&blocks.place(block), &plain);
+        let encrypted = blocks.keyring.encrypt(&blocks.location(block), &plain);
         self.file.write_all_at(&encrypted, begin_of(block))?;
         *stored = (*stored).max(begin_of(block) + encrypted.len() as u64);
         Ok(taken)

@@ -116,12 +116,12 @@ impl Keyring {
 
     /// Encrypts bytes for a place; they open for no other.
     #[must_use]
-    pub fn encrypt(&self, place: &[u8], plain: &[u8]) -> Vec<u8> {
+    pub fn encrypt(&self, location: &[u8], plain: &[u8]) -> Vec<u8> {
         let keys = self.0.load();
         let newest = keys.data.len() - 1;
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD_BYTES);
         out.extend_from_slice(&(newest as u32).to_be_bytes());
-        keys.data[newest].encrypt(place, plain, &mut out);
+        keys.data[newest].encrypt(location, plain, &mut out);
         out
     }
 
@@ -129,9 +129,9 @@ impl Keyring {
     ///
     /// # Errors
     /// [`NotAuthentic`].
-    pub fn decrypt(&self, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
+    pub fn decrypt(&self, location: &[u8], stored: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
         let (number, message) = stored.split_first_chunk().ok_or(NotAuthentic)?;
-        self.0.load().data.get(u32::from_be_bytes(*number) as usize).ok_or(NotAuthentic)?.decrypt(place, message)
+        self.0.load().data.get(u32::from_be_bytes(*number) as usize).ok_or(NotAuthentic)?.decrypt(location, message)
     }
 }
 

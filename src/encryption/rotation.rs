@@ -18,8 +18,8 @@ use crate::host;
 use crate::host::reload::ReloadTimer;
 
 /// How often a file is read, and a command run. SIGHUP does either at once.
-const FILE_EVERY: Duration = Duration::from_secs(2);
-const COMMAND_EVERY: Duration = Duration::from_secs(60);
+const FILE_INTERVAL: Duration = Duration::from_secs(2);
+const COMMAND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// See the module.
 #[derive(Debug)]
@@ -39,30 +39,30 @@ impl Rotation {
         Self { dir, keyring, source, first: Some(masters), available: Family::default() }
     }
 
-    /// Makes its figure known.
+    /// Registers its metric.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Whether the last attempt to read the active master key succeeded";
         registry.register("encryption_key_available", help, self.available.clone());
     }
 
     /// Runs until it is stopped. The caller holds the lock of the directory for as long.
-    pub async fn follow(mut self, stop: CancellationToken) {
+    pub async fn run(mut self, stop: CancellationToken) {
         let every = match &self.source {
             // A pipe gives its key once.
-            KeySource::File(path) => path.is_file().then_some(FILE_EVERY),
-            KeySource::Command(_) => Some(COMMAND_EVERY),
+            KeySource::File(path) => path.is_file().then_some(FILE_INTERVAL),
+            KeySource::Command(_) => Some(COMMAND_INTERVAL),
             KeySource::Variable(_) => None,
         };
-        let (mut told, mut timer) = (None, every.map(ReloadTimer::new));
+        let (mut last_error, mut timer) = (None, every.map(ReloadTimer::new));
         loop {
-            let looked = self.look(&stop).await.map_err(|error| error.to_string());
+            let reloaded = self.reload(&stop).await.map_err(|error| error.to_string());
             let fingerprint = self.keyring.fingerprint();
-            match &looked {
+            match &reloaded {
                 Ok(true) => {
                     self.available.clear();
                     tracing::info!(fingerprint, "encryption key rotated; earlier keys may be removed");
                 }
-                Err(error) if told.as_ref() != Some(error) => {
+                Err(error) if last_error.as_ref() != Some(error) => {
                     tracing::warn!(
                         error,
                         fingerprint,
@@ -72,8 +72,8 @@ impl Rotation {
                 }
                 Ok(false) | Err(_) => {}
             }
-            self.available.get_or_create(&[("fingerprint", fingerprint)]).set(looked.is_ok().into());
-            told = looked.err();
+            self.available.get_or_create(&[("fingerprint", fingerprint)]).set(reloaded.is_ok().into());
+            last_error = reloaded.err();
             let Some(timer) = &mut timer else { return };
             if stop.run_until_cancelled(timer.wait()).await.is_none() {
                 return;
@@ -81,8 +81,14 @@ impl Rotation {
         }
     }
 
-    /// Whether another key has come into force. A stop waits for no command, but for the keyring to be written.
-    async fn look(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
+    /// The former name of [`Self::run`].
+    #[doc(hidden)]
+    pub async fn follow(self, stop: CancellationToken) {
+        self.run(stop).await;
+    }
+
+    /// Returns whether a new key was activated. A stop waits for no command, but for the keyring to be written.
+    async fn reload(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
         let (first, source) = (self.first.take(), self.source.clone());
         let reading = host::blocking(move || first.map_or_else(|| source.read(), Ok));
         let Some(read) = stop.run_until_cancelled(reading).await else { return Ok(false) };

@@ -24,7 +24,7 @@ const TEXT_BYTES_MAX: u64 = 64 * 1024;
 /// How long a command may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-const WHAT_A_KEY_IS: &str = "a key is 32 random bytes in hexadecimal or base64, as 'openssl rand -hex 32' prints them";
+const KEY_FORMAT: &str = "a key is 32 random bytes in hexadecimal or base64, as 'openssl rand -hex 32' prints them";
 
 /// See the module.
 #[derive(Clone, PartialEq, Eq)]
@@ -102,11 +102,11 @@ impl MasterKeys {
         for (at, line) in text.split(['\n', '\r']).enumerate() {
             let words = line.split('#').next().unwrap_or_default().split(is_between);
             for word in words.filter(|word| !word.is_empty()) {
-                keys.push(key(word).ok_or_else(|| format!("line {} is not a valid key; {WHAT_A_KEY_IS}", at + 1))?);
+                keys.push(key(word).ok_or_else(|| format!("line {} is not a valid key; {KEY_FORMAT}", at + 1))?);
             }
         }
         if keys.is_empty() {
-            return Err(format!("there is no key; {WHAT_A_KEY_IS}"));
+            return Err(format!("there is no key; {KEY_FORMAT}"));
         }
         Ok(Self(keys))
     }
@@ -145,7 +145,7 @@ fn variable(name: &str) -> io::Result<Vec<u8>> {
 fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > TEXT_BYTES_MAX {
-        return Err(io::Error::other(format!("it returned more than {TEXT_BYTES_MAX} bytes; {WHAT_A_KEY_IS}")));
+        return Err(io::Error::other(format!("it returned more than {TEXT_BYTES_MAX} bytes; {KEY_FORMAT}")));
     }
     Ok(bytes)
 }

@@ -25,7 +25,7 @@ pub enum ConnectionKind {
 pub const RAISE_LIMIT: &str = "Raise the hard limit of open files and start the node again: LimitNOFILE=65536 in a systemd unit, --ulimit nofile=65536 for \
                                a container, 'ulimit -n 65536' in a shell";
 
-/// The part of the room for clients that is left to [`ConnectionKind::Spare`], as a divisor.
+/// The part of the capacity for clients that is left to [`ConnectionKind::Spare`], as a divisor.
 const SPARE_PART: usize = 8;
 
 /// So many of those are taken whatever there is: a node that is full must not look like one that is ill.
@@ -55,28 +55,28 @@ impl FileBudget {
     }
 
     /// How many connections of its kind there may be.
-    fn room(&self, guest: ConnectionKind) -> usize {
+    fn capacity(&self, kind: ConnectionKind) -> usize {
         let connections = self.limit.saturating_sub(self.files);
         let clients = connections.saturating_sub(self.for_members.max(self.members));
-        match guest {
+        match kind {
             ConnectionKind::Client => clients - clients / SPARE_PART,
             ConnectionKind::Spare => SPARES_MIN.max(clients / SPARE_PART),
             ConnectionKind::Member => connections.saturating_sub(self.clients + self.spares),
         }
     }
 
-    fn open(&mut self, guest: ConnectionKind) -> &mut usize {
-        match guest {
+    fn open(&mut self, kind: ConnectionKind) -> &mut usize {
+        match kind {
             ConnectionKind::Client => &mut self.clients,
             ConnectionKind::Spare => &mut self.spares,
             ConnectionKind::Member => &mut self.members,
         }
     }
 
-    fn admit(&mut self, guest: ConnectionKind) -> bool {
-        let room = self.room(guest);
-        let open = self.open(guest);
-        let fits = *open < room;
+    fn admit(&mut self, kind: ConnectionKind) -> bool {
+        let capacity = self.capacity(kind);
+        let open = self.open(kind);
+        let fits = *open < capacity;
         *open += usize::from(fits);
         fits
     }
@@ -97,7 +97,7 @@ pub fn raise_limit() -> usize {
 /// How many connections of clients there may be in this process.
 #[must_use]
 pub fn client_connection_capacity() -> usize {
-    PROCESS.lock().room(ConnectionKind::Client)
+    PROCESS.lock().capacity(ConnectionKind::Client)
 }
 
 /// Descriptors reserved for a node's files, until this is dropped.
@@ -132,10 +132,10 @@ pub struct Connection(ConnectionKind);
 impl Connection {
     /// Counts a connection that was just taken; `None` if it has to be closed because it takes what is set aside.
     #[must_use]
-    pub fn admit(guest: ConnectionKind) -> Option<Self> {
+    pub fn admit(kind: ConnectionKind) -> Option<Self> {
         // Not `then_some`: one that is made in vain would be dropped, and counted off.
-        let admitted = PROCESS.lock().admit(guest);
-        admitted.then(|| Self(guest))
+        let admitted = PROCESS.lock().admit(kind);
+        admitted.then(|| Self(kind))
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
     fn connections_leave_what_is_set_aside_and_clients_leave_some_to_members() {
         let mut ledger = FileBudget { files: 200, for_members: 16, ..FileBudget::new(256) };
         // Members that are connected already take nothing from clients.
-        let mut taken = |guest, most| (0..most).take_while(|_| ledger.admit(guest)).count();
+        let mut taken = |kind, most| (0..most).take_while(|_| ledger.admit(kind)).count();
         assert_eq!(taken(ConnectionKind::Member, 4), 4);
         assert_eq!(taken(ConnectionKind::Client, 1_000), 35);
         assert_eq!(taken(ConnectionKind::Spare, 1_000), 5);

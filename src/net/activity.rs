@@ -114,7 +114,7 @@ impl Drop for Work {
 #[derive(Debug)]
 pub(crate) struct Sweeper {
     ticks: Arc<AtomicU64>,
-    pulses: Mutex<HashMap<u64, Arc<Activity>>>,
+    connections: Mutex<HashMap<u64, Arc<Activity>>>,
     next: AtomicU64,
     head_ticks: u64,
     idle_ticks: u64,
@@ -130,7 +130,7 @@ pub(crate) struct Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.sweeper.pulses.lock().remove(&self.number);
+        self.sweeper.connections.lock().remove(&self.number);
     }
 }
 
@@ -141,7 +141,7 @@ impl Sweeper {
         Arc::new(Self {
             stalls: Stalls::new(Arc::clone(&now), ticks(idle_timeout / STALL_DIVISOR)),
             ticks: now,
-            pulses: Mutex::default(),
+            connections: Mutex::default(),
             next: AtomicU64::new(0),
             head_ticks: ticks(header_timeout),
             idle_ticks: ticks(idle_timeout),
@@ -159,7 +159,7 @@ impl Sweeper {
             stalled: CancellationToken::new(),
             stalls: Arc::clone(&self.stalls),
         });
-        self.pulses.lock().insert(number, Arc::clone(&activity));
+        self.connections.lock().insert(number, Arc::clone(&activity));
         Watch { sweeper: Arc::clone(self), number, activity }
     }
 
@@ -177,7 +177,7 @@ impl Sweeper {
 
     fn sweep(&self) {
         let now = self.ticks.fetch_add(1, Ordering::Relaxed) + 1;
-        for activity in self.pulses.lock().values() {
+        for activity in self.connections.lock().values() {
             let limit = match activity.phase.load(Ordering::Relaxed) {
                 FRESH | HEAD => self.head_ticks,
                 IDLE => self.idle_ticks,
@@ -227,6 +227,6 @@ mod tests {
     fn a_closed_connection_is_forgotten() {
         let sweeper = Sweeper::new(TICK, TICK);
         drop(sweeper.watch());
-        assert!(sweeper.pulses.lock().is_empty());
+        assert!(sweeper.connections.lock().is_empty());
     }
 }

@@ -21,7 +21,7 @@ struct Count<W> {
     what: W,
     /// Held by the first of those that wait.
     turn: Mutex<()>,
-    given_back: Notify,
+    released: Notify,
 }
 
 /// A share of a [`Limiter`], given back on drop.
@@ -59,32 +59,32 @@ impl<W: Copy> Limiter<W> {
 
     /// One whose count is a gauge's, which nobody else may change.
     pub(crate) fn shown(limit: usize, what: W, taken: Gauge) -> Self {
-        Self(Arc::new(Count { taken, limit, what, turn: Mutex::new(()), given_back: Notify::new() }))
+        Self(Arc::new(Count { taken, limit, what, turn: Mutex::new(()), released: Notify::new() }))
     }
 
-    fn pass(&self, share: usize) -> Permit<W> {
+    fn permit(&self, share: usize) -> Permit<W> {
         Permit { count: Arc::clone(&self.0), share }
     }
 
     /// Takes a share of the limit, or says that there is none.
     pub(crate) fn enter(&self, share: usize) -> Result<Permit<W>, W> {
-        self.0.take(share).map(|()| self.pass(share))
+        self.0.take(share).map(|()| self.permit(share))
     }
 
     /// As [`Self::enter`], but whoever comes alone gets in, however large.
     pub(crate) fn enter_or_alone(&self, share: usize) -> Result<Permit<W>, W> {
-        self.0.take_if(share, |taken, sum| taken == 0 || sum <= signed(self.0.limit)).map(|()| self.pass(share))
+        self.0.take_if(share, |taken, sum| taken == 0 || sum <= signed(self.0.limit)).map(|()| self.permit(share))
     }
 
     /// Takes a share once there is one, behind those that wait already.
     pub(crate) async fn wait(&self, share: usize) -> Permit<W> {
         let _turn = self.0.turn.lock().await;
         loop {
-            if let Ok(pass) = self.enter(share) {
-                return pass;
+            if let Ok(permit) = self.enter(share) {
+                return permit;
             }
             // Remembers what was given back since the last look.
-            self.0.given_back.notified().await;
+            self.0.released.notified().await;
         }
     }
 
@@ -130,7 +130,7 @@ impl<W: Copy> Permit<W> {
 impl<W> Drop for Permit<W> {
     fn drop(&mut self) {
         self.count.taken.dec_by(signed(self.share));
-        self.count.given_back.notify_one();
+        self.count.released.notify_one();
     }
 }
 

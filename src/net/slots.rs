@@ -33,10 +33,10 @@ struct Counts {
     by_ip: HashMap<IpAddr, usize>,
 }
 
-/// A connection's place, left on drop.
+/// A connection's slot, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
-    places: Arc<ConnectionSlots>,
+    slots: Arc<ConnectionSlots>,
     ip: IpAddr,
     _counted: Connection,
 }
@@ -60,13 +60,13 @@ impl ConnectionSlots {
         let counted = Connection::admit(self.kind).ok_or(ExceededLimit::Files)?;
         taken.by_ip.insert(ip, of_ip + 1);
         taken.total += 1;
-        Ok(ConnectionSlot { places: Arc::clone(self), ip, _counted: counted })
+        Ok(ConnectionSlot { slots: Arc::clone(self), ip, _counted: counted })
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.places.taken.lock();
+        let mut taken = self.slots.taken.lock();
         taken.total -= 1;
         if let Some(of_ip) = taken.by_ip.get_mut(&self.ip) {
             *of_ip -= 1;

@@ -57,7 +57,7 @@ pub(crate) fn certificate_rejection(error: &(dyn std::error::Error + 'static)) -
 
 /// What a client can do about a TLS error; `None` for other errors.
 #[must_use]
-pub fn what_to_do(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     Some(match tls_error(error)? {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "its certificate is not signed by a trusted CA: pass the CA certificate (--cacert)"
@@ -74,23 +74,22 @@ pub fn what_to_do(error: &(dyn std::error::Error + 'static)) -> Option<&'static 
     })
 }
 
-/// How a client speaks TLS. Cheap to clone.
+/// The TLS configuration of a client. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClientTls(Arc<ClientConfig>);
 
 impl ClientTls {
-    /// Trusts the authorities of a file, or those of the system if none is named; and shows a certificate with its key, if one is
-    /// named.
+    /// Trusts the CAs in `ca_file`, or the system's. `identity` is the client certificate and its key.
     ///
     /// # Errors
     /// [`InvalidValue`], which names the file.
-    pub fn new(authorities: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
+    pub fn new(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         install();
-        let roots = match authorities {
+        let roots = match ca_file {
             Some(path) => pem::trusted_cas(path)?,
             None => {
                 let mut roots = RootCertStore::empty();
-                // One that can't be read is as good as none: systems keep some of that kind.
+                // System stores often have a few certificates that can't be parsed.
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
                 if roots.is_empty() {
                     return Err(InvalidValue::new(NO_ROOTS));
@@ -109,7 +108,7 @@ impl ClientTls {
         Ok(Self(Arc::new(config)))
     }
 
-    /// For an HTTP client that takes one ready made.
+    /// The rustls configuration, for an HTTP client.
     #[must_use]
     pub fn config(&self) -> ClientConfig {
         (*self.0).clone()

@@ -40,11 +40,11 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// The earliest expiry in `chain` and among those of the `authorities` that it leads to.
-    pub(super) fn earliest(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Self {
+    /// The earliest expiry in `chain` and among those of the `cas` that it leads to.
+    pub(super) fn earliest(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Self {
         let link = |at: usize| if at == 0 { ChainLink::Node } else { ChainLink::Intermediate };
         let own = chain.iter().enumerate().filter_map(|(at, der)| Some(Self { at: not_after(der)?, link: link(at) }));
-        let roots = roots(chain, authorities).into_values().map(|at| Self { at, link: ChainLink::Root });
+        let roots = roots(chain, cas).into_values().map(|at| Self { at, link: ChainLink::Root });
         own.chain(roots).min().unwrap_or(Self { at: END_OF_TIME, link: ChainLink::Node })
     }
 
@@ -54,19 +54,19 @@ impl Expiry {
     }
 }
 
-/// The expiry of each authority that a chain leads to, by subject. Of an authority that was renewed, the newer certificate counts.
-fn roots(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> BTreeMap<Vec<u8>, u64> {
+/// The expiry of each CA that a chain leads to, by subject. Of a CA that was renewed, the newer certificate counts.
+fn roots(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> BTreeMap<Vec<u8>, u64> {
     let mut roots = BTreeMap::new();
     let Some(Ok(leaf)) = chain.first().map(ParsedCertificate::try_from) else { return roots };
     // The CA file may hold an intermediate as well as the root above it.
-    let intermediates = [&chain[1..], authorities].concat();
+    let intermediates = [&chain[1..], cas].concat();
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-    for authority in authorities {
+    for ca in cas {
         let mut alone = RootCertStore::empty();
-        let leads_to_it = alone.add(authority.clone()).is_ok()
+        let leads_to_it = alone.add(ca.clone()).is_ok()
             && verify_server_cert_signed_by_trust_anchor(&leaf, &alone, &intermediates, UnixTime::now(), algorithms)
                 .is_ok();
-        if let (true, Some(anchor), Some(at)) = (leads_to_it, alone.roots.first(), not_after(authority)) {
+        if let (true, Some(anchor), Some(at)) = (leads_to_it, alone.roots.first(), not_after(ca)) {
             let latest = roots.entry(anchor.subject.to_vec()).or_insert(at);
             *latest = at.max(*latest);
         }

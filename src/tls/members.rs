@@ -20,30 +20,30 @@ use crate::types::{InvalidValue, Name};
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     cluster: Name,
-    authorities: Arc<RootCertStore>,
-    callers: Arc<dyn ClientCertVerifier>,
+    cas: Arc<RootCertStore>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     provider: Arc<CryptoProvider>,
 }
 
 impl MemberVerifier {
     pub(super) fn new(
         cluster: Name,
-        authorities: Arc<RootCertStore>,
+        cas: Arc<RootCertStore>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, InvalidValue> {
-        let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&provider));
-        let callers = callers.build().map_err(|error| InvalidValue::new(error.to_string()))?;
-        Ok(Self { cluster, authorities, callers, provider })
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&cas), Arc::clone(&provider));
+        let client_verifier = client_verifier.build().map_err(|error| InvalidValue::new(error.to_string()))?;
+        Ok(Self { cluster, cas, client_verifier, provider })
     }
 
-    fn is_of_the_cluster(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    fn check_cluster(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let is_ours = names::member(certificate).is_ok_and(|name| name.cluster == self.cluster);
         if is_ours { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
     }
 }
 
 impl ServerCertVerifier for MemberVerifier {
-    /// The address says nothing: a member may stand anywhere.
+    /// The host name is not checked: a member may have any address.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -54,19 +54,19 @@ impl ServerCertVerifier for MemberVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let (parsed, algorithms) =
             (ParsedCertificate::try_from(end_entity)?, self.provider.signature_verification_algorithms.all);
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)?;
-        self.is_of_the_cluster(end_entity)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.cas, intermediates, now, algorithms)?;
+        self.check_cluster(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
 
-    // As of those who call: the algorithms are the same.
+    // Signatures are checked as for client certificates.
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.callers.verify_tls12_signature(message, certificate, signed)
+        self.client_verifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -75,17 +75,17 @@ impl ServerCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.callers.verify_tls13_signature(message, certificate, signed)
+        self.client_verifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.callers.supported_verify_schemes()
+        self.client_verifier.supported_verify_schemes()
     }
 }
 
 impl ClientCertVerifier for MemberVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.callers.root_hint_subjects()
+        self.client_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -94,8 +94,8 @@ impl ClientCertVerifier for MemberVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.callers.verify_client_cert(end_entity, intermediates, now)?;
-        self.is_of_the_cluster(end_entity)?;
+        let verified = self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
+        self.check_cluster(end_entity)?;
         Ok(verified)
     }
 
@@ -105,7 +105,7 @@ impl ClientCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.callers.verify_tls12_signature(message, certificate, signed)
+        self.client_verifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -114,10 +114,10 @@ impl ClientCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.callers.verify_tls13_signature(message, certificate, signed)
+        self.client_verifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.callers.supported_verify_schemes()
+        self.client_verifier.supported_verify_schemes()
     }
 }

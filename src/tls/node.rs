@@ -1,7 +1,7 @@
 //! A node's TLS configuration: its certificate, private key and trusted CAs.
 //!
 //! Files that do not match each other are rejected at startup, with the reason. Changed files are reloaded within
-//! [`LOOK_EVERY`]; until they are valid, the previous ones remain in use. Open connections are not affected.
+//! [`RELOAD_INTERVAL`]; until they are valid, the previous ones remain in use. Open connections are not affected.
 
 use std::fs;
 use std::io;
@@ -28,17 +28,17 @@ use tokio_util::sync::CancellationToken;
 use super::identity::Identity;
 use super::members::MemberVerifier;
 use super::names::{self, MemberName};
-use super::pem::{self, file_error as wrong};
+use super::pem::{self, file_error};
 use super::{Expiry, Stream};
 use crate::host::reload::ReloadTimer;
 use crate::types::{InvalidValue, Name};
 use crate::{clock, host};
 
-/// How often the files are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often the files are checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often it is told, in looks at the files: twice a day.
-const TELL_EVERY_LOOKS: u64 = 12 * 60 * 60 / LOOK_EVERY.as_secs();
+/// A warning is repeated after this many checks: twice a day.
+const CHECKS_PER_WARNING: u64 = 12 * 60 * 60 / RELOAD_INTERVAL.as_secs();
 
 /// How long, and for how many bytes, a rejected client may keep sending before its connection is closed.
 const LINGER_TIME: Duration = Duration::from_secs(2);
@@ -47,23 +47,23 @@ const LINGER_BYTES: u64 = 16 * 1024 * 1024;
 /// The type of the first record of TLS. No other protocol here begins like that.
 const HANDSHAKE: u8 = 0x16;
 
-/// What TLS has agreed on, the preferred protocol first: single requests cost least on HTTP/1.1.
+/// The ALPN protocols, the preferred one first: single requests cost least on HTTP/1.1.
 const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
 
-/// Where a node's certificates are.
+/// The paths of a node's certificates and key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Its own, for clients and for members, with those between it and the authority.
+    /// The node's certificate, for clients and members, with its intermediates.
     pub certificate: PathBuf,
-    /// The key of it.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The authorities of members.
+    /// The CA certificates that sign member certificates.
     pub authority: PathBuf,
-    /// The authorities of clients, where clients must have a certificate.
+    /// The CA certificates that sign client certificates, if clients must use mTLS.
     pub clients: Option<PathBuf>,
 }
 
-/// TLS on the listeners of a node and on its way to other members. Cheap to clone.
+/// TLS for a node's listeners and for its connections to other members. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct NodeTls(Arc<Shared>);
 
@@ -71,14 +71,14 @@ pub struct NodeTls(Arc<Shared>);
 struct Shared {
     files: TlsFiles,
     node: String,
-    allows_clear: bool,
-    loaded: ArcSwap<Loaded>,
+    allows_plaintext: bool,
+    loaded: ArcSwap<LoadedTls>,
     /// When the first certificate of the chain expires, in seconds of Unix time.
     expires: Gauge,
 }
 
-/// What was made of the files.
-struct Loaded {
+/// The configurations that were built from the files.
+struct LoadedTls {
     digest: [u8; 32],
     cluster: Name,
     expires: Expiry,
@@ -87,27 +87,27 @@ struct Loaded {
     from_clients: TlsAcceptor,
 }
 
-impl std::fmt::Debug for Loaded {
+impl std::fmt::Debug for LoadedTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Loaded").field("expires", &self.expires).finish_non_exhaustive()
+        f.debug_struct("LoadedTls").field("expires", &self.expires).finish_non_exhaustive()
     }
 }
 
 impl NodeTls {
-    /// Reads the files of the node of this name. With `allows_clear` both listeners also take connections in the clear, and members
-    /// that don't speak TLS are called without: for the time in which a cluster is moved to it.
+    /// Loads the files of the named node. `allows_plaintext` is for a rolling migration to TLS: both listeners also accept
+    /// plaintext, and members without TLS are called in plaintext.
     ///
     /// # Errors
     /// [`InvalidValue`], which names the file.
-    pub fn open(files: TlsFiles, node: &str, allows_clear: bool) -> Result<Self, InvalidValue> {
-        let loaded = Loaded::read(&files, node)?;
+    pub fn open(files: TlsFiles, node: &str, allows_plaintext: bool) -> Result<Self, InvalidValue> {
+        let loaded = LoadedTls::read(&files, node)?;
         let expires = Gauge::default();
         expires.set(i64::try_from(loaded.expires.at).unwrap_or(i64::MAX));
         let loaded = ArcSwap::from_pointee(loaded);
-        Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_clear, loaded, expires })))
+        Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_plaintext, loaded, expires })))
     }
 
-    /// Shows when the certificate expires.
+    /// Registers the metric for the certificate's expiry.
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "certificate_expires_timestamp",
@@ -127,18 +127,18 @@ impl NodeTls {
         &self.0.files
     }
 
-    /// Whether connections in the clear are served as well.
+    /// Whether plaintext connections are served as well.
     #[must_use]
-    pub fn allows_clear(&self) -> bool {
-        self.0.allows_clear
+    pub fn allows_plaintext(&self) -> bool {
+        self.0.allows_plaintext
     }
 
-    /// Takes a client's connection, encrypted or not, as it begins; with the user that the client's certificate names, if it has one.
+    /// Accepts a client connection, TLS or plaintext. Also returns the user that the client certificate names, if any.
     ///
     /// # Errors
     /// The connection broke, or the other side can't be trusted.
     pub async fn accept_client(&self, stream: TcpStream) -> io::Result<(Stream, Option<String>)> {
-        if !begins_encrypted(&stream).await? {
+        if !starts_with_tls(&stream).await? {
             return Ok((stream.into(), None));
         }
         let loaded = self.0.loaded.load_full();
@@ -156,17 +156,17 @@ impl NodeTls {
         Ok((Stream::Tls(Box::new(stream.into())), user))
     }
 
-    /// Takes a member's connection, encrypted or not, as it begins; with the name of the member if it is encrypted.
+    /// Accepts a peer connection, TLS or plaintext. With TLS, also returns the member's name.
     ///
     /// # Errors
     /// As [`Self::accept_client`].
     pub async fn accept_member(&self, stream: TcpStream) -> io::Result<(Stream, Option<String>)> {
-        if !begins_encrypted(&stream).await? {
+        if !starts_with_tls(&stream).await? {
             return Ok((stream.into(), None));
         }
         let accept = self.0.loaded.load().from_members.accept(stream);
         let stream = accept.await?;
-        let name = name_of(stream.get_ref().1.peer_certificates())?;
+        let name = member_name(stream.get_ref().1.peer_certificates())?;
         Ok((Stream::Tls(Box::new(stream.into())), Some(name)))
     }
 
@@ -174,44 +174,44 @@ impl NodeTls {
     ///
     /// # Errors
     /// As [`Self::accept_client`].
-    pub async fn call_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
-        let anybody = ServerName::try_from("member").map_err(io::Error::other)?;
-        let connect = self.0.loaded.load().to_members.connect(anybody, stream);
+    pub async fn connect_to_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
+        let any_name = ServerName::try_from("member").map_err(io::Error::other)?;
+        let connect = self.0.loaded.load().to_members.connect(any_name, stream);
         let stream = connect.await?;
-        let name = name_of(stream.get_ref().1.peer_certificates())?;
+        let name = member_name(stream.get_ref().1.peer_certificates())?;
         Ok((Stream::Tls(Box::new(stream.into())), name))
     }
 
-    /// Whether an error of [`Self::call_member`] says that the other side knows no TLS: it hung up, or said something else.
+    /// Whether an error of [`Self::connect_to_member`] means that the peer does not use TLS: it hung up, or sent something else.
     #[must_use]
-    pub fn met_no_tls(error: &io::Error) -> bool {
+    pub fn is_plaintext_peer(error: &io::Error) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-        let said = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
+        let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
         let hung_up = matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof);
-        hung_up || matches!(said, Some(Error::InvalidMessage(_)))
+        hung_up || matches!(tls_error, Some(Error::InvalidMessage(_)))
     }
 
     /// Loads the files again when they change, and at once on SIGHUP, until `stop`.
-    pub async fn follow_files(self, stop: CancellationToken) {
-        let (mut told, mut failed) = (String::new(), 0_u64);
-        let mut timer = ReloadTimer::new(LOOK_EVERY);
-        for looks in 0_u64.. {
-            self.tell_expiry(looks);
+    pub async fn reload_on_change(self, stop: CancellationToken) {
+        let (mut last_error, mut failed) = (String::new(), 0_u64);
+        let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
+        for checks in 0_u64.. {
+            self.warn_of_expiry(checks);
             let Some(is_requested) = stop.run_until_cancelled(timer.wait()).await else { return };
             let tls = self.clone();
-            let Ok(read) = host::blocking(move || tls.read_anew()).await else { continue };
+            let Ok(read) = host::blocking(move || tls.reload()).await else { continue };
             match read {
                 Ok(true) => {
-                    told.clear();
+                    last_error.clear();
                     tracing::info!(certificate = %self.0.files.certificate.display(), "certificates reloaded");
                 }
-                Ok(false) => told.clear(),
+                Ok(false) => last_error.clear(),
                 Err(error) if is_requested => {
                     tracing::warn!(%error, "the certificates can't be reloaded; the previous ones remain in use");
                 }
                 // As they are changed one after the other, they may not fit together for a moment.
-                Err(error) if error.to_string() != told => (told, failed) = (error.to_string(), 0),
-                Err(_) if !failed.is_multiple_of(TELL_EVERY_LOOKS) => failed += 1,
+                Err(error) if error.to_string() != last_error => (last_error, failed) = (error.to_string(), 0),
+                Err(_) if !failed.is_multiple_of(CHECKS_PER_WARNING) => failed += 1,
                 Err(error) => {
                     failed += 1;
                     tracing::warn!(%error, "the changed certificate files are invalid; the previous certificates remain in use");
@@ -220,25 +220,47 @@ impl NodeTls {
         }
     }
 
-    /// Takes over files that have changed; whether they had.
-    fn read_anew(&self) -> Result<bool, InvalidValue> {
+    /// Reloads the files if they have changed, and returns whether they had.
+    fn reload(&self) -> Result<bool, InvalidValue> {
         let Shared { files, node, loaded, expires, .. } = &*self.0;
         if digest(files)? == loaded.load().digest {
             return Ok(false);
         }
-        let new = Loaded::read(files, node)?;
+        let new = LoadedTls::read(files, node)?;
         expires.set(i64::try_from(new.expires.at).unwrap_or(i64::MAX));
         loaded.store(Arc::new(new));
         Ok(true)
     }
 
-    fn tell_expiry(&self, looks: u64) {
+    fn warn_of_expiry(&self, checks: u64) {
         let (expiry, now) = (self.expiry(), clock::wall());
-        if looks.is_multiple_of(TELL_EVERY_LOOKS) && expiry.is_soon(now) {
+        if checks.is_multiple_of(CHECKS_PER_WARNING) && expiry.is_soon(now) {
             let certificate = self.0.files.certificate.display();
             let days = expiry.at.saturating_sub(now.get() / 1_000) / (24 * 60 * 60);
             tracing::warn!(%certificate, link = ?expiry.link, days, "a certificate of this node expires soon; replace it");
         }
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl NodeTls {
+    #[must_use]
+    pub fn allows_clear(&self) -> bool {
+        self.allows_plaintext()
+    }
+
+    pub async fn call_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
+        self.connect_to_member(stream).await
+    }
+
+    #[must_use]
+    pub fn met_no_tls(error: &io::Error) -> bool {
+        Self::is_plaintext_peer(error)
+    }
+
+    pub async fn follow_files(self, stop: CancellationToken) {
+        self.reload_on_change(stop).await;
     }
 }
 
@@ -249,29 +271,29 @@ async fn linger(mut stream: TcpStream) -> io::Result<u64> {
     tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink()).await
 }
 
-async fn begins_encrypted(stream: &TcpStream) -> io::Result<bool> {
+async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(stream.peek(&mut first).await? > 0 && first == [HANDSHAKE])
 }
 
 /// The node in a certificate that was verified.
-fn name_of(certificates: Option<&[CertificateDer<'_>]>) -> io::Result<String> {
+fn member_name(certificates: Option<&[CertificateDer<'_>]>) -> io::Result<String> {
     let certificate = certificates.and_then(<[_]>::first).ok_or(io::ErrorKind::PermissionDenied)?;
     Ok(names::member(certificate).map_err(io::Error::other)?.node.to_string())
 }
 
-/// Of what stands in all files.
+/// A digest of the contents of all files.
 fn digest(files: &TlsFiles) -> Result<[u8; 32], InvalidValue> {
     let mut digest = Sha256::new();
     for path in [&files.certificate, &files.key, &files.authority].into_iter().chain(&files.clients) {
-        let bytes = fs::read(path).map_err(|error| wrong(path, error))?;
+        let bytes = fs::read(path).map_err(|error| file_error(path, error))?;
         digest.update(bytes.len().to_le_bytes());
         digest.update(bytes);
     }
     Ok(digest.finalize().into())
 }
 
-impl Loaded {
+impl LoadedTls {
     fn read(files: &TlsFiles, node: &str) -> Result<Self, InvalidValue> {
         let digest = digest(files)?;
         let Identity { chain, key } = Identity::read(&files.certificate, &files.key)?;
@@ -280,29 +302,29 @@ impl Loaded {
                 tracing::warn!(warning, "a certificate file has blocks that are ignored");
             }
         }
-        let authorities = Arc::new(pem::trusted_cas(&files.authority)?);
+        let cas = Arc::new(pem::trusted_cas(&files.authority)?);
         let own =
             |why: InvalidValue| InvalidValue::new(format!("{}: the certificate {why}", files.certificate.display()));
         let name = names::member(&chain[0]).map_err(own)?;
         if name.node.as_str() != node {
-            return Err(wrong(
+            return Err(file_error(
                 &files.certificate,
                 format!("the certificate was issued to {name}, but this node is named {node}"),
             ));
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = MemberVerifier::new(name.cluster.clone(), authorities, Arc::clone(&provider))
-            .map_err(|error| wrong(&files.authority, error))?;
-        check(&verifier, &chain, files, &name)?;
+        let verifier = MemberVerifier::new(name.cluster.clone(), cas, Arc::clone(&provider))
+            .map_err(|error| file_error(&files.authority, error))?;
+        verify_own_certificate(&verifier, &chain, files, &name)?;
         let expires = Expiry::earliest(&chain, &pem::certificates(&files.authority)?);
         let verifier = Arc::new(verifier);
-        let broken = |error: Error| wrong(&files.certificate, error);
+        let broken = |error: Error| file_error(&files.certificate, error);
 
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let server = server.with_protocol_versions(&[&TLS13]).map_err(broken)?;
         let server = server.with_client_cert_verifier(verifier.clone());
         let mut from_members = server.with_single_cert(chain.clone(), key.clone_key()).map_err(broken)?;
-        // Connections stay, so there is nothing to resume; and nothing may come that no call has asked for.
+        // Connections are long-lived and need no resumption. A ticket would be data that no RPC asked for.
         from_members.send_tls13_tickets = 0;
 
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
@@ -317,9 +339,9 @@ impl Loaded {
         let server = match &files.clients {
             None => server.with_no_client_auth(),
             Some(path) => {
-                let authorities = Arc::new(pem::trusted_cas(path)?);
-                let callers = WebPkiClientVerifier::builder_with_provider(authorities, provider).build();
-                server.with_client_cert_verifier(callers.map_err(|error| wrong(path, error))?)
+                let cas = Arc::new(pem::trusted_cas(path)?);
+                let verifier = WebPkiClientVerifier::builder_with_provider(cas, provider).build();
+                server.with_client_cert_verifier(verifier.map_err(|error| file_error(path, error))?)
             }
         };
         let mut from_clients = server.with_single_cert(chain, key).map_err(broken)?;
@@ -335,19 +357,19 @@ impl Loaded {
     }
 }
 
-/// Looks at this node's own certificate as other members will.
-fn check(
+/// Verifies this node's own certificate as other members will.
+fn verify_own_certificate(
     verifier: &MemberVerifier,
     chain: &[CertificateDer<'static>],
     files: &TlsFiles,
     name: &MemberName,
 ) -> Result<(), InvalidValue> {
-    let anybody = ServerName::try_from("member").map_err(|error| wrong(&files.certificate, error))?;
-    let at = |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &anybody, &[], time).map(drop);
+    let any_name = ServerName::try_from("member").map_err(|error| file_error(&files.certificate, error))?;
+    let at = |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &any_name, &[], time).map(drop);
     let now = UnixTime::now();
     let calls = || verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop);
     at(now).and_then(|()| calls()).map_err(|error| {
-        let Error::InvalidCertificate(error) = error else { return wrong(&files.certificate, error) };
+        let Error::InvalidCertificate(error) = error else { return file_error(&files.certificate, error) };
         let why = match error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired; renew it".to_owned(),
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
@@ -364,7 +386,7 @@ fn check(
             }
             error => format!("can't be used ({error})"),
         };
-        wrong(&files.certificate, format!("the certificate of {name} {why}"))
+        file_error(&files.certificate, format!("the certificate of {name} {why}"))
     })
 }
 

@@ -135,7 +135,7 @@ fn block(text: &str) -> Option<Block<'_>> {
 }
 
 /// What a file holds instead of what was looked for.
-fn instead(blocks: &[Block<'_>]) -> String {
+fn describe_content(blocks: &[Block<'_>]) -> String {
     match blocks.iter().map(|block| block.label).collect::<Vec<_>>().as_slice() {
         [] => "it holds nothing in PEM form, which begins with '-----BEGIN'".to_owned(),
         ["PKCS7", ..] => "it is a PKCS#7 bundle; convert it: openssl pkcs7 -print_certs -in FILE -out NEW".to_owned(),
@@ -158,7 +158,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         certificates.push(der.into());
     }
     if certificates.is_empty() {
-        return Err(file_error(path, format!("there is no certificate; {}", instead(&blocks))));
+        return Err(file_error(path, format!("there is no certificate; {}", describe_content(&blocks))));
     }
     Ok(certificates)
 }
@@ -196,7 +196,7 @@ pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, InvalidValue> {
             "its key has a passphrase; write it without one: openssl pkey -in FILE -out NEW".to_owned()
         }
         Some(Err(why)) => format!("the private key is corrupt: {why}"),
-        None => format!("there is no private key; {}", instead(&blocks)),
+        None => format!("there is no private key; {}", describe_content(&blocks)),
     };
     Err(file_error(path, why))
 }
@@ -214,14 +214,14 @@ pub(super) fn trusted_cas(path: &Path) -> Result<RootCertStore, InvalidValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::Authority;
+    use crate::tls::CertificateAuthority;
 
     #[test]
     fn a_file_is_read_however_it_was_saved() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
-        let authority = Authority::new("prod".parse().unwrap(), 10).unwrap();
-        let issued = authority.member("n1".parse().unwrap(), &[], 10).unwrap();
+        let ca = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap();
+        let issued = ca.member("n1".parse().unwrap(), &[], 10).unwrap();
         let clean = format!("{}{}", issued.certificate, issued.key);
         fs::write(&path, &clean).unwrap();
         let (certificate, key_) = (certificates(&path).unwrap(), key(&path).unwrap());
@@ -249,30 +249,32 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_told_with_what_is_there() {
+    fn an_error_says_what_the_file_holds_instead() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
-        let said = |bytes: &[u8], read: fn(&Path) -> Result<(), InvalidValue>| {
+        let error_of = |bytes: &[u8], read: fn(&Path) -> Result<(), InvalidValue>| {
             fs::write(&path, bytes).unwrap();
             read(&path).unwrap_err().to_string()
         };
         let a_certificate = |path: &Path| certificates(path).map(drop);
         let a_key = |path: &Path| key(path).map(drop);
-        let issued =
-            Authority::new("prod".parse().unwrap(), 10).unwrap().member("n1".parse().unwrap(), &[], 10).unwrap();
-        assert!(said(issued.key.as_bytes(), a_certificate).ends_with("no certificate; it holds only: PRIVATE KEY"));
-        assert!(said(issued.certificate.as_bytes(), a_key).ends_with("no private key; it holds only: CERTIFICATE"));
-        assert!(said(b"", a_key).contains("nothing in PEM form"));
-        assert!(said(&[0x30, 0x82, 1, 2], a_certificate).contains("openssl x509 -inform der"));
+        let issued = CertificateAuthority::new("prod".parse().unwrap(), 10)
+            .unwrap()
+            .member("n1".parse().unwrap(), &[], 10)
+            .unwrap();
+        assert!(error_of(issued.key.as_bytes(), a_certificate).ends_with("no certificate; it holds only: PRIVATE KEY"));
+        assert!(error_of(issued.certificate.as_bytes(), a_key).ends_with("no private key; it holds only: CERTIFICATE"));
+        assert!(error_of(b"", a_key).contains("nothing in PEM form"));
+        assert!(error_of(&[0x30, 0x82, 1, 2], a_certificate).contains("openssl x509 -inform der"));
         let locked = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n";
-        assert!(said(locked.as_bytes(), a_key).contains("has a passphrase"));
+        assert!(error_of(locked.as_bytes(), a_key).contains("has a passphrase"));
     }
 
     #[test]
     fn a_file_in_another_format_is_named_with_the_command_that_converts_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let key_der = |kind| rcgen::KeyPair::generate_for(kind).unwrap().serialize_der();
-        let pem = Authority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
+        let pem = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
         let pkcs12 = der::encode(SEQUENCE, &[der::encode(INTEGER, &[3]), der::encode(SEQUENCE, &[7; 300])].concat());
         for (bytes, advice) in [
             (key_der(&rcgen::PKCS_ED25519), "a private key in DER; convert it to PEM: openssl pkey -inform der"),
@@ -290,7 +292,7 @@ mod tests {
     #[test]
     fn a_certificate_that_is_ignored_gets_a_warning() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let pem = Authority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
+        let pem = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
         let warning = |second: String| {
             fs::write(&file, format!("{pem}{second}")).unwrap();
             ignored_certificates(file.path())
@@ -304,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_certificate_that_is_commented_out_is_not_trusted() {
-        let certificate = Authority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
+        let certificate = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap().files().certificate;
         for text in [
             certificate.lines().flat_map(|line| ["# ", line, "\n"]).collect(),
             format!("# {}", certificate.repeat(2).replace('\n', " ")),
@@ -318,7 +320,7 @@ mod tests {
     fn no_error_quotes_a_key() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
-        let pem = Authority::new("prod".parse().unwrap(), 10).unwrap().files().key;
+        let pem = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap().files().key;
         let (secret, one_line) = (pem.lines().nth(2).unwrap(), pem.replace('\n', " "));
         let mut errors = vec![key(Path::new(&pem)).unwrap_err().to_string()];
         for text in [

@@ -10,10 +10,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// Bytes both ways. Whoever writes must flush: an encrypted connection may hold back what the socket did not take.
+/// A connection. The writer must flush, because TLS buffers what the socket did not accept.
 #[derive(Debug)]
 pub enum Stream {
-    /// As they are.
+    /// Plaintext.
     Clear(TcpStream),
     /// Encrypted.
     Tls(Box<TlsStream<TcpStream>>),
@@ -35,13 +35,13 @@ impl Stream {
         }
     }
 
-    /// Whether nobody on the way can read it.
+    /// Whether the connection uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    /// Whether bytes have come out of the encryption that nobody has read yet.
+    /// Whether there are decrypted bytes that have not been read yet.
     pub fn has_decrypted(&mut self) -> bool {
         let Self::Tls(stream) = self else { return false };
         let state = match &mut **stream {
@@ -52,8 +52,8 @@ impl Stream {
     }
 }
 
-/// Hands a call on to whichever stream it is.
-macro_rules! of_either {
+/// Forwards a call to the inner stream.
+macro_rules! delegate {
     ($self:ident . $call:ident ( $($argument:expr),* )) => {
         match $self.get_mut() {
             Self::Clear(stream) => Pin::new(stream).$call($($argument),*),
@@ -64,13 +64,13 @@ macro_rules! of_either {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        of_either!(self.poll_read(cx, buffer))
+        delegate!(self.poll_read(cx, buffer))
     }
 }
 
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        of_either!(self.poll_write(cx, bytes))
+        delegate!(self.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -78,7 +78,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        of_either!(self.poll_write_vectored(cx, slices))
+        delegate!(self.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -89,10 +89,10 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        of_either!(self.poll_flush(cx))
+        delegate!(self.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        of_either!(self.poll_shutdown(cx))
+        delegate!(self.poll_shutdown(cx))
     }
 }

@@ -61,14 +61,14 @@ counter! {
 }
 counter! {
     /// The counter of commands that change internal records. Revisions move with the data of clients alone.
-    Turn
+        InternalRevision
 }
 counter! {
     /// A lease; 0 means "no lease".
     LeaseId
 }
 counter! {
-    /// The place of an entry in the Raft log, from 0.
+    /// The position of an entry in the Raft log, from 0.
     LogIndex
 }
 counter! {

@@ -33,12 +33,12 @@ pub struct Member {
     /// How much it is preferred as the leader: among voters that could lead, one of the greatest shall. 0 is the least.
     pub priority: u8,
     /// What the leader shall do with it once it can.
-    pub wish: Wish,
+    pub wish: DesiredRole,
 }
 
 /// What the leader shall do with a member once it can. Replicated with it, so that a later leader goes on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wish {
+pub enum DesiredRole {
     /// Nothing.
     #[default]
     Stay,
@@ -123,13 +123,13 @@ mod tests {
             client_url: "http://h4:7480".into(),
             zone: "dc2".into(),
             priority: 10,
-            wish: Wish::Vote { replaces: Some(NodeId::new(3)) },
+            wish: DesiredRole::Vote { replaces: Some(NodeId::new(3)) },
         }
     }
 
     #[test]
     fn a_member_comes_back() {
-        for wish in [Wish::Stay, Wish::Vote { replaces: None }, member().wish, Wish::Leave] {
+        for wish in [DesiredRole::Stay, DesiredRole::Vote { replaces: None }, member().wish, DesiredRole::Leave] {
             let member = Member { wish, ..member() };
             assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&member).unwrap()), Ok(member));
         }
@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(postcard::from_bytes(&sealed(&later)), Ok(member()));
         // Priority takes a byte, this wish three.
         let earlier = &fields[..fields.len() - 4];
-        let expected = Member { priority: 0, wish: Wish::Stay, ..member() };
+        let expected = Member { priority: 0, wish: DesiredRole::Stay, ..member() };
         assert_eq!(postcard::from_bytes(&sealed(earlier)), Ok(expected));
         assert!(postcard::from_bytes::<Member>(&sealed(&fields[..fields.len() - 1])).is_err(), "cut within a field");
     }

@@ -14,10 +14,13 @@ mod sink;
 pub(crate) mod units;
 mod user_name;
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{DesiredRole as Wish, InternalRevision as Turn};
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
-pub use ids::{ClusterId, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, Turn, WallTime};
+pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
-pub use member::{Member, MemberV1, Wish};
+pub use member::{DesiredRole, Member, MemberV1};
 pub use prefixes::prefixes_of;
 pub use redact::{redact_url, redact_url_and_path, redact_urls};
 pub use sink::{Brokers, Sink, SinkKind};

@@ -8,45 +8,45 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::tls::{Authority, Issued};
+use crate::tls::{CertificateAuthority, IssuedCertificate};
 
-fn authority(cluster: &str) -> Authority {
-    Authority::new(cluster.parse().unwrap(), 100).unwrap()
+fn new_ca(cluster: &str) -> CertificateAuthority {
+    CertificateAuthority::new(cluster.parse().unwrap(), 100).unwrap()
 }
 
-/// Files of a node that trusts these authorities.
-fn files(dir: &Path, trusted: &[&Authority], issued: &Issued) -> TlsFiles {
+/// Files of a node that trusts these CAs.
+fn files(dir: &Path, trusted: &[&CertificateAuthority], issued: &IssuedCertificate) -> TlsFiles {
     let write = |name: &str, text: &str| {
         fs::write(dir.join(name), text).unwrap();
         dir.join(name)
     };
-    let authorities: String = trusted.iter().map(|authority| authority.files().certificate).collect();
+    let cas: String = trusted.iter().map(|ca| ca.files().certificate).collect();
     TlsFiles {
         certificate: write("node.crt", &issued.certificate),
         key: write("node.key", &issued.key),
-        authority: write("ca.crt", &authorities),
+        authority: write("ca.crt", &cas),
         clients: None,
     }
 }
 
-fn issue(authority: &Authority, name: &str, days: u32) -> Issued {
-    authority.member(name.parse().unwrap(), &[], days).unwrap()
+fn issue(ca: &CertificateAuthority, name: &str, days: u32) -> IssuedCertificate {
+    ca.member(name.parse().unwrap(), &[], days).unwrap()
 }
 
-/// A member by the first of the authorities that it trusts.
-fn member(trusted: &[&Authority], name: &str) -> (NodeTls, TempDir) {
+/// A member by the first of the CAs that it trusts.
+fn member(trusted: &[&CertificateAuthority], name: &str) -> (NodeTls, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), trusted, &issue(trusted[0], name, 10));
     (NodeTls::open(files, name, false).unwrap(), dir)
 }
 
-/// What each side thinks of the other once both have said something.
+/// What each side thinks of the other once both have sent something.
 async fn meet(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>, io::Result<Option<String>>) {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
     let (incoming, _) = port.accept().await.unwrap();
     let calls = async {
-        let (mut stream, name) = caller.call_member(stream).await?;
+        let (mut stream, name) = caller.connect_to_member(stream).await?;
         stream.write_all(b"?").await?;
         stream.flush().await?;
         stream.read_u8().await.map(|_| name)
@@ -62,16 +62,16 @@ async fn meet(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>, io::
 
 #[tokio::test]
 async fn members_know_each_other_by_name() {
-    let authority = authority("prod");
-    let ((one, _one), (two, _two)) = (member(&[&authority], "n1"), member(&[&authority], "n2"));
+    let ca = new_ca("prod");
+    let ((one, _one), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
     let (called, caller) = meet(&one, &two).await;
     assert_eq!((called.unwrap().as_str(), caller.unwrap().as_deref()), ("n2", Some("n1")));
 }
 
 #[tokio::test]
-async fn whoever_is_of_another_cluster_or_authority_is_refused_both_ways() {
-    let (ours, others, another) = (authority("prod"), authority("test"), authority("prod"));
-    // An authority that signs for two clusters is no reason to mix them.
+async fn a_peer_of_another_cluster_or_ca_is_refused_both_ways() {
+    let (ours, others, another) = (new_ca("prod"), new_ca("test"), new_ca("prod"));
+    // A CA that signs for two clusters is no reason to mix them.
     let (us, _us) = member(&[&ours, &others], "n1");
     for stranger in [member(&[&others, &ours], "n2"), member(&[&another, &ours], "n2")] {
         let (called, caller) = meet(&stranger.0, &us).await;
@@ -83,49 +83,48 @@ async fn whoever_is_of_another_cluster_or_authority_is_refused_both_ways() {
 
 #[test]
 fn an_expired_certificate_is_refused_both_ways() {
-    let ours = authority("prod");
+    let ours = new_ca("prod");
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), &[&ours], &issue(&ours, "n1", 10));
-    let (chain, authorities) =
-        (pem::certificates(&files.certificate).unwrap(), pem::trusted_cas(&files.authority).unwrap());
+    let (chain, cas) = (pem::certificates(&files.certificate).unwrap(), pem::trusted_cas(&files.authority).unwrap());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MemberVerifier::new("prod".parse().unwrap(), Arc::new(authorities), provider).unwrap();
-    let anybody = ServerName::try_from("member").unwrap();
+    let verifier = MemberVerifier::new("prod".parse().unwrap(), Arc::new(cas), provider).unwrap();
+    let any_name = ServerName::try_from("member").unwrap();
     for (days, is_taken) in [(0, true), (9, true), (12, false)] {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 24 * 60 * 60));
-        assert_eq!(verifier.verify_server_cert(&chain[0], &[], &anybody, &[], at).is_ok(), is_taken, "{days}");
+        assert_eq!(verifier.verify_server_cert(&chain[0], &[], &any_name, &[], at).is_ok(), is_taken, "{days}");
         assert_eq!(verifier.verify_client_cert(&chain[0], &[], at).is_ok(), is_taken, "{days}");
     }
 }
 
 #[test]
 fn files_that_do_not_fit_together_are_refused_with_what_is_wrong() {
-    let (ours, other) = (authority("prod"), authority("prod"));
+    let (ours, other) = (new_ca("prod"), new_ca("prod"));
     let dir = tempfile::tempdir().unwrap();
-    let refusal = |trusted: &Authority, issued: &Issued| {
+    let refusal = |trusted: &CertificateAuthority, issued: &IssuedCertificate| {
         NodeTls::open(files(dir.path(), &[trusted], issued), "n1", false).unwrap_err().to_string()
     };
     let (n1, n2) = (issue(&ours, "n1", 10), issue(&ours, "n2", 10));
     assert!(refusal(&ours, &n2).ends_with("issued to quorate://prod/n2, but this node is named n1"));
     assert!(refusal(&other, &n1).contains("is not signed by a CA in"));
-    let mixed = Issued { certificate: n1.certificate.clone(), key: n2.key };
+    let mixed = IssuedCertificate { certificate: n1.certificate.clone(), key: n2.key };
     assert!(refusal(&ours, &mixed).contains("the key does not belong to the certificate"));
     let client = ours.client(&"n1".parse().unwrap(), 10).unwrap();
     assert!(refusal(&ours, &client).contains("names no member"));
 }
 
 #[tokio::test]
-async fn new_files_come_into_force_once_they_fit() {
-    let authority = authority("prod");
-    let ((one, dir), (two, _two)) = (member(&[&authority], "n1"), member(&[&authority], "n2"));
+async fn new_files_are_loaded_once_they_match() {
+    let ca = new_ca("prod");
+    let ((one, dir), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
     let expires = one.0.expires.get();
-    assert!(!one.read_anew().unwrap(), "nothing has changed");
-    let new = issue(&authority, "n1", 50);
+    assert!(!one.reload().unwrap(), "nothing has changed");
+    let new = issue(&ca, "n1", 50);
     fs::write(dir.path().join("node.crt"), &new.certificate).unwrap();
-    assert!(one.read_anew().unwrap_err().to_string().contains("does not belong"));
+    assert!(one.reload().unwrap_err().to_string().contains("does not belong"));
     assert!(meet(&one, &two).await.0.is_ok(), "those before are in force");
     fs::write(dir.path().join("node.key"), &new.key).unwrap();
-    assert!(one.read_anew().unwrap());
+    assert!(one.reload().unwrap());
     assert_eq!(one.0.expires.get() - expires, 40 * 24 * 60 * 60);
     assert!(meet(&one, &two).await.0.is_ok());
 }

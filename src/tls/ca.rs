@@ -19,18 +19,18 @@ use super::pem;
 use crate::clock;
 use crate::types::{InvalidValue, Name};
 
-/// How a member is also called by whoever stands on its machine.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The loopback names that every member certificate has.
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Signs certificates for one cluster.
-pub struct Authority {
+pub struct CertificateAuthority {
     cluster: Name,
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
-/// A certificate and its key, as they stand in files.
-pub struct Issued {
+/// A certificate and its private key.
+pub struct IssuedCertificate {
     /// The certificate, in PEM.
     pub certificate: String,
     /// Its key, in PEM.
@@ -41,7 +41,7 @@ fn failed(error: rcgen::Error) -> InvalidValue {
     InvalidValue::new(format!("can't create the certificate: {error}"))
 }
 
-/// What all certificates have: from yesterday on, since clocks differ, for so many days.
+/// The parameters common to all certificates. Validity starts yesterday, because clocks differ.
 fn params(common_name: &str, days: u32) -> CertificateParams {
     let today =
         DateTime::from_timestamp_millis(i64::try_from(clock::wall().get()).unwrap_or(i64::MAX)).unwrap_or_default();
@@ -54,7 +54,8 @@ fn params(common_name: &str, days: u32) -> CertificateParams {
     params
 }
 
-fn of_authority(cluster: &Name, days: u32) -> Result<CertificateParams, InvalidValue> {
+fn ca_params(cluster: &Name, days: u32) -> Result<CertificateParams, InvalidValue> {
+    // Existing CAs are loaded by this name, so it can't change.
     let mut params = params(&format!("Quorate authority of {cluster}"), days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -62,22 +63,22 @@ fn of_authority(cluster: &Name, days: u32) -> Result<CertificateParams, InvalidV
     Ok(params)
 }
 
-impl Authority {
-    /// A new one for a cluster, valid for so many days.
+impl CertificateAuthority {
+    /// Creates a CA for a cluster.
     ///
     /// # Errors
     /// [`InvalidValue`] if the system gives no random numbers.
     pub fn new(cluster: Name, days: u32) -> Result<Self, InvalidValue> {
         let (params, key) =
-            (of_authority(&cluster, days)?, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?);
+            (ca_params(&cluster, days)?, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?);
         let certificate = params.self_signed(&key).map_err(failed)?.pem();
         Ok(Self { cluster, issuer: Issuer::new(params, key), certificate })
     }
 
-    /// The one whose certificate and key stand in these files.
+    /// Loads a CA from its certificate and key.
     ///
     /// # Errors
-    /// [`InvalidValue`], which names the file; also for an authority that this program has not made.
+    /// [`InvalidValue`], which names the file; also for a CA that this program did not create.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, InvalidValue> {
         let identity = Identity::read(certificate, key)?;
         let cluster = names::cluster(&identity.chain[0]);
@@ -89,8 +90,8 @@ impl Authority {
         })?;
         let pair = KeyPair::try_from(&identity.key).map_err(|error| pem::file_error(key, error))?;
         let text = pem::read(certificate)?;
-        // Its name and its key are all that stands in what it signs.
-        Ok(Self { issuer: Issuer::new(of_authority(&cluster, 1)?, pair), cluster, certificate: text })
+        // Signing needs only the CA's name and key.
+        Ok(Self { issuer: Issuer::new(ca_params(&cluster, 1)?, pair), cluster, certificate: text })
     }
 
     /// The cluster that it is for.
@@ -101,17 +102,17 @@ impl Authority {
 
     /// Its certificate and its key.
     #[must_use]
-    pub fn files(&self) -> Issued {
-        Issued { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
+    pub fn files(&self) -> IssuedCertificate {
+        IssuedCertificate { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
     }
 
-    /// A certificate for a member that is reached under these hosts, names or addresses.
+    /// Issues a member certificate for these host names or IP addresses.
     ///
     /// # Errors
-    /// [`InvalidValue`] for what is no host.
-    pub fn member(&self, node: Name, hosts: &[String], days: u32) -> Result<Issued, InvalidValue> {
+    /// [`InvalidValue`] for an invalid host.
+    pub fn member(&self, node: Name, hosts: &[String], days: u32) -> Result<IssuedCertificate, InvalidValue> {
         let mut params = params(node.as_str(), days);
-        for host in hosts.iter().map(String::as_str).chain(LOCAL) {
+        for host in hosts.iter().map(String::as_str).chain(LOOPBACK_NAMES) {
             let name = match host.parse::<IpAddr>() {
                 Ok(address) => SanType::IpAddress(address),
                 Err(_) => {
@@ -130,11 +131,11 @@ impl Authority {
         self.sign(params)
     }
 
-    /// A certificate with which a client shows that it is this user.
+    /// Issues a client certificate for a user.
     ///
     /// # Errors
     /// As [`Self::new`].
-    pub fn client(&self, name: &Name, days: u32) -> Result<Issued, InvalidValue> {
+    pub fn client(&self, name: &Name, days: u32) -> Result<IssuedCertificate, InvalidValue> {
         let mut params = params(name.as_str(), days);
         let uri = client_uri(&self.cluster, name);
         params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(failed)?)];
@@ -142,10 +143,10 @@ impl Authority {
         self.sign(params)
     }
 
-    fn sign(&self, mut params: CertificateParams) -> Result<Issued, InvalidValue> {
+    fn sign(&self, mut params: CertificateParams) -> Result<IssuedCertificate, InvalidValue> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
-        Ok(Issued { certificate, key: key.serialize_pem() })
+        Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
     }
 }

@@ -21,7 +21,7 @@ use super::problem::{Failure, HttpError};
 use super::routes::Route;
 use super::{audit, credentials, guard, request_log};
 use crate::clock;
-use crate::net::Open;
+use crate::net::GaugeGuard;
 use crate::service::{Credentials, OverloadReason, ServiceError};
 
 /// The HTTP front end as the listener sees it.
@@ -97,7 +97,7 @@ impl Api {
     async fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> Response {
         let started = clock::now();
         let metrics = self.metrics();
-        let _in_flight = Open::new(metrics.in_flight.clone());
+        let _in_flight = GaugeGuard::new(metrics.in_flight.clone());
         let (head, body) = request.into_parts();
         let is_write = !matches!(head.method, Method::GET | Method::HEAD);
         let kind = route.map(|route| route.kind(&head.method));

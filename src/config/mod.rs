@@ -358,7 +358,7 @@ fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
     }
 }
 
-/// Below this a restart would cost a member its advertised.
+/// Below this, a restart could get a member removed.
 const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// Above this nobody waits.

@@ -29,7 +29,7 @@ use super::unread::UnreadBody;
 use crate::api::{
     ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
 };
-use crate::net::{self, Activity, ExceededLimit, Limiter, Open, Sweeper, Watch, Work};
+use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};
 use crate::tls::{NodeTls, Stream};
 
 /// The longest that one request on a spare seat may take, in coming and in being answered.
@@ -75,7 +75,7 @@ pub(super) async fn run<H, F>(
         }
         let Some(taken) = taken else {
             // One try, no waiting: the answer is small, and the socket's buffer empty. Where it had to be encrypted it is not understood.
-            if service.tls.as_ref().is_none_or(NodeTls::allows_clear) {
+            if service.tls.as_ref().is_none_or(NodeTls::allows_plaintext) {
                 let _ = stream.try_write(&refusal);
             }
             continue;
@@ -83,9 +83,9 @@ pub(super) async fn run<H, F>(
         // Without it small answers would wait for the client's acknowledgements; without success they just do.
         let _ = stream.set_nodelay(true);
         net::limit_unsent(&stream);
-        let guards = (taken, Open::new(metrics.connections.clone()));
+        let guards = (taken, GaugeGuard::new(metrics.connections.clone()));
         let overdue = metrics.timed_out.clone();
-        let connection = connection(stream, peer.ip(), slot, sweeper.watch(), Arc::clone(&service), ended.clone());
+        let connection = connection(stream, peer.ip(), slot, sweeper.track(), Arc::clone(&service), ended.clone());
         connections.spawn(async move {
             let _guards = guards;
             if let CloseReason::Overdue = connection.await {
@@ -138,7 +138,7 @@ impl<H> Shared<H> {
     ) -> io::Result<(Stream, SlotKind, Option<CertificateUser>)> {
         let Some(tls) = &self.tls else { return Ok((stream.into(), slot, None)) };
         let (stream, user) = tls.accept_client(stream).await?;
-        let is_welcome = stream.is_encrypted() || tls.allows_clear();
+        let is_welcome = stream.is_encrypted() || tls.allows_plaintext();
         Ok((stream, if is_welcome { slot } else { SlotKind::Plaintext }, user.map(CertificateUser)))
     }
 
@@ -154,7 +154,7 @@ async fn connection<H, F>(
     stream: TcpStream,
     ip: IpAddr,
     slot: SlotKind,
-    watch: Watch,
+    tracked: TrackedConnection,
     service: Arc<Shared<H>>,
     ended: CancellationToken,
 ) -> CloseReason
@@ -162,7 +162,7 @@ where
     H: Fn(Request, SlotKind, IpAddr) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let activity = &watch.activity;
+    let activity = &tracked.activity;
     let serving = async {
         let opening = async {
             let (mut stream, slot, user) = service.handshake(stream, slot).await?;
@@ -226,7 +226,7 @@ where
 {
     let unread = UnreadBody::default();
     let answering = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let work = Work::begin(activity);
+        let work = ActiveRequest::begin(activity);
         let waits = request.headers().contains_key(header::EXPECT);
         // Boxed, or it would be copied into each future that is put around it.
         let answer = Box::pin(handler(request.map(|body| unread.lend(body)), slot));

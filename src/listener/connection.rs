@@ -43,7 +43,7 @@ pub(super) struct MonitoredStream {
 impl MonitoredStream {
     pub(super) fn new(stream: Stream, activity: Arc<Activity>, first: Bytes, is_http2: bool) -> Self {
         if is_http2 {
-            activity.idles();
+            activity.mark_idle();
         }
         Self { io: TokioIo::new(stream), activity, first, is_http2, replacement: None }
     }
@@ -74,7 +74,7 @@ impl MonitoredStream {
     fn wrote(&self, result: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
         let least = if self.is_http2 { CONTROL_BYTES_MAX + 1 } else { 1 };
         if matches!(result, Poll::Ready(Ok(went)) if went >= least) {
-            self.activity.bytes_went();
+            self.activity.bytes_sent();
         }
         result
     }
@@ -93,7 +93,7 @@ impl hyper::rt::Read for MonitoredStream {
         }
         let result = Pin::new(&mut self.io).poll_read(cx, buffer);
         if matches!(result, Poll::Ready(Ok(()))) && !self.is_http2 {
-            self.activity.bytes_came();
+            self.activity.bytes_received();
         }
         result
     }

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 use super::connection::{MonitoredStream, TrackedBody};
 use super::slots::{SlotGuard, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
-use crate::net::{Activity, Work};
+use crate::net::{ActiveRequest, Activity};
 use crate::tls::Stream;
 
 /// What every client begins with that speaks HTTP/2.
@@ -48,7 +48,7 @@ pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> st
             0 => break,
             more => came += more,
         }
-        activity.bytes_came();
+        activity.bytes_received();
     }
     Ok((Bytes::copy_from_slice(&first[..came]), first == PREFACE))
 }
@@ -68,7 +68,7 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let (work, activity) = (Work::begin(activity), Arc::clone(activity));
+        let (work, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
         let (taken, slot, _) = slots.take(ip);
         let slot = if of_connection == SlotKind::Plaintext { of_connection } else { slot };
         let answer = handler(request.map(Body::new), slot);

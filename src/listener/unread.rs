@@ -18,7 +18,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 
-use crate::net::{Activity, Limiter, Work};
+use crate::net::{ActiveRequest, Activity, Limiter};
 
 /// The most bytes of one body that are read on and dropped; the connection is closed on more.
 const DISCARD_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -47,7 +47,7 @@ impl UnreadBody {
         loop {
             let mut body = poll_fn(|_| self.0.lock().take().map_or(Poll::Pending, Poll::Ready)).await;
             let Ok(_permit) = limiter.enter(1) else { continue };
-            let _work = Work::begin(activity);
+            let _work = ActiveRequest::begin(activity);
             let reading = async {
                 let mut dropped = 0;
                 while let Some(Ok(frame)) = body.frame().await {

@@ -53,7 +53,7 @@ impl Activity {
     }
 
     /// From now on it has the time of an idle connection, whatever came before.
-    pub(crate) fn idles(&self) {
+    pub(crate) fn mark_idle(&self) {
         self.enter(IDLE);
     }
 
@@ -80,13 +80,13 @@ impl Activity {
         }
     }
 
-    pub(crate) fn bytes_came(&self) {
+    pub(crate) fn bytes_received(&self) {
         if matches!(self.phase.load(Ordering::Relaxed), FRESH | IDLE) {
             self.enter(HEAD);
         }
     }
 
-    pub(crate) fn bytes_went(&self) {
+    pub(crate) fn bytes_sent(&self) {
         // Bytes of the next request may lie behind the answer that is sent; its time begins when the answer is gone.
         if matches!(self.phase.load(Ordering::Relaxed), HEAD | IDLE) {
             self.enter(IDLE);
@@ -95,16 +95,16 @@ impl Activity {
 }
 
 /// A request of a connection, for as long as it is worked on.
-pub(crate) struct Work(Arc<Activity>);
+pub(crate) struct ActiveRequest(Arc<Activity>);
 
-impl Work {
+impl ActiveRequest {
     pub(crate) fn begin(activity: &Arc<Activity>) -> Self {
         activity.request_begins();
         Self(Arc::clone(activity))
     }
 }
 
-impl Drop for Work {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
         self.0.request_ends();
     }
@@ -121,14 +121,14 @@ pub(crate) struct Sweeper {
     stalls: Arc<Stalls>,
 }
 
-/// A connection's place in the sweep, left on drop.
-pub(crate) struct Watch {
+/// A connection that the sweeper checks until this is dropped.
+pub(crate) struct TrackedConnection {
     sweeper: Arc<Sweeper>,
     number: u64,
     pub(crate) activity: Arc<Activity>,
 }
 
-impl Drop for Watch {
+impl Drop for TrackedConnection {
     fn drop(&mut self) {
         self.sweeper.connections.lock().remove(&self.number);
     }
@@ -148,7 +148,7 @@ impl Sweeper {
         })
     }
 
-    pub(crate) fn watch(self: &Arc<Self>) -> Watch {
+    pub(crate) fn track(self: &Arc<Self>) -> TrackedConnection {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let activity = Arc::new(Activity {
             phase: AtomicU8::new(FRESH),
@@ -160,7 +160,7 @@ impl Sweeper {
             stalls: Arc::clone(&self.stalls),
         });
         self.connections.lock().insert(number, Arc::clone(&activity));
-        Watch { sweeper: Arc::clone(self), number, activity }
+        TrackedConnection { sweeper: Arc::clone(self), number, activity }
     }
 
     /// Sweeps until `stop`. While memory is short it drops stalled responses, and counts them in `dropped`.
@@ -203,22 +203,22 @@ mod tests {
     #[test]
     fn each_phase_has_its_own_limit() {
         let sweeper = Sweeper::new(TICK * 2, TICK * 5);
-        let silent = sweeper.watch();
+        let silent = sweeper.track();
         assert!(!overdue_after(&sweeper, &silent.activity, 2) && overdue_after(&sweeper, &silent.activity, 1));
 
-        let dribbling = sweeper.watch();
-        dribbling.activity.bytes_came();
+        let dribbling = sweeper.track();
+        dribbling.activity.bytes_received();
         assert!(!overdue_after(&sweeper, &dribbling.activity, 2));
-        dribbling.activity.bytes_came();
+        dribbling.activity.bytes_received();
         assert!(overdue_after(&sweeper, &dribbling.activity, 1), "more bytes of one head gain no time");
 
-        let working = sweeper.watch();
-        working.activity.bytes_came();
+        let working = sweeper.track();
+        working.activity.bytes_received();
         working.activity.request_begins();
         assert!(!overdue_after(&sweeper, &working.activity, 50), "a handler has a deadline of its own");
         working.activity.request_ends();
         assert!(!overdue_after(&sweeper, &working.activity, 4));
-        working.activity.bytes_went();
+        working.activity.bytes_sent();
         assert!(!overdue_after(&sweeper, &working.activity, 5), "an answer that is taken gains time");
         assert!(overdue_after(&sweeper, &working.activity, 1));
     }
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn a_closed_connection_is_forgotten() {
         let sweeper = Sweeper::new(TICK, TICK);
-        drop(sweeper.watch());
+        drop(sweeper.track());
         assert!(sweeper.connections.lock().is_empty());
     }
 }

@@ -8,8 +8,8 @@ mod listener;
 mod slots;
 mod stalls;
 
-pub(crate) use activity::{Activity, Sweeper, Watch, Work};
+pub(crate) use activity::{ActiveRequest, Activity, Sweeper, TrackedConnection};
 pub(crate) use limiter::{Limiter, Permit};
 pub(crate) use listener::{accept, limit_unsent, listen};
-pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, Open};
+pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
 pub(crate) use stalls::Unsent;

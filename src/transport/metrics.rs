@@ -15,7 +15,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::{CallError, Channel};
-use crate::net::Open;
+use crate::net::GaugeGuard;
 use crate::telemetry::{LabelText, latency_buckets};
 
 impl EncodeLabelValue for Channel {
@@ -166,9 +166,9 @@ impl TransportMetrics {
     }
 
     /// Counts a connection that was taken, as open until the guard is dropped.
-    pub(super) fn connection_opened(&self) -> Open {
+    pub(super) fn connection_opened(&self) -> GaugeGuard {
         self.accepted.inc();
-        Open::new(self.connections.clone())
+        GaugeGuard::new(self.connections.clone())
     }
 
     pub(super) fn connection_refused(&self, reason: &'static str) {

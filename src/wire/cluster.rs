@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use super::backups::AlarmInfo;
 use super::quotas::QuotaInfo;
 use crate::node;
-use crate::types::{Member, NodeId, Wish};
+use crate::types::{DesiredRole, Member, NodeId};
 
 /// The current Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -409,9 +409,9 @@ impl From<node::MemberStatus> for MemberInfo {
             rtt_ms: member.rtt_ms,
             priority: member.member.priority,
             pending: match member.member.wish {
-                Wish::Stay => None,
-                Wish::Vote { .. } => Some(PendingChange::Promotion),
-                Wish::Leave => Some(PendingChange::Removal),
+                DesiredRole::Stay => None,
+                DesiredRole::Vote { .. } => Some(PendingChange::Promotion),
+                DesiredRole::Leave => Some(PendingChange::Removal),
             },
             version: member.version,
         }

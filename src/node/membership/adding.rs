@@ -18,7 +18,7 @@ use crate::node::lifecycle::bootstrap::{self, Request, Response};
 use crate::raft::Roster;
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
-use crate::types::{Member, NodeId, Wish};
+use crate::types::{DesiredRole, Member, NodeId};
 
 /// How long a node may take to say which formats it knows.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,7 +80,7 @@ impl Membership {
                     client_url: new.client_url.clone().unwrap_or(theirs.client_url),
                     zone: new.zone.clone().unwrap_or(theirs.zone),
                     priority: new.priority.unwrap_or(0),
-                    wish: if new.votes { Wish::Vote { replaces } } else { Wish::Stay },
+                    wish: if new.votes { DesiredRole::Vote { replaces } } else { DesiredRole::Stay },
                 }
             }
         };

@@ -1,7 +1,7 @@
 //! Membership changes on request, through any node.
 //!
 //! A follower forwards the request to the leader, one hop. A new member starts as a learner (`adding`). A step that
-//! takes time is recorded in the membership ([`crate::types::Wish`]), and the current leader completes it
+//! takes time is recorded in the membership ([`crate::types::DesiredRole`]), and the current leader completes it
 //! (`reconciler`). A learner is promoted once it has caught up. A leaving member is removed once it has learned of its
 //! removal.
 //!
@@ -39,7 +39,7 @@ use super::context::{Context, Unreached};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
-use crate::types::{ClusterId, LogPosition, Member, NodeId, Term, Wish};
+use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 
 /// The first byte of these messages.
 pub(super) const MEMBERSHIP: u8 = 0xF3;
@@ -377,7 +377,7 @@ impl Membership {
 /// The outcome to report for a plan.
 fn outcome_of(roster: &Roster, plan: &Plan, id: Option<NodeId>, reachable: &BTreeSet<NodeId>) -> ChangeOutcome {
     let after = plan.final_quorums(reachable);
-    let done = plan.members.values().all(|member| member.wish == Wish::Stay);
+    let done = plan.members.values().all(|member| member.wish == DesiredRole::Stay);
     ChangeOutcome {
         id,
         done,
@@ -420,7 +420,7 @@ impl Membership {
             let wish = roster.members.get(&id).map(|member| member.wish);
             let is_so = match change {
                 Change::Remove(_) => wish.is_none(),
-                Change::Add(_) | Change::Update(..) => wish == Some(Wish::Stay),
+                Change::Add(_) | Change::Update(..) => wish == Some(DesiredRole::Stay),
             };
             if roster.position >= changed.position && roster.is_settled() && is_so {
                 return true;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::raft::Roster;
-use crate::types::{Member, NodeId, Wish};
+use crate::types::{DesiredRole, Member, NodeId};
 
 /// The most members a group may have: each costs the leader a stream, and each voter makes quorums larger.
 pub const MEMBERS_MAX: usize = 64;
@@ -210,16 +210,16 @@ impl Plan {
     ) -> Result<Self, Refusal> {
         check_free_space(roster)?;
         check_unique(roster, id, &member, earlier)?;
-        if let Wish::Vote { replaces: Some(old) } = member.wish {
+        if let DesiredRole::Vote { replaces: Some(old) } = member.wish {
             let old = find(roster, old)?;
-            if old.wish == Wish::Leave {
+            if old.wish == DesiredRole::Leave {
                 return Err(Refusal::Conflict(format!("{} is leaving already", old.name)));
             }
         }
         let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
-        for was in earlier.iter().filter(|was| member.wish != Wish::Vote { replaces: Some(**was) }) {
+        for was in earlier.iter().filter(|was| member.wish != DesiredRole::Vote { replaces: Some(**was) }) {
             voters.remove(was);
-            members.entry(*was).and_modify(|theirs| theirs.wish = Wish::Leave);
+            members.entry(*was).and_modify(|theirs| theirs.wish = DesiredRole::Leave);
         }
         check_left(&voters, &member)?;
         members.insert(id, member);
@@ -236,7 +236,7 @@ impl Plan {
         let NewMember { client_url, zone, priority, .. } = new.clone();
         let votes = new.votes.then_some(true);
         let plan = update(roster, id, &MemberPatch { votes, client_url, zone, priority, ..MemberPatch::default() })?;
-        if find(roster, id)?.wish == Wish::Leave {
+        if find(roster, id)?.wish == DesiredRole::Leave {
             return Err(Refusal::Conflict(format!(
                 "{} is being removed; add it again once the removal has finished",
                 new.name
@@ -248,9 +248,9 @@ impl Plan {
         let (mut members, mut voters) = (plan.members, plan.voters);
         if voters.contains(&id) {
             voters.remove(&old);
-            members.entry(old).and_modify(|old| old.wish = Wish::Leave);
+            members.entry(old).and_modify(|old| old.wish = DesiredRole::Leave);
         } else {
-            members.entry(id).and_modify(|member| member.wish = Wish::Vote { replaces: Some(old) });
+            members.entry(id).and_modify(|member| member.wish = DesiredRole::Vote { replaces: Some(old) });
         }
         Ok(Self::with(members, voters))
     }
@@ -260,15 +260,15 @@ impl Plan {
             (voters.clone(), members.keys().copied().collect::<BTreeSet<_>>());
         for (id, member) in &members {
             match member.wish {
-                Wish::Stay => {}
-                Wish::Vote { replaces } => {
+                DesiredRole::Stay => {}
+                DesiredRole::Vote { replaces } => {
                     voters_at_last.insert(*id);
                     if let Some(old) = replaces {
                         voters_at_last.remove(&old);
                         members_at_last.remove(&old);
                     }
                 }
-                Wish::Leave => {
+                DesiredRole::Leave => {
                     voters_at_last.remove(id);
                     members_at_last.remove(id);
                 }
@@ -322,16 +322,16 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
     }
     member.priority = patch.priority.unwrap_or(member.priority);
     if let Some(votes) = patch.votes {
-        if member.wish == Wish::Leave {
+        if member.wish == DesiredRole::Leave {
             return Err(Refusal::Conflict(format!("{} is being removed; its role can't be changed", member.name)));
         }
         member.wish = match (votes, voters.contains(&id)) {
-            (true, true) => Wish::Stay,
+            (true, true) => DesiredRole::Stay,
             (true, false) => match member.wish {
-                wish @ Wish::Vote { .. } => wish,
-                _ => Wish::Vote { replaces: None },
+                wish @ DesiredRole::Vote { .. } => wish,
+                _ => DesiredRole::Vote { replaces: None },
             },
-            (false, _) => Wish::Stay,
+            (false, _) => DesiredRole::Stay,
         };
         if !votes {
             voters.remove(&id);
@@ -348,10 +348,10 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
     voters.remove(&id);
     check_left(&voters, member)?;
-    members.insert(id, Member { wish: Wish::Leave, ..member.clone() });
+    members.insert(id, Member { wish: DesiredRole::Leave, ..member.clone() });
     // Nobody can take its place any more.
-    for other in members.values_mut().filter(|other| other.wish == Wish::Vote { replaces: Some(id) }) {
-        other.wish = Wish::Vote { replaces: None };
+    for other in members.values_mut().filter(|other| other.wish == DesiredRole::Vote { replaces: Some(id) }) {
+        other.wish = DesiredRole::Vote { replaces: None };
     }
     Ok(Plan::with(members, voters))
 }
@@ -437,12 +437,12 @@ pub(super) fn life_to_resume<'a>(
         return Ok(None);
     };
     match was.wish {
-        Wish::Leave if new.returns() => {
+        DesiredRole::Leave if new.returns() => {
             let name = &was.name;
             Err(Refusal::Conflict(format!("{name} is being removed; it can only rejoin if it is started with --join")))
         }
-        Wish::Leave => Ok(None),
-        Wish::Stay | Wish::Vote { .. } => Ok(Some((*id, was))),
+        DesiredRole::Leave => Ok(None),
+        DesiredRole::Stay | DesiredRole::Vote { .. } => Ok(Some((*id, was))),
     }
 }
 
@@ -461,8 +461,8 @@ fn stranger(roster: &Roster, new: &NewMember) -> Refusal {
 }
 
 /// What is wished for a node that comes back: to be what it was.
-pub(super) fn wish_for_return(roster: &Roster, (id, was): (NodeId, &Member)) -> Wish {
-    if roster.voters.contains(&id) { Wish::Vote { replaces: Some(id) } } else { was.wish }
+pub(super) fn wish_for_return(roster: &Roster, (id, was): (NodeId, &Member)) -> DesiredRole {
+    if roster.voters.contains(&id) { DesiredRole::Vote { replaces: Some(id) } } else { was.wish }
 }
 
 pub(super) fn name_of(members: &BTreeMap<NodeId, Member>, id: NodeId) -> String {

@@ -17,7 +17,7 @@ use super::Membership;
 use super::steps::{LeaderView, MemberPolicy, MemberProgress, next_step, preferred_leader, replaces_leader};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, Roster};
-use crate::types::{NodeId, Wish};
+use crate::types::{DesiredRole, NodeId};
 
 /// How long one step may take: an fsync and a round trip or two, on a bad day.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -86,7 +86,7 @@ impl Membership {
         let (me, status, now) = (self.raft().id(), self.raft().status(), clock::now());
         let silence = self.transfers.timers.leader_silence();
         memory.heard.retain(|id, _| roster.members.contains_key(id));
-        let leaves = |id: &NodeId| roster.members.get(id).is_some_and(|member| member.wish == Wish::Leave);
+        let leaves = |id: &NodeId| roster.members.get(id).is_some_and(|member| member.wish == DesiredRole::Leave);
         memory.leaving.retain(|id, _| leaves(id));
         let mut seen = |id: NodeId| {
             let last = memory.heard.entry(id).or_insert(now);

@@ -15,7 +15,7 @@ use crate::clock;
 use crate::node::cluster::view::{self, MemberReport};
 use crate::node::context::Removal;
 use crate::raft::{Leader, Roster};
-use crate::types::{Member, NodeId, Wish};
+use crate::types::{DesiredRole, Member, NodeId};
 
 /// A member that others lead without reaching it for so many silences tells so: the leader looks for one that was away less
 /// often.
@@ -64,7 +64,7 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
 
 /// Whether this node's own log says that it leaves: then it is cut off soon.
 fn is_leaving(roster: &Roster, me: NodeId) -> bool {
-    let leaves = roster.members.get(&me).is_some_and(|member| member.wish == Wish::Leave);
+    let leaves = roster.members.get(&me).is_some_and(|member| member.wish == DesiredRole::Leave);
     leaves && !roster.voters.contains(&me)
 }
 
@@ -121,7 +121,7 @@ mod tests {
         LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
     }
 
-    fn roster(index: u64, wish: Wish, votes: bool, committed: bool) -> Roster {
+    fn roster(index: u64, wish: DesiredRole, votes: bool, committed: bool) -> Roster {
         let me = NodeId::new(4);
         let members = BTreeMap::from([(NodeId::new(1), Member::default()), (me, Member { wish, ..Member::default() })]);
         let voters = if votes { BTreeSet::from([NodeId::new(1), me]) } else { BTreeSet::from([NodeId::new(1)]) };
@@ -131,15 +131,15 @@ mod tests {
     #[test]
     fn a_member_asks_once_its_own_log_says_that_it_leaves() {
         let me = NodeId::new(4);
-        assert!(is_leaving(&roster(5, Wish::Leave, false, true), me));
-        assert!(!is_leaving(&roster(5, Wish::Leave, true, true), me), "it votes still");
-        assert!(!is_leaving(&roster(5, Wish::Stay, false, true), me));
-        assert!(!is_leaving(&roster(5, Wish::Leave, false, true), NodeId::new(5)), "it is not there yet");
+        assert!(is_leaving(&roster(5, DesiredRole::Leave, false, true), me));
+        assert!(!is_leaving(&roster(5, DesiredRole::Leave, true, true), me), "it votes still");
+        assert!(!is_leaving(&roster(5, DesiredRole::Stay, false, true), me));
+        assert!(!is_leaving(&roster(5, DesiredRole::Leave, false, true), NodeId::new(5)), "it is not there yet");
     }
 
     #[test]
     fn only_a_newer_membership_of_another_member_shows_that_one_is_out() {
-        let (me, mine) = (NodeId::new(4), roster(5, Wish::Stay, true, true));
+        let (me, mine) = (NodeId::new(4), roster(5, DesiredRole::Stay, true, true));
         let report = |index, members: &[u64]| {
             let members = members.iter().copied().map(NodeId::new).collect();
             MemberReport { roster: Some(KnownMembers { position: at(index), members }), ..MemberReport::default() }

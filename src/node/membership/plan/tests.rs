@@ -35,7 +35,7 @@ fn votes(votes: bool) -> MemberPatch {
 fn a_member_that_is_removed_loses_its_vote_at_once_and_is_wished_away() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let plan = Plan::of(&Change::Remove(id(3)), &roster).unwrap();
-    assert_eq!((plan.voters, plan.members[&id(3)].wish), (ids(&[1, 2]), Wish::Leave));
+    assert_eq!((plan.voters, plan.members[&id(3)].wish), (ids(&[1, 2]), DesiredRole::Leave));
     assert_eq!(plan.members_at_last, ids(&[1, 2]));
 }
 
@@ -43,7 +43,7 @@ fn a_member_that_is_removed_loses_its_vote_at_once_and_is_wished_away() {
 fn a_voter_that_is_demoted_stays_as_a_learner() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let plan = Plan::of(&Change::Update(id(3), votes(false)), &roster).unwrap();
-    assert_eq!((&plan.voters, plan.members[&id(3)].wish), (&ids(&[1, 2]), Wish::Stay));
+    assert_eq!((&plan.voters, plan.members[&id(3)].wish), (&ids(&[1, 2]), DesiredRole::Stay));
     assert_eq!(plan.members_at_last, ids(&[1, 2, 3]));
     let again = Plan::of(&Change::Update(id(3), votes(true)), &roster).unwrap();
     assert!(again.changes_nothing(&roster), "it votes already");
@@ -54,22 +54,22 @@ fn a_learner_is_promoted_by_a_wish() {
     let roster = roster(&[1, 2, 3, 4], &[1, 2, 3]);
     let plan = Plan::of(&Change::Update(id(4), votes(true)), &roster).unwrap();
     assert_eq!((plan.voters, plan.voters_at_last), (ids(&[1, 2, 3]), ids(&[1, 2, 3, 4])));
-    assert_eq!(plan.members[&id(4)].wish, Wish::Vote { replaces: None });
+    assert_eq!(plan.members[&id(4)].wish, DesiredRole::Vote { replaces: None });
 }
 
 #[test]
 fn one_that_replaces_another_counts_in_its_place_at_last() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
-    let new = Member { wish: Wish::Vote { replaces: Some(id(2)) }, ..member(9) };
+    let new = Member { wish: DesiredRole::Vote { replaces: Some(id(2)) }, ..member(9) };
     let plan = Plan::adding(&roster, id(9), new.clone(), &BTreeSet::new()).unwrap();
     assert_eq!((&plan.voters, &plan.voters_at_last), (&ids(&[1, 2, 3]), &ids(&[1, 3, 9])));
     assert_eq!(plan.members_at_last, ids(&[1, 3, 9]));
     // Were that one removed meanwhile, there is nobody to replace.
     let later = Roster { members: plan.members, ..roster };
     let plan = Plan::of(&Change::Remove(id(2)), &later).unwrap();
-    assert_eq!(plan.members[&id(9)].wish, Wish::Vote { replaces: None });
+    assert_eq!(plan.members[&id(9)].wish, DesiredRole::Vote { replaces: None });
     assert_eq!(plan.voters_at_last, ids(&[1, 3, 9]));
-    let nobody = Member { wish: Wish::Vote { replaces: Some(id(7)) }, ..member(9) };
+    let nobody = Member { wish: DesiredRole::Vote { replaces: Some(id(7)) }, ..member(9) };
     let refused =
         Plan::adding(&later, id(8), Member { name: "x".into(), peer_addr: "x:1".into(), ..nobody }, &BTreeSet::new());
     assert!(matches!(refused, Err(Refusal::UnknownMember { .. })), "{refused:?}");
@@ -91,7 +91,7 @@ fn an_order_to_add_a_member_makes_it_stand_as_was_ordered() {
     assert_eq!((plan.voters, plan.voters_at_last), (ids(&[1, 2, 3]), ids(&[1, 3, 4])));
     // One that votes already takes the place of another at once.
     let plan = Plan::as_ordered(&roster, id(1), &NewMember { name: "n1".into(), ..order(true, Some(2)) }).unwrap();
-    assert_eq!((&plan.voters, plan.members[&id(2)].wish), (&ids(&[1, 3]), Wish::Leave));
+    assert_eq!((&plan.voters, plan.members[&id(2)].wish), (&ids(&[1, 3]), DesiredRole::Leave));
     let gone = Plan::as_ordered(&roster, id(1), &NewMember { name: "n1".into(), ..order(true, Some(9)) }).unwrap();
     assert!(gone.changes_nothing(&roster), "it was replaced before");
     let leaving = Plan::of(&Change::Remove(id(4)), &roster).unwrap();
@@ -219,7 +219,7 @@ fn returned(roster: &Roster, number: u64, new: &NewMember) -> Result<Plan, Refus
     let earlier = earlier_lives(roster, new);
     let wish = match life_to_resume(roster, new, &earlier)? {
         Some(life) => wish_for_return(roster, life),
-        None => Wish::Vote { replaces: None },
+        None => DesiredRole::Vote { replaces: None },
     };
     Plan::adding(roster, id(number), Member { wish, ..member(3) }, &earlier)
 }
@@ -237,22 +237,22 @@ fn a_member_that_lost_its_data_becomes_what_it_was_in_its_own_place() {
         // Again, before that one had caught up: both that it was leave.
         let again = Roster { members: plan.members, ..voters.clone() };
         let plan = returned(&again, 10, new).unwrap();
-        assert_eq!((plan.members[&id(9)].wish, plan.members_at_last), (Wish::Leave, ids(&[1, 2, 10])));
+        assert_eq!((plan.members[&id(9)].wish, plan.members_at_last), (DesiredRole::Leave, ids(&[1, 2, 10])));
     }
     let learner = roster(&[1, 2, 3, 4], &[1, 2, 4]);
     let plan = returned(&learner, 9, &returning(true)).unwrap();
-    assert_eq!((plan.members[&id(9)].wish, plan.members[&id(3)].wish), (Wish::Stay, Wish::Leave));
+    assert_eq!((plan.members[&id(9)].wish, plan.members[&id(3)].wish), (DesiredRole::Stay, DesiredRole::Leave));
     assert_eq!((plan.voters_at_last, plan.members_at_last), (ids(&[1, 2, 4]), ids(&[1, 2, 4, 9])));
 }
 
 #[test]
 fn a_member_that_was_removed_comes_back_only_if_it_is_told_to() {
     let mut roster = roster(&[1, 2, 3], &[1, 2]);
-    roster.members.get_mut(&id(3)).unwrap().wish = Wish::Leave;
+    roster.members.get_mut(&id(3)).unwrap().wish = DesiredRole::Leave;
     let refused = returned(&roster, 9, &returning(true)).unwrap_err();
     assert!(refused.to_string().contains("started with --join"), "{refused}");
     let plan = returned(&roster, 9, &NewMember { replaces: None, ..returning(true) }).unwrap();
-    assert_eq!((plan.members[&id(3)].wish, plan.voters_at_last), (Wish::Leave, ids(&[1, 2, 9])));
+    assert_eq!((plan.members[&id(3)].wish, plan.voters_at_last), (DesiredRole::Leave, ids(&[1, 2, 9])));
 }
 
 #[test]

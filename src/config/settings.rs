@@ -377,6 +377,8 @@ impl Settings {
         }
         let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
         let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;
+        // TOML does not accept CR alone as a line end.
+        let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
         let settings = Self::from_toml(&text, path)?;
         let warnings = text.parse().map(|table| ambiguities(&table)).unwrap_or_default();
         Ok((settings, warnings.iter().map(|warning| format!("{}: {warning}", path.display())).collect()))
@@ -391,8 +393,26 @@ impl Settings {
             let offset = error.span().map_or(0, |span| span.start).min(text.len());
             let line = text.as_bytes()[..offset].iter().filter(|byte| **byte == b'\n').count() + 1;
             let why = without_values(error.message()).replace('\n', ", ");
+            let hint = text.lines().nth(line - 1).and_then(|line| syntax_hint(line, &why));
+            let why = hint.map_or_else(|| why.clone(), |hint| format!("{why}; {hint}"));
             ConfigError::Syntax { path: path.to_owned(), line, why }
         })
+    }
+}
+
+/// The likely cause of an error in a line, where the parser's message does not name it.
+fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
+    let setting = line.split('#').next().unwrap_or_default();
+    if setting.starts_with("```") {
+        Some("remove the Markdown fence")
+    } else if setting.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
+        Some("the line has a no-break space or another special space; replace it with a plain one")
+    } else if setting.contains(['“', '”', '‘', '’']) {
+        Some("the line has typographic quotes; replace them with plain ones")
+    } else if error.starts_with("invalid type: string, expected u") {
+        Some("write a whole number, without quotes")
+    } else {
+        None
     }
 }
 

@@ -24,7 +24,11 @@ impl<'de> Deserialize<'de> for SyncSettings {
     fn deserialize<D: Deserializer<'de>>(file: D) -> Result<Self, D::Error> {
         let mut block = Map::<String, Value>::deserialize(file)?;
         let name = block.remove("name").ok_or_else(|| D::Error::missing_field("name"))?;
-        let name: Name = name.as_str().unwrap_or_default().parse().map_err(D::Error::custom)?;
+        let name: Name = name
+            .as_str()
+            .unwrap_or_default()
+            .parse()
+            .map_err(|error| D::Error::custom(format!("the name of this sync: {error}")))?;
         let wrong = |error: String| D::Error::custom(format!("the sync {name}: {error}"));
         // As on the command line, a list may be one string.
         if let Some(Value::String(urls)) = block.get("source") {

@@ -96,6 +96,26 @@ fn errors_in_the_file_name_the_file_and_the_line() {
 }
 
 #[test]
+fn an_error_in_pasted_text_names_its_cause() {
+    for (text, cause) in [
+        ("```toml\nname = 'n1'", "Markdown fence"),
+        ("name\u{a0}= 'n1'", "no-break space"),
+        ("name = “n1”", "typographic quotes"),
+        ("connections_max = '10'", "a whole number, without quotes"),
+    ] {
+        let error = parse(text).unwrap_err().to_string();
+        assert!(error.starts_with("node.toml:1: ") && error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn a_file_with_cr_line_ends_is_read() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "# Node\rname = 'n1'\rconnections_max = 10\r").unwrap();
+    assert_eq!(Settings::from_file(file.path()).unwrap().connections_max, Some(10));
+}
+
+#[test]
 fn ambiguous_values_in_the_file_get_a_warning() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "audit_bytes = '30m'\nrtt = '1m'\n[[backup]]\nname = 'a'\nurl = 's3://b'\nkeep = { window = '6M' }";

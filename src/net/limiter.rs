@@ -54,11 +54,11 @@ impl<W: Copy> Count<W> {
 
 impl<W: Copy> Limiter<W> {
     pub(crate) fn new(limit: usize, what: W) -> Self {
-        Self::shown(limit, what, Gauge::default())
+        Self::with_gauge(limit, what, Gauge::default())
     }
 
     /// One whose count is a gauge's, which nobody else may change.
-    pub(crate) fn shown(limit: usize, what: W, taken: Gauge) -> Self {
+    pub(crate) fn with_gauge(limit: usize, what: W, taken: Gauge) -> Self {
         Self(Arc::new(Count { taken, limit, what, turn: Mutex::new(()), released: Notify::new() }))
     }
 

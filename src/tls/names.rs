@@ -32,7 +32,7 @@ pub(super) fn client_uri(cluster: &Name, user: &Name) -> String {
     format!("{SCHEME}{cluster}/{CLIENTS}{user}")
 }
 
-/// What an authority has in the place of a member's name.
+/// The URI in a CA certificate.
 pub(super) fn cluster_uri(cluster: &Name) -> String {
     format!("{SCHEME}{cluster}")
 }
@@ -81,7 +81,7 @@ fn user_in(name: &str, cluster: &Name) -> Option<UserName> {
     UserName::of_caller(&percent_decode_str(encoded).decode_utf8().ok()?).ok()
 }
 
-/// The cluster that an authority is for; `None` for one that somebody else has made.
+/// The cluster of a CA; `None` if this program did not create the CA.
 pub(super) fn cluster(certificate: &CertificateDer<'_>) -> Option<Name> {
     names(certificate).ok()?.first()?.parse().ok()
 }
@@ -103,8 +103,10 @@ mod tests {
     #[test]
     fn fuzzed_certificates_and_keys_are_read_or_refused() {
         let cluster: Name = "test".parse().unwrap();
-        let issued =
-            crate::tls::Authority::new(cluster.clone(), 9).unwrap().member("n1".parse().unwrap(), &[], 9).unwrap();
+        let issued = crate::tls::CertificateAuthority::new(cluster.clone(), 9)
+            .unwrap()
+            .member("n1".parse().unwrap(), &[], 9)
+            .unwrap();
         let file =
             |bytes: &[u8]| tempfile::NamedTempFile::new().inspect(|file| std::fs::write(file, bytes).unwrap()).unwrap();
         let der = crate::tls::pem::certificates(file(issued.certificate.as_bytes()).path()).unwrap();

@@ -253,7 +253,7 @@ mod tests {
     async fn large_frames_wait_for_room_and_small_ones_never_do() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let taken = Gauge::default();
-        let memory_limiter = Limiter::shown(2 * 1024 * 1024, (), taken.clone());
+        let memory_limiter = Limiter::with_gauge(2 * 1024 * 1024, (), taken.clone());
         let mut pairs = Vec::new();
         for _ in 0..3 {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -93,7 +93,7 @@ pub fn serve_with(
     tracker: &TaskTracker,
 ) {
     let slots = ConnectionSlots::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
-    let memory_limiter = Limiter::shown(limits.request_bytes_max, (), metrics.frame_bytes.clone());
+    let memory_limiter = Limiter::with_gauge(limits.request_bytes_max, (), metrics.frame_bytes.clone());
     let shared = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
     let connections = tracker.clone();
     tracker.spawn(async move {
@@ -192,7 +192,7 @@ impl ListenerContext {
             None => (stream.into(), None),
         };
         let mut frames = FramedConnection::new(stream)?.with_memory_limit(self.memory_limiter.clone());
-        let is_refused = caller.is_none() && self.tls.as_ref().is_some_and(|tls| !tls.allows_clear());
+        let is_refused = caller.is_none() && self.tls.as_ref().is_some_and(|tls| !tls.allows_plaintext());
         let channel = self.read_hello(&mut frames, is_refused).await?;
         Ok((frames, caller, channel))
     }

@@ -404,15 +404,15 @@ async fn open(
 /// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
 /// reconnects without TLS.
 async fn secure(stream: TcpStream, address: &str, limit: Duration, (tls, expected): PeerTls) -> Result<Stream, String> {
-    match tls.call_member(stream).await {
+    match tls.connect_to_member(stream).await {
         Ok((_, name)) if expected.as_ref().is_some_and(|expected| *expected != name) => {
             Err(format!("the peer's certificate belongs to {name}, not to {}", expected.unwrap_or_default()))
         }
         Ok((stream, _)) => Ok(stream),
-        Err(error) if tls.allows_clear() && NodeTls::met_no_tls(&error) => {
+        Err(error) if tls.allows_plaintext() && NodeTls::is_plaintext_peer(&error) => {
             dial(address, limit).await.map(Stream::from).map_err(|error| error.to_string())
         }
-        Err(error) if NodeTls::met_no_tls(&error) => {
+        Err(error) if NodeTls::is_plaintext_peer(&error) => {
             Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
         }
         Err(error) => Err(format!("the peer can't be trusted: {error}")),

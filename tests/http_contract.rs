@@ -1170,7 +1170,7 @@ async fn bad_quotas_get_their_problem_and_change_nothing() {
         ("/v1/quotas/t/", "{\"limit_bytes\": 0}", 400, "bad_request"),
         ("/v1/quotas/t/", "{\"limit_bytes\": -1}", 400, "bad_request"),
         ("/v1/quotas/t/", "{\"limit_bytes\": 1.5}", 400, "bad_request"),
-        ("/v1/quotas/t/", "{\"limit_bytes\": \"1GiB\"}", 400, "bad_request"),
+        ("/v1/quotas/t/", "{\"limit_bytes\": \"1 horse\"}", 400, "bad_request"),
         ("/v1/quotas/t/", "{\"limit_bytes\": 9007199254740992}", 400, "bad_request"),
         ("/v1/quotas/t/", "{\"limit_bytes\": 100, \"used_bytes\": 1}", 400, "bad_request"),
         ("/v1/quotas/t/?force=perhaps", "{\"limit_bytes\": 100}", 400, "bad_request"),

@@ -15,7 +15,7 @@ use crate::client::{ListOptions, ReadOptions, WatchOptions};
 use crate::clock;
 use crate::host;
 use crate::node::{Node, SyncCheck};
-use crate::state::{Level, Mirror, Progress};
+use crate::state::{Level, Mirror, MirrorProgress};
 use crate::types::{Revision, Selector, redact_urls};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
@@ -86,7 +86,7 @@ async fn connect(
     node: &Node,
     files: &SyncFiles,
     declaration: &SyncDeclaration,
-    progress: &Progress,
+    progress: &MirrorProgress,
 ) -> Result<(Source, Revision), Interrupt> {
     let mut source = Source::connect(files, declaration, 0).await.map_err(Interrupt::Failed)?;
     if let Some(why) = source.unreachable.take() {
@@ -100,7 +100,7 @@ async fn connect(
 
 /// Checks that this node can read and watch all keys of a mirror.
 async fn check_source(node: &Node, files: &SyncFiles, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-    let (source, _) = connect(node, files, declaration, &Progress::default()).await?;
+    let (source, _) = connect(node, files, declaration, &MirrorProgress::default()).await?;
     for part in &declaration.data {
         source.client.digest(&range(&part.from, None)?, 0, 1, ReadOptions::default()).await?;
     }

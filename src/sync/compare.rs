@@ -12,7 +12,7 @@ use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, boun
 use super::source::Source;
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
-use crate::state::{self, Comparing, MirrorStep, Progress};
+use crate::state::{self, ComparisonProgress, MirrorProgress, MirrorStep};
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
@@ -25,7 +25,7 @@ const KEYS_LOGGED: u64 = 10;
 /// The result of comparing the digests of a key range.
 enum DigestComparison {
     /// The range is equal; holds the new progress.
-    Equal(Comparing),
+    Equal(ComparisonProgress),
     /// The range differs. It ends at this key, given without its prefix, or else at the end of the prefix.
     Differs(Option<Bytes>),
 }
@@ -36,7 +36,7 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        mut at: Progress,
+        mut at: MirrorProgress,
         newest: Revision,
     ) -> Result<(), Interrupt> {
         // The prefix and the last key of the range that is compared key by key, because its digests differ.
@@ -49,7 +49,7 @@ impl SyncRunner {
                     }
                     scanned => scanned?,
                 }
-                let now = Progress { comparing: None, ..at.clone() };
+                let now = MirrorProgress { comparing: None, ..at.clone() };
                 return self.save_progress(&mut at, now).await;
             };
             let is_inside = |(part, until): &(u32, Option<Bytes>)| {
@@ -63,7 +63,7 @@ impl SyncRunner {
                     }
                     Err(stop) => return Err(stop),
                     Ok(DigestComparison::Equal(now)) => {
-                        let now = Progress { comparing: Some(now), ..at.clone() };
+                        let now = MirrorProgress { comparing: Some(now), ..at.clone() };
                         self.save_progress(&mut at, now).await?;
                     }
                     Ok(DigestComparison::Differs(until)) => by_key = Some((comparing.part, until)),
@@ -93,7 +93,7 @@ impl SyncRunner {
     }
 
     /// Logs the first keys that differ, unless this is the first copy, where all do.
-    fn log_repairs(&self, at: &Progress, step: &MirrorStep) {
+    fn log_repairs(&self, at: &MirrorProgress, step: &MirrorStep) {
         if self.is_first_copy() {
             return;
         }
@@ -109,7 +109,7 @@ impl SyncRunner {
         &self,
         source: &Client,
         part: &SyncPart,
-        comparing: &Comparing,
+        comparing: &ComparisonProgress,
         revision: Revision,
     ) -> Result<DigestComparison, Interrupt> {
         if revision == Revision::ZERO
@@ -144,8 +144,8 @@ impl SyncRunner {
         }
         let equal = comparing.equal + here.keys;
         Ok(DigestComparison::Equal(match last {
-            Some(last) => Comparing { behind: Some(last), equal, ..comparing.clone() },
-            None => Comparing { part: comparing.part + 1, behind: None, equal, ..comparing.clone() },
+            Some(last) => ComparisonProgress { behind: Some(last), equal, ..comparing.clone() },
+            None => ComparisonProgress { part: comparing.part + 1, behind: None, equal, ..comparing.clone() },
         }))
     }
 
@@ -171,7 +171,7 @@ type Listing = (KeyRange, Option<Bytes>, String);
 async fn source_page(
     source: &Client,
     part: &SyncPart,
-    comparing: &Comparing,
+    comparing: &ComparisonProgress,
     revision: Revision,
     listing: &mut Option<Listing>,
 ) -> Result<KeyPage, Interrupt> {
@@ -216,8 +216,8 @@ impl KeyPage {
 
 /// The writes that make the local keys equal to the source, in the range that both pages cover. Each step fits in a command.
 fn differences(
-    at: &Progress,
-    mut comparing: Comparing,
+    at: &MirrorProgress,
+    mut comparing: ComparisonProgress,
     there: KeyPage,
     here: KeyPage,
     prefix: &str,
@@ -256,16 +256,16 @@ fn differences(
         }
         comparing.behind = Some(key);
         if bytes >= BATCH_BYTES_MAX {
-            let now = Progress { comparing: Some(comparing.clone()), ..at.clone() };
+            let now = MirrorProgress { comparing: Some(comparing.clone()), ..at.clone() };
             steps.push(MirrorStep { now, writes: std::mem::take(&mut writes) });
             bytes = 0;
         }
     }
     let comparing = match end {
-        Some(end) => Comparing { behind: Some(end), ..comparing },
-        None => Comparing { part: comparing.part + 1, behind: None, ..comparing },
+        Some(end) => ComparisonProgress { behind: Some(end), ..comparing },
+        None => ComparisonProgress { part: comparing.part + 1, behind: None, ..comparing },
     };
-    steps.push(MirrorStep { now: Progress { comparing: Some(comparing), ..at.clone() }, writes });
+    steps.push(MirrorStep { now: MirrorProgress { comparing: Some(comparing), ..at.clone() }, writes });
     steps
 }
 

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::runner::COMMAND_TIMEOUT;
 use crate::clock;
 use crate::node::{Node, WriteError};
-use crate::state::{MirrorRefusal, Rejection};
+use crate::state::{MirrorRejection, Rejection};
 use crate::types::Name;
 use crate::wire::SyncDeclaration;
 
@@ -48,10 +48,10 @@ async fn declare_one(node: &Node, name: &Name, declaration: &SyncDeclaration) {
 
 async fn try_once(node: &Node, name: &Name, declaration: &SyncDeclaration) -> Result<(), WriteError> {
     let invalid =
-        |error: crate::wire::Invalid| WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Invalid(error.detail)));
+        |error: crate::wire::Invalid| WriteError::Rejected(Rejection::Mirror(MirrorRejection::Invalid(error.detail)));
     let add = declaration.add(name, false, false).map_err(invalid)?;
     match node.change_mirrors(add, clock::now() + COMMAND_TIMEOUT).await {
-        Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Exists { .. }))) => {
+        Err(WriteError::Rejected(Rejection::Mirror(MirrorRejection::Exists { .. }))) => {
             let replace = declaration.replace(name).map_err(invalid)?;
             node.change_mirrors(replace, clock::now() + COMMAND_TIMEOUT).await
         }

@@ -13,7 +13,7 @@ use super::runner::{COMMAND_TIMEOUT, Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN
 use super::sinks::{DeliveryError, SinkClient};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, WatchError, WatchSpec, Watcher};
-use crate::state::{Comparing, Level, Mirror, MirrorChange, Progress};
+use crate::state::{ComparisonProgress, Level, Mirror, MirrorChange, MirrorProgress};
 use crate::types::{Revision, Selector, Sink};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
@@ -78,18 +78,18 @@ impl SyncRunner {
             if at.source.is_some() {
                 return self.report_gap(&mut connection, at, self.node.revision()).await;
             }
-            let comparing = (!declaration.changes_only).then(Comparing::default);
-            let now = Progress { source: Some(own), comparing, ..at.clone() };
+            let comparing = (!declaration.changes_only).then(ComparisonProgress::default);
+            let now = MirrorProgress { source: Some(own), comparing, ..at.clone() };
             self.save_progress(&mut at, now).await?;
             has_delivered = false;
         }
         self.status.reached = at.revision;
         self.observe_revision(self.node.revision());
         if at.comparing.is_some() && declaration.changes_only {
-            let now = Progress { comparing: None, ..at.clone() };
+            let now = MirrorProgress { comparing: None, ..at.clone() };
             self.save_progress(&mut at, now).await?;
         }
-        if at.comparing == Some(Comparing::default()) && has_delivered {
+        if at.comparing == Some(ComparisonProgress::default()) && has_delivered {
             self.catch_up(&mut connection, &mut at).await?;
         }
         if at.comparing.is_some() {
@@ -105,7 +105,7 @@ impl SyncRunner {
     async fn report_gap(
         &mut self,
         connection: &mut SinkConnection,
-        mut at: Progress,
+        mut at: MirrorProgress,
         to: Revision,
     ) -> Result<(), Interrupt> {
         tracing::warn!(
@@ -116,24 +116,24 @@ impl SyncRunner {
         );
         self.status.gaps += 1;
         self.deliver_status(connection, StatusEvent::Gap(at.revision, to)).await?;
-        let comparing = (!connection.declaration.changes_only).then(Comparing::default);
-        let now = Progress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
+        let comparing = (!connection.declaration.changes_only).then(ComparisonProgress::default);
+        let now = MirrorProgress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
         self.save_progress(&mut at, now).await?;
         Err(Interrupt::Changed)
     }
 
     /// Delivers the changes up to now, before a snapshot. The sink may be ahead of the saved progress, and an older
     /// snapshot would overwrite its newer values.
-    async fn catch_up(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
+    async fn catch_up(&mut self, connection: &mut SinkConnection, at: &mut MirrorProgress) -> Result<(), Interrupt> {
         let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(connection, at)?);
         while watcher.delivered() < to {
             self.deliver_next(connection, &mut watcher, at, clock::now() + POLL_INTERVAL).await?;
         }
-        let now = Progress { revision: watcher.delivered(), ..at.clone() };
+        let now = MirrorProgress { revision: watcher.delivered(), ..at.clone() };
         self.save_progress(at, now).await
     }
 
-    fn watcher(&self, connection: &SinkConnection, at: &Progress) -> Result<Watcher, Interrupt> {
+    fn watcher(&self, connection: &SinkConnection, at: &MirrorProgress) -> Result<Watcher, Interrupt> {
         let selector =
             Selector::Range(covering_range(connection.declaration.data.iter().map(|part| part.from.as_str()))?);
         let wanted = WatchSpec { selector, behind: at.revision, previous: false, deletes: None };
@@ -141,11 +141,15 @@ impl SyncRunner {
     }
 
     /// Delivers all keys as they were at the revision of `at`.
-    async fn deliver_snapshot(&mut self, connection: &mut SinkConnection, at: &mut Progress) -> Result<(), Interrupt> {
+    async fn deliver_snapshot(
+        &mut self,
+        connection: &mut SinkConnection,
+        at: &mut MirrorProgress,
+    ) -> Result<(), Interrupt> {
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = connection.declaration.data.get(comparing.part as usize).cloned() else {
                 self.deliver_status(connection, StatusEvent::Progress(at.revision)).await?;
-                let now = Progress { comparing: None, ..at.clone() };
+                let now = MirrorProgress { comparing: None, ..at.clone() };
                 return self.save_progress(at, now).await;
             };
             if comparing.part == 0 && comparing.behind.is_none() {
@@ -160,17 +164,21 @@ impl SyncRunner {
             let equal = comparing.equal + events.len() as u64;
             self.deliver(connection, events).await?;
             let comparing = match last.filter(|_| page.more) {
-                Some(last) => Comparing { behind: Some(last), equal, ..comparing },
-                None => Comparing { part: comparing.part + 1, behind: None, equal, ..comparing },
+                Some(last) => ComparisonProgress { behind: Some(last), equal, ..comparing },
+                None => ComparisonProgress { part: comparing.part + 1, behind: None, equal, ..comparing },
             };
-            let now = Progress { comparing: Some(comparing), ..at.clone() };
+            let now = MirrorProgress { comparing: Some(comparing), ..at.clone() };
             self.save_progress(at, now).await?;
         }
         Ok(())
     }
 
     /// Delivers every change, at once or at the end of each period.
-    async fn deliver_changes(&mut self, connection: &mut SinkConnection, mut at: Progress) -> Result<(), Interrupt> {
+    async fn deliver_changes(
+        &mut self,
+        connection: &mut SinkConnection,
+        mut at: MirrorProgress,
+    ) -> Result<(), Interrupt> {
         let mut watcher = self.watcher(connection, &at)?;
         let (mut saved_at, mut notified_at) = (clock::now(), clock::now());
         while let Some(period) = connection.declaration.period_ms.map(Duration::from_millis) {
@@ -181,7 +189,7 @@ impl SyncRunner {
             }
             if self.status.reached > at.revision {
                 self.deliver_status(connection, StatusEvent::Progress(self.status.reached)).await?;
-                let now = Progress { revision: self.status.reached, ..at.clone() };
+                let now = MirrorProgress { revision: self.status.reached, ..at.clone() };
                 self.save_progress(&mut at, now).await?;
             }
             self.wait_for_period(period, &at).await?;
@@ -199,9 +207,13 @@ impl SyncRunner {
     }
 
     /// Saves the progress, at most once in [`SAVE_INTERVAL`].
-    async fn save_progress_periodically(&mut self, at: &mut Progress, saved_at: &mut Instant) -> Result<(), Interrupt> {
+    async fn save_progress_periodically(
+        &mut self,
+        at: &mut MirrorProgress,
+        saved_at: &mut Instant,
+    ) -> Result<(), Interrupt> {
         if self.status.reached > at.revision && saved_at.elapsed() >= SAVE_INTERVAL {
-            let now = Progress { revision: self.status.reached, ..at.clone() };
+            let now = MirrorProgress { revision: self.status.reached, ..at.clone() };
             self.save_progress(at, now).await?;
             *saved_at = clock::now();
         }
@@ -213,7 +225,7 @@ impl SyncRunner {
         &mut self,
         connection: &mut SinkConnection,
         watcher: &mut Watcher,
-        at: &Progress,
+        at: &MirrorProgress,
         until: Instant,
     ) -> Result<(), Interrupt> {
         let batch = tokio::select! {

@@ -12,7 +12,7 @@ use super::runner::{BATCH_KEYS_MAX, Interrupt, SyncRunner, local_read_failed, ra
 use super::source::{Source, local_keys, source_key};
 use crate::client::{Client, Error, ListOptions, ReadOptions};
 use crate::host;
-use crate::state::{LeasedStep, Level, MirrorChange, MirrorStep, Progress, SourceLease};
+use crate::state::{LeasedStep, Level, MirrorChange, MirrorProgress, MirrorStep, SourceLease};
 use crate::types::{Key, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
@@ -54,7 +54,7 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        was: &Progress,
+        was: &MirrorProgress,
         mut steps: Vec<LeasedStep>,
     ) -> Result<(), Interrupt> {
         if !self.records_leases() || steps.iter().all(|leased| leased.leases.is_empty()) {
@@ -70,7 +70,7 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        at: &Progress,
+        at: &MirrorProgress,
     ) -> Result<(), Interrupt> {
         if !self.records_leases() {
             return Ok(());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
 use crate::clock;
-use crate::state::{Comparing, Mirror, Progress};
+use crate::state::{ComparisonProgress, Mirror, MirrorProgress};
 use crate::types::{ClusterId, Revision, WallTime};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
@@ -54,7 +54,7 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        at: &Progress,
+        at: &MirrorProgress,
     ) -> Result<Revision, Interrupt> {
         let (cluster, newest) = source.identify(parts).await?;
         self.observe_revision(newest);
@@ -69,13 +69,16 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        at: &Progress,
+        at: &MirrorProgress,
         newest: Revision,
     ) -> Result<(), Interrupt> {
         if at.source.is_none() {
             let (cluster, newest) = source.identify(parts).await?;
-            self.save_progress(&mut at.clone(), Progress { source: Some(cluster), revision: newest, ..at.clone() })
-                .await?;
+            self.save_progress(
+                &mut at.clone(),
+                MirrorProgress { source: Some(cluster), revision: newest, ..at.clone() },
+            )
+            .await?;
             return Err(Interrupt::Changed);
         }
         if at.comparing.is_some() {
@@ -118,8 +121,12 @@ impl SyncRunner {
     }
 
     /// Starts a full comparison at a revision of the source.
-    pub(super) async fn begin_comparing(&mut self, at: &Progress, revision: Revision) -> Result<Progress, Interrupt> {
-        let now = Progress { revision, comparing: Some(Comparing::default()), ..at.clone() };
+    pub(super) async fn begin_comparing(
+        &mut self,
+        at: &MirrorProgress,
+        revision: Revision,
+    ) -> Result<MirrorProgress, Interrupt> {
+        let now = MirrorProgress { revision, comparing: Some(ComparisonProgress::default()), ..at.clone() };
         self.save_progress(&mut at.clone(), now).await?;
         Err(Interrupt::Changed)
     }
@@ -127,7 +134,7 @@ impl SyncRunner {
 
 /// Rejects a source that was replaced or has lost data: the keys that it lacks would be deleted here.
 pub(super) fn check_source_identity(
-    at: &Progress,
+    at: &MirrorProgress,
     own: ClusterId,
     source: ClusterId,
     newest: Revision,

@@ -12,7 +12,7 @@ use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, cove
 use super::source::{Source, local_keys, source_key};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
-use crate::state::{LeasedStep, MirrorStep, Progress, TXN_REPLY_BYTES_MAX};
+use crate::state::{LeasedStep, MirrorProgress, MirrorStep, TXN_REPLY_BYTES_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
 use crate::types::{Key, Revision, Selector};
 use crate::wire::{SyncPart, WatchEvent, WatchMessage};
@@ -36,7 +36,7 @@ struct PendingSteps<'a> {
     source: &'a Source,
     parts: &'a [SyncPart],
     /// The progress before the steps.
-    at: Progress,
+    at: MirrorProgress,
     steps: Vec<LeasedStep>,
     keys: usize,
     bytes: usize,
@@ -50,10 +50,10 @@ impl SyncRunner {
         &mut self,
         source: &Source,
         parts: &[SyncPart],
-        at: Progress,
+        at: MirrorProgress,
         until: Option<Revision>,
         switches: bool,
-    ) -> Result<Progress, Interrupt> {
+    ) -> Result<MirrorProgress, Interrupt> {
         let options = WatchOptions { from_revision: Some(at.revision.next()), ..WatchOptions::default() };
         let selector = Selector::Range(covering_range(parts.iter().map(|part| part.from.as_str()))?);
         let mut messages = pin!(source.client.watch_once(&selector, options));
@@ -128,7 +128,7 @@ impl SyncRunner {
             self.report(self.status.trouble.clone().filter(|_| received < self.status.revision));
             if received > pending.at.revision && (is_urgent || pending.proposed_at.elapsed() >= SAVE_INTERVAL) {
                 let step =
-                    MirrorStep { now: Progress { revision: received, ..pending.at.clone() }, writes: Vec::new() };
+                    MirrorStep { now: MirrorProgress { revision: received, ..pending.at.clone() }, writes: Vec::new() };
                 pending.steps.push(LeasedStep { step, leases: Vec::new() });
             }
         }
@@ -216,7 +216,7 @@ fn invalid_key(key: &Key, local_len: usize) -> String {
 }
 
 /// The step for the changes of one revision of the source.
-pub(super) fn step(at: &Progress, parts: &[SyncPart], revision: u64, events: Vec<WatchEvent>) -> LeasedStep {
+pub(super) fn step(at: &MirrorProgress, parts: &[SyncPart], revision: u64, events: Vec<WatchEvent>) -> LeasedStep {
     let (mut writes, mut leases) = (Vec::new(), Vec::new());
     for event in events {
         let (lease, key, value) = match event {
@@ -229,7 +229,7 @@ pub(super) fn step(at: &Progress, parts: &[SyncPart], revision: u64, events: Vec
         }
     }
     LeasedStep {
-        step: MirrorStep { now: Progress { revision: Revision::new(revision), ..at.clone() }, writes },
+        step: MirrorStep { now: MirrorProgress { revision: Revision::new(revision), ..at.clone() }, writes },
         leases,
     }
 }

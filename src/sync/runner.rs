@@ -19,7 +19,7 @@ use crate::host;
 use crate::latest_value;
 use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceStatus, WriteError};
 use crate::state::{
-    Mirror, MirrorChange, MirrorRefusal, MirrorStep, Mirrors, Page, Progress, RangeRead, Rejection, StateView,
+    Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Page, RangeRead, Rejection, StateView,
 };
 use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
@@ -94,9 +94,9 @@ impl From<Error> for Interrupt {
 impl From<WriteError> for Interrupt {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Moved { .. } | MirrorRefusal::Unknown { .. })) => {
-                Self::Changed
-            }
+            WriteError::Rejected(Rejection::Mirror(
+                MirrorRejection::Moved { .. } | MirrorRejection::Unknown { .. },
+            )) => Self::Changed,
             error => Self::Failed(error.to_string()),
         }
     }
@@ -199,7 +199,7 @@ impl SyncRunner {
     }
 
     /// Applies steps to the replicated state.
-    pub(super) async fn apply_steps(&mut self, was: &Progress, steps: Vec<MirrorStep>) -> Result<(), Interrupt> {
+    pub(super) async fn apply_steps(&mut self, was: &MirrorProgress, steps: Vec<MirrorStep>) -> Result<(), Interrupt> {
         self.propose(MirrorChange::Take { name: self.name.clone(), was: was.clone(), steps }).await
     }
 
@@ -211,7 +211,11 @@ impl SyncRunner {
     }
 
     /// Saves the progress without changing any key.
-    pub(super) async fn save_progress(&mut self, was: &mut Progress, now: Progress) -> Result<(), Interrupt> {
+    pub(super) async fn save_progress(
+        &mut self,
+        was: &mut MirrorProgress,
+        now: MirrorProgress,
+    ) -> Result<(), Interrupt> {
         self.apply_steps(was, vec![MirrorStep { now: now.clone(), writes: Vec::new() }]).await?;
         *was = now;
         Ok(())
@@ -247,7 +251,7 @@ impl SyncRunner {
     }
 
     /// Returns once the replicated progress differs from `at`, or `is_other` holds.
-    pub(super) async fn changed(&mut self, at: &Progress, is_other: impl Fn(&Mirror) -> bool) {
+    pub(super) async fn changed(&mut self, at: &MirrorProgress, is_other: impl Fn(&Mirror) -> bool) {
         loop {
             let is_as_before = |mirror: &Mirror| mirror.progress == *at && !is_other(mirror);
             let is_same = self.mirrors.borrow_and_update().get(&self.name).is_some_and(is_as_before);
@@ -258,7 +262,7 @@ impl SyncRunner {
     }
 
     /// Waits for one period, unless the sync's state changes.
-    pub(super) async fn wait_for_period(&mut self, period: Duration, at: &Progress) -> Result<(), Interrupt> {
+    pub(super) async fn wait_for_period(&mut self, period: Duration, at: &MirrorProgress) -> Result<(), Interrupt> {
         tokio::select! {
             biased;
             () = tokio::time::sleep(period) => Ok(()),

@@ -13,7 +13,7 @@ use crate::api::problem::{Failure, HttpError};
 use crate::api::query::{Query, shown};
 use crate::node::ReadError;
 use crate::service::{Freshness, ServiceError};
-use crate::state::{self, Keys};
+use crate::state::{self, KeySpan};
 use crate::types::Key;
 use crate::wire::{Invalid, Record, WatchEvent};
 
@@ -50,12 +50,12 @@ pub(super) async fn read(
     key: &Key,
     freshness: Freshness,
 ) -> Result<Option<state::Record>, Failure> {
-    let compacted = match call.read(api, freshness, Some(Keys::one(key.as_ref()))).await {
+    let compacted = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
         Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => error,
         view => return Ok(view?.get(key).map_err(ReadError::from)?),
     };
     let current = Freshness { at_revision: None, ..freshness };
-    let view = call.read(api, current, Some(Keys::one(key.as_ref()))).await?;
+    let view = call.read(api, current, Some(KeySpan::one(key.as_ref()))).await?;
     match view.get(key).map_err(ReadError::from)? {
         Some(record) if Some(record.meta.mod_revision) <= freshness.at_revision => Ok(Some(record)),
         _ => Err(compacted),

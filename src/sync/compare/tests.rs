@@ -28,7 +28,7 @@ proptest! {
         there in keys(), here in keys(), there_at_once in 1..7_usize, here_at_once in 1..7_usize,
         is_first_copy in any::<bool>(),
     ) {
-        let (mut now, mut repaired) = (Progress { comparing: Some(Comparing::default()), ..Progress::default() }, here.clone());
+        let (mut now, mut repaired) = (MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() }, here.clone());
         let counted = loop {
             let comparing = now.comparing.clone().unwrap();
             if comparing.part == 1 {

@@ -14,7 +14,7 @@ fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
     let Ok(all) = covering_range(["", "b"].into_iter()) else { panic!() };
     assert_eq!((all.start().len(), all.end()), (0, None));
     let delete = |key: &'static str| WatchEvent::Delete { key: key.into(), mod_revision: 5, prev: None };
-    let found = step(&Progress::default(), &parts, 5, vec![delete("b/1"), delete("c/1"), delete("d/1")]).step;
+    let found = step(&MirrorProgress::default(), &parts, 5, vec![delete("b/1"), delete("c/1"), delete("d/1")]).step;
     assert_eq!(found.writes, [("x/1".into(), None), ("d/1".into(), None)]);
     assert_eq!(found.now.revision, Revision::new(5));
 }
@@ -22,7 +22,7 @@ fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
 #[test]
 fn a_source_that_is_another_one_or_has_lost_data_stops_the_mirror() {
     let cluster = ClusterId::new;
-    let progress = Progress { source: Some(cluster(7)), revision: Revision::new(100), comparing: None };
+    let progress = MirrorProgress { source: Some(cluster(7)), revision: Revision::new(100), comparing: None };
     let check =
         |own, source, newest| check_source_identity(&progress, cluster(own), cluster(source), Revision::new(newest));
     assert_eq!(check(1, 7, 100), Ok(()));

@@ -2,6 +2,58 @@
 //!
 //! Nothing is written before both ports are bound. Health checks are served while the cluster bootstraps. Shutdown
 //! drains clients, then stops Raft, then closes peer connections; a leader can transfer leadership first.
+//!
+//! This example embeds a cluster of one member, and writes to it:
+//!
+//! ```
+//! use quorate::client::{Client, WriteOptions};
+//! use quorate::server::{NodeConfig, Origin, RaftConfig, Server, ServerConfig};
+//! use quorate::types::{Key, Member};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let dir = tempfile::tempdir()?;
+//! # let data_dir = dir.path().to_owned();
+//! // Port 0 picks a free port. The members of a larger cluster need fixed peer addresses.
+//! let clients = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//! let peers = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//! let (client_addr, peer_addr) = (clients.local_addr()?.to_string(), peers.local_addr()?.to_string());
+//! let client_url = format!("http://{client_addr}");
+//!
+//! let node = NodeConfig {
+//!     data_dir: data_dir.clone(),
+//!     member: Member {
+//!         name: "n1".into(),
+//!         peer_addr: peer_addr.clone(),
+//!         client_url: client_url.clone(),
+//!         ..Member::default()
+//!     },
+//!     origin: Origin::FirstMembers([("n1".into(), peer_addr.clone())].into()),
+//!     rejoins: true,
+//!     policy: Default::default(),
+//!     raft: RaftConfig {
+//!         data_dir,
+//!         timers: Default::default(),
+//!         log: Default::default(),
+//!         state: Default::default(),
+//!         engine_cache_bytes: 16 << 20,
+//!         snapshot_log_bytes: 64 << 20,
+//!         catchup_bytes_per_second: 50 << 20,
+//!         engines: Default::default(),
+//!     },
+//!     archive: Default::default(),
+//! };
+//! let config = ServerConfig { node, client_addr, peer_addr, api: Default::default() };
+//! let server = Server::open_on(config, clients, peers)?;
+//! server.start().await?;
+//!
+//! let client = Client::builder().endpoints([client_url]).timeout(std::time::Duration::from_secs(60)).build()?;
+//! client.put(&Key::new("greeting")?, "hello".into(), WriteOptions::default()).await?;
+//!
+//! server.stop().await;
+//! # Ok(())
+//! # }
+//! ```
 
 use std::future::pending;
 use std::io;
@@ -12,86 +64,102 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{self, Api, ApiConfig, ApiMetrics, JwtKeys, SetupSecret};
+use crate::api::{Api, ApiMetrics};
 use crate::audit::AuditLog;
-use crate::encryption::{KeyError, KeySource, Rotation};
+use crate::encryption::Rotation;
 use crate::host;
 use crate::net;
-use crate::node::{self, AdvertisedLocation, DirectoryError, History, Node, NodeConfig, StartError};
+use crate::node::{self, DirectoryError, Node};
 use crate::service::Service;
-use crate::state::Grant;
 use crate::sync;
 use crate::telemetry::Metrics;
-use crate::tls::NodeTls;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::types::Name;
 use crate::wire::SyncDeclaration;
 
-/// What a member is started with.
+// The configuration and errors of a member. Their own modules are internal.
+#[doc(inline)]
+pub use crate::{
+    api::{ApiConfig, InvalidConfig, JwtKeys, JwtSettings, SetupSecret},
+    encryption::{KeyError, KeySource},
+    node::{
+        AdvertisedAddress, AdvertisedLocation, ArchiveConfig, FirstMembers, History, Join, MemberPolicy, NodeConfig,
+        Origin, StartError,
+    },
+    raft::{RaftConfig, Timers},
+    state::{Grant, Right},
+    tls::{NodeTls, TlsFiles},
+};
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{AuditConfig as Audit, ServerOptions as Extras};
+
+/// The configuration of a member.
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
-    /// Its node.
+    /// The identity, data directory and Raft settings.
     pub node: NodeConfig,
-    /// Where it serves clients, as `host:port`.
+    /// The address of the client listener, as `host:port`.
     pub client_addr: String,
-    /// Where it serves members, as `host:port`.
+    /// The address of the peer listener, as `host:port`.
     pub peer_addr: String,
-    /// The HTTP front end.
+    /// The limits of the HTTP API.
     pub api: ApiConfig,
 }
 
-/// What a member can have besides.
+/// The optional features of a member. All are off by default.
 #[derive(Debug, Clone, Default)]
-pub struct Extras {
-    /// Its certificates.
+pub struct ServerOptions {
+    /// The certificates for TLS on both listeners.
     pub tls: Option<NodeTls>,
-    /// Where the key comes from that its directory is encrypted with.
+    /// The source of the key for encryption at rest.
     pub encryption_key: Option<KeySource>,
-    /// What it records.
-    pub audit: Option<Audit>,
-    /// Whose web tokens name users.
+    /// The audit log.
+    pub audit: Option<AuditConfig>,
+    /// The keys that verify JWTs.
     pub jwt: Option<JwtKeys>,
     /// The secret that admin requests require until authentication is enabled.
     pub setup_secret: Option<SetupSecret>,
-    /// How often each client may ask in a second.
+    /// The rate limit of each client, in requests per second.
     pub client_rate_max: Option<u32>,
-    /// Where files lie that syncs refer to; in the data directory if not given.
+    /// The directory of the files that syncs refer to; by default inside the data directory.
     pub sync_files: Option<PathBuf>,
     /// Syncs that it declares to the cluster.
     pub syncs: Vec<(Name, SyncDeclaration)>,
 }
 
-/// What a member records of who does what, beside orders, sign-ins and refusals.
+/// The settings of the audit log. Admin requests, sign-ins and denied requests are always recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Audit {
-    /// What is done with keys.
+pub struct AuditConfig {
+    /// The kinds of access to keys that are recorded too, by prefix.
     pub rules: Vec<Grant>,
-    /// What the log may take, in bytes.
+    /// The size limit of the log, in bytes.
     pub bytes_max: u64,
 }
 
 /// Why a member can't start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// A port can't be had.
+    /// A port can't be bound.
     #[error("can't listen on {address} for {purpose}: {source}; free the port, or give another with {flag}")]
     Listen {
-        /// Which address.
+        /// The address.
         address: String,
-        /// What for.
+        /// The listener that needs it.
         purpose: &'static str,
         /// The flag that names it.
         flag: &'static str,
-        /// What the system says.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
-    /// A setting of the edge is out of its bounds.
+    /// A limit of the HTTP API is out of range.
     #[error(transparent)]
-    Api(#[from] api::InvalidConfig),
-    /// There is no key for its directory.
+    Api(#[from] InvalidConfig),
+    /// The encryption key can't be read.
     #[error(transparent)]
     Key(#[from] KeyError),
     /// The node can't start.
@@ -99,7 +167,7 @@ pub enum ServerError {
     Node(#[from] StartError),
 }
 
-/// A member whose listeners answer; its node may still be starting.
+/// One member of a cluster, running in this process. Its listeners respond as soon as it is open.
 pub struct Server {
     node: Node,
     /// The folder with their files, and those that this member declares.
@@ -130,38 +198,38 @@ fn unlock(dir: &Path, source: KeySource) -> Result<Rotation, ServerError> {
 }
 
 impl Server {
-    /// Takes the ports and the directory, and answers from then on.
+    /// Binds both ports and opens the data directory. The member responds "not ready" until [`Self::start`] returns.
     ///
     /// # Errors
     /// [`ServerError`]; nothing is left behind but an empty directory.
     pub async fn open(config: ServerConfig) -> Result<Self, ServerError> {
-        Self::open_with(Extras::default(), config).await
+        Self::open_with(ServerOptions::default(), config).await
     }
 
-    /// As [`Self::open`], with more.
+    /// As [`Self::open`], with optional features such as TLS and encryption.
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub async fn open_with(extras: Extras, config: ServerConfig) -> Result<Self, ServerError> {
+    pub async fn open_with(extras: ServerOptions, config: ServerConfig) -> Result<Self, ServerError> {
         let clients = listen(&config.client_addr, "clients", "--client-addr").await?;
         let peers = listen(&config.peer_addr, "members", "--peer-addr").await?;
         Self::open_on_with(extras, config, clients, peers)
     }
 
-    /// As [`Self::open`], on listeners that the caller has already.
+    /// As [`Self::open`], on listeners that are already bound.
     ///
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on(config: ServerConfig, clients: TcpListener, peers: TcpListener) -> Result<Self, ServerError> {
-        Self::open_on_with(Extras::default(), config, clients, peers)
+        Self::open_on_with(ServerOptions::default(), config, clients, peers)
     }
 
-    /// As [`Self::open_on`], with more.
+    /// As [`Self::open_with`], on listeners that are already bound.
     ///
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on_with(
-        Extras { tls, encryption_key, audit, jwt, setup_secret, client_rate_max, sync_files, syncs }: Extras,
+        ServerOptions { tls, encryption_key, audit, jwt, setup_secret, client_rate_max, sync_files, syncs }: ServerOptions,
         config: ServerConfig,
         clients: TcpListener,
         peers: TcpListener,
@@ -179,12 +247,12 @@ impl Server {
         let text = metrics.clone();
         let api_metrics = metrics.register(ApiMetrics::register);
         let service = Arc::new(Service::new(node.clone(), config.api.service()));
-        if let Some(Audit { rules, bytes_max }) = audit {
+        if let Some(AuditConfig { rules, bytes_max }) = audit {
             let log = AuditLog::open(&config.node.data_dir, &config.node.member.name, bytes_max);
             let log = log.map_err(|(path, source)| DirectoryError::Io { action: "write", path, source });
             let log = log.map_err(StartError::from)?;
             service.audit_to(log.clone(), &rules);
-            node.audit_to(log);
+            node.set_audit_log(log);
         }
         client_rate_max.into_iter().for_each(|rate| service.set_rate_limit(rate));
         setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
@@ -221,7 +289,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Brings the node up: forms the cluster if need be, replays the log, joins in.
+    /// Bootstraps or joins the cluster if necessary, and replays the log. A bootstrap waits for all initial members.
     ///
     /// # Errors
     /// [`ServerError::Node`].
@@ -234,29 +302,30 @@ impl Server {
     }
 
     /// Publishes this member's advertised addresses and zone. Call it once, after [`Self::start`].
-    pub fn make_known(&self, here: AdvertisedLocation) {
-        self.node.make_known(&self.config, here);
+    pub fn advertise(&self, here: AdvertisedLocation) {
+        self.node.advertise(&self.config, here);
     }
 
     /// Sets how much history this member keeps while it is the leader. Call it once, after [`Self::start`]; by default
     /// all is kept.
-    pub fn keep_history(&self, history: History) {
-        self.node.keep_history(history, sync::held_bytes, self.config.data_dir.clone());
+    pub fn start_auto_compaction(&self, history: History) {
+        self.node.start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
     }
 
-    /// The node.
+    /// The node, for direct access without authentication. Its interface is internal.
+    #[doc(hidden)]
     #[must_use]
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Where clients are served, with the port that was really taken.
+    /// The address of the client listener, with the port that was bound.
     #[must_use]
     pub fn client_addr(&self) -> &str {
         &self.client_addr
     }
 
-    /// Waits for a local failure after which the process must end; returns its reason.
+    /// Waits for a local failure after which the process must exit, and returns its reason.
     pub async fn failed(&self) -> String {
         let reason = self.node.fatal().raised().await;
         if reason.is_empty() {
@@ -267,11 +336,11 @@ impl Server {
 
     /// Transfers leadership if this member is the leader, while clients are still served. Call it before
     /// [`Self::stop`], unless the other members stop too.
-    pub async fn hand_over(&self) {
-        self.node.hand_over().await;
+    pub async fn step_down(&self) {
+        self.node.step_down().await;
     }
 
-    /// Stops: no new requests, those at work to their end, then Raft, then the peer listener.
+    /// Stops the member. It finishes the requests in flight, stops Raft, and then closes the peer listener.
     pub async fn stop(&self) {
         self.stop_clients.cancel();
         self.clients.close();
@@ -280,5 +349,23 @@ impl Server {
         self.stop_peers.cancel();
         self.peers.close();
         self.peers.wait().await;
+    }
+}
+
+// The method names of earlier releases.
+impl Server {
+    #[doc(hidden)]
+    pub fn make_known(&self, here: AdvertisedLocation) {
+        self.advertise(here);
+    }
+
+    #[doc(hidden)]
+    pub fn keep_history(&self, history: History) {
+        self.start_auto_compaction(history);
+    }
+
+    #[doc(hidden)]
+    pub async fn hand_over(&self) {
+        self.step_down().await;
     }
 }

@@ -173,7 +173,11 @@ const MODULES: &[Module] = &[
             "tls",
             "telemetry",
             "transport",
+            // Only for its configuration.
             "state::Grant",
+            "state::Right",
+            "raft::RaftConfig",
+            "raft::Timers",
             "node",
             "service",
             "wire",

@@ -33,29 +33,29 @@ pub struct ApiConfig {
     /// Spare connections beyond these limits. Each can send one health check or admin request; other requests are
     /// rejected.
     pub spare_connections: usize,
-    /// The most of them from one address.
+    /// The most connections from one IP address.
     pub connections_per_ip_max: usize,
     /// The most requests that are worked on at a time; more are refused with 429.
     pub in_flight_max: usize,
     /// The most bytes of request bodies held at a time; more are refused with 429.
     pub in_flight_bytes_max: usize,
-    /// The most bytes of answers that are built and not taken yet; reads beyond it are refused with 429. Small answers don't
-    /// count.
+    /// The memory for responses that clients have not read yet, in bytes. Reads beyond it are rejected with 429. Small
+    /// responses don't count.
     pub answer_bytes_max: usize,
-    /// The time that writes may take here, from the whole request to its outcome. When more than one in a hundred takes
-    /// longer, fewer are taken at a time, and the others refused with 429.
+    /// The latency target of writes, from the complete request to its outcome. If more than 1 % take longer, fewer writes
+    /// are admitted, and the others are rejected with 429.
     pub write_time_target: Duration,
     /// The most listings that read the disk at a time.
     pub scans_max: usize,
-    /// The most answers streamed at a time: whole listings and snapshots.
+    /// The most responses streamed at a time: whole listings and snapshots.
     pub streams_max: usize,
     /// From the first byte of a request, or from connecting, to the end of its headers.
     pub header_timeout: Duration,
-    /// Between two requests of a connection, and without any progress while an answer is sent.
+    /// Between two requests of a connection, and without any progress while a response is sent.
     pub idle_timeout: Duration,
     /// From the end of the headers to the end of the body.
     pub body_timeout: Duration,
-    /// How long a request is waited for if it does not say so.
+    /// The timeout of a request without a `Quorate-Timeout` header.
     pub default_timeout: Duration,
     /// How long requests may run on once the node stops.
     pub drain_timeout: Duration,
@@ -95,12 +95,12 @@ pub struct InvalidConfig {
     pub name: &'static str,
     /// Its value.
     pub value: String,
-    /// What it may be.
+    /// The allowed values.
     pub allowed: String,
 }
 
 impl ApiConfig {
-    /// What of it bounds the doors together.
+    /// The limits that all front ends share.
     pub(crate) fn service(&self) -> Limits {
         Limits {
             in_flight_max: self.in_flight_max,

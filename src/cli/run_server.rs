@@ -20,7 +20,7 @@ use crate::config::{LogFormat, ServeConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use crate::server::{Extras, Server, ServerConfig, ServerError};
+use crate::server::{Server, ServerConfig, ServerError, ServerOptions};
 use crate::state::StateConfig;
 use crate::tls::{NodeTls, TlsFiles};
 use crate::types::Member;
@@ -67,7 +67,7 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
             config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
         let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
         let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
-        let extras = Extras { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
+        let extras = ServerOptions { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
         let peers = config.peer_addr.clone();
@@ -129,14 +129,14 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
     result
 }
 
-fn extras(config: &ServeConfig) -> Extras {
-    Extras {
+fn extras(config: &ServeConfig) -> ServerOptions {
+    ServerOptions {
         encryption_key: config.encryption_key.clone(),
         audit: Some(config.audit.clone()),
         client_rate_max: config.client_rate_max,
         sync_files: config.sync_files.clone(),
         syncs: config.syncs.iter().map(|sync| (sync.name.clone(), sync.declaration.clone())).collect(),
-        ..Extras::default()
+        ..ServerOptions::default()
     }
 }
 
@@ -209,8 +209,8 @@ async fn run_server(
     permissions::restrict_existing_data(&data_dir);
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
-        server.make_known(here);
-        server.keep_history(history);
+        server.advertise(here);
+        server.start_auto_compaction(history);
         server.node().serve_admin_recovery(data_dir);
         while let Err(reason) = server.node().ready(clock::now() + READY_PROBE).await {
             tracing::debug!(reason, "not ready yet");
@@ -227,7 +227,7 @@ async fn run_server(
             tracing::info!("stopping: received a signal");
             // Where all nodes end at once there is nobody to hand over to.
             if !stop.is_cancelled() {
-                server.hand_over().await;
+                server.step_down().await;
             }
             Ok(())
         }

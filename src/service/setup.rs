@@ -45,7 +45,7 @@ impl SetupSecret {
 }
 
 impl Service {
-    /// From now on administration takes this secret, for as long as users are not asked for.
+    /// Requires this secret for admin requests while authentication is disabled.
     pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
         let _ = self.setup.set(secret);
     }

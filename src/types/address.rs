@@ -10,19 +10,19 @@ use super::redact_url;
 /// The longest name of a node or a zone, in characters.
 pub const NAME_CHARS_MAX: usize = 64;
 
-/// Why a value can't be used, in words that stand behind its name.
+/// Why a value is invalid. The message is meant to follow the name of the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidValue(String);
 
 impl InvalidValue {
-    /// With these words.
+    /// Creates the error from its message.
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self(message.into())
     }
 }
 
-/// The name of a node or a zone: 1 to 64 of the characters `a-z A-Z 0-9 . _ -`, so that it can stand in a list, a header,
+/// The name of a node or a zone: 1 to 64 of the characters `a-z A-Z 0-9 . _ -`, so that it is safe in a list, a header,
 /// a metric label and a file name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Name(String);

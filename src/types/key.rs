@@ -15,7 +15,7 @@ use super::limits::KEY_BYTES_MAX;
 #[serde(try_from = "Bytes", into = "Bytes")]
 pub struct Key(Bytes);
 
-/// Why some bytes are no key.
+/// Why bytes are not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidKey {
     /// No bytes at all.
@@ -26,7 +26,7 @@ pub enum InvalidKey {
     TooLong(usize),
 }
 
-/// Why two bounds are no range.
+/// Why two bounds are not a valid range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRange {
     /// `start` is not below `end`.
@@ -38,7 +38,7 @@ pub enum InvalidRange {
 }
 
 impl Key {
-    /// Takes the bytes as a key.
+    /// Creates a key from bytes or a string.
     ///
     /// # Errors
     /// [`InvalidKey`] if there are none or more than [`KEY_BYTES_MAX`].
@@ -57,7 +57,7 @@ impl Key {
         &self.0
     }
 
-    /// The bytes, giving the key up.
+    /// Converts the key into its bytes.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.0
@@ -193,7 +193,7 @@ impl From<KeyRange> for (Bytes, Option<Bytes>) {
     }
 }
 
-/// What a read or a delete is about: one key, or all keys of a range.
+/// The keys of a read, a delete or a watch: one key, or a range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Selector {
     /// One key.

@@ -69,6 +69,7 @@ impl Serialize for DigestReply {
 impl DigestReply {
     /// What a view has found.
     #[must_use]
+    #[doc(hidden)]
     pub fn from_state(revision: Revision, digest: Digest) -> Self {
         let (keys, text) = (digest.keys, digest.to_hex());
         Self { revision: revision.get(), keys, digest: text, last: digest.last.map(crate::types::Key::into_bytes) }

@@ -97,6 +97,7 @@ impl Record {
 
     /// The record of the state machine, with or without its value.
     #[must_use]
+    #[doc(hidden)]
     pub fn from_state(record: state::Record, keys_only: bool) -> Self {
         Self {
             key: record.key.into_bytes(),
@@ -171,6 +172,7 @@ impl Serialize for PutReply {
 impl PutReply {
     /// What a put of the state machine answered.
     #[must_use]
+    #[doc(hidden)]
     pub fn from_state(key: Key, meta: state::RecordMeta) -> Self {
         Self {
             key: key.into_bytes(),
@@ -208,6 +210,7 @@ pub struct Listing {
 /// A raw body, not JSON; used only in the OpenAPI document.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
+#[doc(hidden)]
 pub struct RawBytes(pub Vec<u8>);
 
 /// Types that are written by hand show the schema of the fields they are read from.

@@ -105,6 +105,7 @@ pub struct ZoneReport {
 impl MemberChangeReply {
     /// What is told of a change.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(changed: node::ChangeOutcome, dry_run: bool) -> Self {
         Self {
             id: changed.id.map(NodeId::get),
@@ -136,6 +137,7 @@ impl AddMemberRequest {
     ///
     /// # Errors
     /// [`Invalid`]: a name or an address is none.
+    #[doc(hidden)]
     pub fn into_change(self) -> Result<node::Change, Invalid> {
         let votes = self.role.unwrap_or(MemberRole::Voter) == MemberRole::Voter;
         if self.replaces.is_some() && !votes {
@@ -158,6 +160,7 @@ impl UpdateMemberRequest {
     ///
     /// # Errors
     /// [`Invalid`]: nothing is asked for, or a name or an address is none.
+    #[doc(hidden)]
     pub fn into_change(self, id: NodeId) -> Result<node::Change, Invalid> {
         if self == Self::default() {
             return Err(Invalid::request(

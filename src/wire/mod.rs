@@ -46,7 +46,9 @@ pub use kv::{DeleteReply, Listing, PutReply, RawBytes, Record};
 pub use leases::{GrantLeaseRequest, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply};
 pub use locks::{CampaignRequest, LockReply, LockRequest};
 pub use members::{AddMemberRequest, MemberChangeReply, QuorumReport, UpdateMemberRequest, ZoneReport};
-pub use operation::{QueryOptions, SortBy, SortOrder, TxnDelete, TxnGet, TxnOp, TxnPut, TxnQuery, TxnTake, TxnUpdate};
+pub use operation::{
+    QueryOptions, SortBy, SortOrder, TxnDelete, TxnDeleteWithPrev, TxnGet, TxnOp, TxnPut, TxnQuery, TxnUpdate,
+};
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
 pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
@@ -54,13 +56,21 @@ pub use selector::Selector;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub use txn::TxnRequest;
 pub use txn_reply::{
-    DeletedReply, FoundReply, GetReply, GrantedReply, InnerReply, TakenReply, TxnOpReply, TxnReply, UpdatedReply,
+    DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, NestedTxnReply, QueryReply, TxnOpReply, TxnReply,
+    UpdatedReply,
 };
 pub use users::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RightFields, RightInfo, RightName, RoleInfo,
     RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 pub use watch::{WatchEvent, WatchMessage};
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{
+    DeletedWithPrevReply as TakenReply, NestedTxnReply as InnerReply, QueryReply as FoundReply,
+    TxnDeleteWithPrev as TxnTake,
+};
 
 #[cfg(test)]
 mod tests;

@@ -38,7 +38,7 @@ pub enum TxnOp {
     Query(TxnQuery),
     /// A delete that returns the previous records.
     #[serde(rename = "delete")]
-    Take(TxnTake),
+    Take(TxnDeleteWithPrev),
     /// A nested transaction. Its comparisons also see the state before the outermost transaction.
     Txn(TxnRequest),
 }
@@ -448,7 +448,7 @@ pub struct TxnDelete {
 
 /// A delete that returns the previous records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TxnTake {
+pub struct TxnDeleteWithPrev {
     /// Which keys.
     pub selector: Selector,
 }
@@ -491,7 +491,7 @@ impl TryFrom<TxnDeleteFields> for TxnOp {
         ];
         let selector = Selector::read(sent, true)?;
         let selector = selector.ok_or("a delete needs `key`, `prefix`, or `start` and `end`")?;
-        Ok(if raw.prev { Self::Take(TxnTake { selector }) } else { Self::Delete(TxnDelete { selector }) })
+        Ok(if raw.prev { Self::Take(TxnDeleteWithPrev { selector }) } else { Self::Delete(TxnDelete { selector }) })
     }
 }
 
@@ -503,9 +503,9 @@ impl Serialize for TxnDelete {
     }
 }
 
-impl Serialize for TxnTake {
+impl Serialize for TxnDeleteWithPrev {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut out = to.serialize_struct("TxnTake", 3)?;
+        let mut out = to.serialize_struct("TxnDeleteWithPrev", 3)?;
         self.selector.put(&mut out)?;
         out.serialize_field("prev", &true)?;
         out.end()

@@ -7,7 +7,7 @@ use super::bytestring::{self, END, KEY, PREFIX, START};
 use super::problem::Invalid;
 use crate::types::{self, KeyRange};
 
-/// What a read or a delete is about.
+/// The keys of an operation or a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selector {
     /// One key.
@@ -66,6 +66,7 @@ impl Selector {
     ///
     /// # Errors
     /// `invalid_key` or `invalid_range`.
+    #[doc(hidden)]
     pub fn into_state(self) -> Result<types::Selector, Invalid> {
         Ok(match self {
             Self::Key(key) => types::Selector::Key(types::Key::new(key).map_err(Invalid::key)?),

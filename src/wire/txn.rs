@@ -28,7 +28,7 @@ impl TxnRequest {
     /// Reads a transaction as it was sent or saved, also with a byte order mark.
     ///
     /// # Errors
-    /// What is wrong with it and where, in words that stand behind its name.
+    /// A message that says what is wrong, and where.
     pub fn from_json(body: &[u8]) -> Result<Self, String> {
         let text = text::read(body).map_err(|error| error.to_string())?;
         // The parser would take an array for the fields in their order; the contract knows objects only.
@@ -43,6 +43,7 @@ impl TxnRequest {
     ///
     /// # Errors
     /// [`Invalid`] with what was wrong and where.
+    #[doc(hidden)]
     pub fn into_txn(self, value_bytes_max: usize) -> Result<state::Txn, Invalid> {
         let txn = self.into_parts(value_bytes_max)?;
         txn.check().map_err(Invalid::request)?;

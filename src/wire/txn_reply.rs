@@ -36,12 +36,12 @@ pub enum TxnOpReply {
     Updated(UpdatedReply),
     /// To a get with further options.
     #[serde(rename = "get")]
-    Found(FoundReply),
+    Found(QueryReply),
     /// To a delete with `prev`.
     #[serde(rename = "delete")]
-    Taken(TakenReply),
+    Taken(DeletedWithPrevReply),
     /// To a nested transaction.
-    Txn(InnerReply),
+    Txn(NestedTxnReply),
     /// To the grant of a lease; only returned by `GET /v1/outcomes`.
     Grant(GrantedReply),
     /// To the revocation of a lease; only returned by `GET /v1/outcomes`.
@@ -81,9 +81,9 @@ pub struct UpdatedReply {
     pub prev: Record,
 }
 
-/// What a query inside a transaction found.
+/// The response to a get with further options.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FoundReply {
+pub struct QueryReply {
     /// How many keys match, whatever they were filtered by.
     pub count: u64,
     /// Whether there are more records than were asked for.
@@ -92,9 +92,9 @@ pub struct FoundReply {
     pub items: Vec<Record>,
 }
 
-/// What a delete inside a transaction removed, with the records.
+/// The response to a delete that returns the previous records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TakenReply {
+pub struct DeletedWithPrevReply {
     /// How many keys were removed.
     pub deleted: u64,
     /// What was there before, in key order.
@@ -103,7 +103,8 @@ pub struct TakenReply {
 
 /// The result of a nested transaction. Its changes have the revision of the outermost one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct InnerReply {
+#[schema(as = InnerReply)]
+pub struct NestedTxnReply {
     /// Whether all its comparisons held.
     pub succeeded: bool,
     /// One answer per operation of the branch that was taken, in order.
@@ -122,7 +123,7 @@ enum TxnOpReplyFields {
     /// To a delete: how much was removed.
     Delete(DeleteFields),
     /// To a nested transaction.
-    Txn(InnerReply),
+    Txn(NestedTxnReply),
     /// To the grant of a lease; only returned by `GET /v1/outcomes`.
     Grant(GrantedReply),
     /// To the revocation of a lease; only returned by `GET /v1/outcomes`.
@@ -170,11 +171,11 @@ impl From<TxnOpReplyFields> for TxnOpReply {
             TxnOpReplyFields::Put(PutFields { put, prev: Some(prev) }) => Self::Updated(UpdatedReply { put, prev }),
             TxnOpReplyFields::Get(GetFields { count, more: None, items }) => Self::Get(GetReply { count, items }),
             TxnOpReplyFields::Get(GetFields { count, more: Some(more), items }) => {
-                Self::Found(FoundReply { count, more, items })
+                Self::Found(QueryReply { count, more, items })
             }
             TxnOpReplyFields::Delete(DeleteFields { deleted, prev: None }) => Self::Delete(DeletedReply { deleted }),
             TxnOpReplyFields::Delete(DeleteFields { deleted, prev: Some(prev) }) => {
-                Self::Taken(TakenReply { deleted, prev })
+                Self::Taken(DeletedWithPrevReply { deleted, prev })
             }
             TxnOpReplyFields::Txn(inner) => Self::Txn(inner),
             TxnOpReplyFields::Grant(granted) => Self::Grant(granted),
@@ -209,15 +210,15 @@ impl From<state::OpReply> for TxnOpReply {
                 Self::Updated(UpdatedReply { put: PutReply::from_state(key, meta), prev })
             }
             state::OpReply::Found { records, count, more, keys_only } => {
-                Self::Found(FoundReply { count, more, items: items(records, keys_only) })
+                Self::Found(QueryReply { count, more, items: items(records, keys_only) })
             }
             state::OpReply::Taken { records } => {
-                Self::Taken(TakenReply { deleted: records.len() as u64, prev: items(records, false) })
+                Self::Taken(DeletedWithPrevReply { deleted: records.len() as u64, prev: items(records, false) })
             }
             state::OpReply::Granted { lease } => Self::Grant(GrantedReply { lease: lease.get() }),
             state::OpReply::Revoked { deleted, .. } => Self::Revoke(DeletedReply { deleted }),
             state::OpReply::Txn { succeeded, responses } => {
-                Self::Txn(InnerReply { succeeded, responses: responses.into_iter().map(Into::into).collect() })
+                Self::Txn(NestedTxnReply { succeeded, responses: responses.into_iter().map(Into::into).collect() })
             }
         }
     }

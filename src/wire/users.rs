@@ -179,6 +179,7 @@ pub struct RightInfo {
 /// A permission on a key prefix.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[doc(hidden)]
 pub struct RightFields {
     /// The permission.
     right: RightName,

@@ -186,6 +186,7 @@ impl WatchEvent {
 
     /// A change of the state machine, without what was there before.
     #[must_use]
+    #[doc(hidden)]
     pub fn from_state(record: &VersionedRecord) -> Self {
         let (key, mod_revision) = (record.key.as_bytes().clone(), record.revision.get());
         match &record.change {
@@ -224,7 +225,7 @@ impl WatchMessage {
         matches!(self, Self::Compacted { .. } | Self::End { .. })
     }
 
-    /// Up to which revision all changes were told behind this message.
+    /// The revision up to which all changes are delivered after this message.
     #[must_use]
     pub fn revision(&self) -> u64 {
         match self {

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::joining::{ORDER_TIMEOUT, order_through};
+use super::joining::{REQUEST_TIMEOUT, request_through};
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
 use crate::clock;
 use crate::host;
@@ -90,7 +90,7 @@ impl Membership {
         let silence = self.transfers.timers.leader_silence();
         let mut result = match self.raft().leader_heard(silence) {
             Leader::None => Err(MemberError::NoLeader),
-            _ => self.carry_out(change, ChangeOptions::default(), clock::now() + ORDER_TIMEOUT).await,
+            _ => self.carry_out(change, ChangeOptions::default(), clock::now() + REQUEST_TIMEOUT).await,
         };
         let roster = self.raft().roster();
         let members = roster.members.iter().filter(|(id, _)| **id != self.raft().id());
@@ -98,7 +98,8 @@ impl Membership {
             if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
                 break;
             }
-            let asked = order_through(&*self.transfers.transport, address, Some(self.transfers.cluster), change).await;
+            let asked =
+                request_through(&*self.transfers.transport, address, Some(self.transfers.cluster), change).await;
             result = asked.unwrap_or_else(|why| Err(MemberError::Unreachable(format!("{address}: {why}"))));
         }
         result

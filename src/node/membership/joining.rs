@@ -15,8 +15,8 @@ use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
 use crate::transport::{Channel, Transport};
 use crate::types::ClusterId;
 
-/// How long one order may take: the leader calls this node twice and commits two entries meanwhile.
-pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long one join request may take: the leader calls this node twice and commits two entries meanwhile.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Pause between attempts.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
@@ -24,20 +24,19 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 /// After this many attempts without success the operator is told what stands in the way, and again each as many.
 const ATTEMPTS_PER_NOTICE: u32 = 10;
 
-/// What a later member is started with.
+/// How a node joins an existing cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Join {
     /// Peer addresses of members, to be asked in this order.
     pub addresses: Vec<String>,
-    /// Whether it shall vote once it has caught up.
+    /// Whether the node becomes a voter once it has caught up.
     pub votes: bool,
-    /// The name of the member whose place it takes then. Its own, if it was a member and has lost its data: then it becomes
-    /// what it was.
+    /// The name of the member that it then replaces. A member that lost its data gives its own name, and gets its old role.
     pub replaces: Option<String>,
 }
 
 impl Join {
-    /// The order of a node that was a member, or may be one already: it becomes, or stays, what it was.
+    /// The request of a node that was a member, or may still be one. It keeps its role.
     pub(in crate::node) fn returning(addresses: Vec<String>, name: &str) -> Self {
         Self { addresses, votes: true, replaces: Some(name.to_owned()) }
     }
@@ -118,11 +117,11 @@ async fn ask(
         replaces: join.replaces.clone().map(MemberRef::Name),
         ..NewMember::default()
     };
-    order_through(transport, address, local.cluster(), &Change::Add(new)).await
+    request_through(transport, address, local.cluster(), &Change::Add(new)).await
 }
 
 /// Gives an order to a node, which passes it on if it does not lead. An error outside means that there was no answer.
-pub(super) async fn order_through(
+pub(super) async fn request_through(
     transport: &dyn Transport,
     address: &str,
     cluster: Option<ClusterId>,
@@ -133,9 +132,9 @@ pub(super) async fn order_through(
         to: None,
         change: change.clone(),
         options: ChangeOptions::default(),
-        timeout_ms: u64::try_from(ORDER_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+        timeout_ms: u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
     };
-    let call = transport.ask_anybody(address, Channel::Forward, encode(&order), clock::now() + ORDER_TIMEOUT);
+    let call = transport.ask_anybody(address, Channel::Forward, encode(&order), clock::now() + REQUEST_TIMEOUT);
     let answer = call.await.map_err(|error| error.to_string())?;
     decode(&answer)
 }

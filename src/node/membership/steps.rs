@@ -11,15 +11,15 @@ use crate::node::cluster::leader_transfer::LAG_ENTRIES_MAX;
 use crate::raft::Roster;
 use crate::types::{LogPosition, Member, NodeId, Wish};
 
-/// Voters that dead-server clean-up leaves at least, where nothing else is said.
+/// The default of [`MemberPolicy::voters_min`].
 pub const VOTERS_MIN_DEFAULT: usize = 3;
 
-/// What a group does about its members by itself.
+/// The automatic removal of unreachable members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberPolicy {
-    /// A member that the leader has not heard from for so long is taken out; `None`: never.
+    /// A member that the leader has not heard from for this long is removed. `None` disables that.
     pub remove_silent_after: Option<Duration>,
-    /// Voters that this leaves at least.
+    /// The minimum number of voters that an automatic removal leaves.
     pub voters_min: usize,
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Context {
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
-    pub(super) raft: OnceLock<RaftNode>,
+    raft: OnceLock<RaftNode>,
 }
 
 impl Context {

@@ -1,5 +1,8 @@
 //! The methods of [`Node`]. Each forwards to the part that owns the state and the logic.
 
+mod backups;
+pub(super) mod syncs;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use super::{
     AdvertisedLocation, Alarm, History, LeaseTime, Levels, MirrorRetention, Node, NodeConfig, PeerLatency, ReadError,
-    WatchSpec, Watcher, WriteError,
+    SourceStatus, WatchSpec, Watcher, WriteError,
 };
 use crate::audit::AuditLog;
 use crate::clock::Instant;
-use crate::state::{Level, Quotas};
+use crate::latest_value;
+use crate::state::{Level, Mirror, Mirrors, Quotas};
 use crate::types::{LeaseId, Revision};
 
 impl Node {
@@ -86,6 +87,29 @@ impl Node {
     #[doc(hidden)]
     pub fn has_level(&self, needed: Level) -> Result<(), WriteError> {
         self.require_level(needed)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
+        self.subscribe_mirrors()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_reached(&self, name: &str, mirror: &Mirror) -> Revision {
+        self.synced_revision(name, mirror)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
+        self.source_status(mirror)
+    }
+
+    #[doc(hidden)]
+    pub fn note_source(&self, mirror: &str, status: Option<SourceStatus>) {
+        self.set_source_status(mirror, status);
     }
 }
 

@@ -114,7 +114,8 @@ struct Inner {
     compactor: Arc<Compactor>,
     quotas: Arc<QuotaManager>,
     auth: Arc<AuthState>,
-    mirrors: mirrors::MirrorState,
+    mirrors: Arc<mirrors::MirrorManager>,
+    sync_checker: OnceLock<facade::syncs::SyncChecker>,
     alarms: alarms::Board,
     audit: OnceLock<AuditLog>,
     // These need Raft, so `start` creates them.
@@ -146,7 +147,8 @@ impl Node {
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
             auth: Arc::new(AuthState::new(context.clone())),
-            mirrors: mirrors::MirrorState::default(),
+            mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
+            sync_checker: OnceLock::new(),
             alarms: alarms::Board::default(),
             audit: OnceLock::new(),
             membership: OnceLock::new(),
@@ -177,41 +179,5 @@ impl Node {
         if let Some(audit) = self.0.audit.get() {
             audit.end().await;
         }
-    }
-}
-
-// `mirrors` and `archiving` still add methods to `Node`, and use these.
-impl Node {
-    fn from_inner(inner: Arc<Inner>) -> Self {
-        let submitter = Submitter::new(inner.context.clone());
-        Self(inner, submitter)
-    }
-
-    fn raft(&self) -> Result<&crate::raft::RaftNode, String> {
-        self.0.context.raft()
-    }
-
-    async fn command(
-        &self,
-        operation: crate::state::Operation,
-        deadline: crate::clock::Instant,
-    ) -> Result<(), WriteError> {
-        self.1.command(operation, deadline).await
-    }
-
-    async fn change_targets(
-        &self,
-        change: crate::state::TargetChange,
-        deadline: crate::clock::Instant,
-    ) -> Result<(), WriteError> {
-        self.1.command(crate::state::Operation::Target(change), deadline).await
-    }
-}
-
-impl std::ops::Deref for Inner {
-    type Target = Context;
-
-    fn deref(&self) -> &Context {
-        &self.context
     }
 }

@@ -30,6 +30,7 @@ use super::auth::AuthState;
 use super::cluster::probes::Prober;
 use super::context::Context;
 use super::kv::quotas::QuotaAlarms;
+use super::mirrors::MirrorManager;
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::host::files;
@@ -119,8 +120,7 @@ pub(super) struct AlarmChecks {
     pub(super) prober: Arc<Prober>,
     pub(super) auth: Arc<AuthState>,
     pub(super) audit: Option<AuditLog>,
-    /// Returns the causes of the alarms of mirrors and feeds.
-    pub(super) syncs: Box<dyn Fn() -> Causes + Send>,
+    pub(super) mirrors: Arc<MirrorManager>,
 }
 
 impl AlarmChecks {
@@ -138,7 +138,7 @@ impl AlarmChecks {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
                 found.extend(disk.causes());
                 found.extend(quotas.causes(&self.raft));
-                found.extend((self.syncs)());
+                found.extend(self.mirrors.alarm_causes());
                 found.extend(few_files());
                 found.extend(clocks::causes(&self.raft));
                 found.extend(open_access(&self.context, &self.auth));

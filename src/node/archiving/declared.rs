@@ -25,9 +25,10 @@ use crate::backup::probe::{self, SKEW_MILLIS_MAX};
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::{StoreProvider, redacted};
 use crate::clock::{self, Instant};
-use crate::node::Node;
+use crate::node::context::Context;
+use crate::node::kv::submit::Submitter;
 use crate::node::request::WriteError;
-use crate::state::{TargetChange, Targets};
+use crate::state::{Operation, TargetChange, Targets};
 
 /// The newest form of what is declared.
 const FORMAT: u32 = 1;
@@ -377,23 +378,21 @@ fn merge(object: &mut Map<String, Value>, patch: Map<String, Value>) {
     }
 }
 
-impl Node {
-    /// Changes which backup targets are declared to the cluster; returns once that is so, and this node has seen it.
-    ///
-    /// # Errors
-    /// [`BackupError`]; only an outcome that is unknown leaves open whether it was or will be done.
-    pub async fn change_backups(
+impl Archiving {
+    /// Adds, changes or removes a declared backup target, and waits until this node has applied that.
+    pub(in crate::node) async fn change_targets(
         &self,
+        context: &Context,
+        submitter: &Submitter,
         change: BackupChange,
         options: BackupChangeOptions,
         deadline: Instant,
     ) -> Result<BackupChangeResult, BackupError> {
-        let archiving = self.archiving().map_err(BackupError::NotReady)?;
         // What others have in their configuration, and whether they know of declarations at all.
-        let silent = status_exchange::poll_peers(archiving).await;
+        let silent = status_exchange::poll_peers(self).await;
         // What was declared through another node a moment ago.
-        archiving.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
-        let (command, declaration) = archiving.command(change)?;
+        self.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
+        let (command, declaration) = self.command(change)?;
         let mut changed = BackupChangeResult {
             name: command.name().to_owned(),
             declared: declaration.as_ref().map(Declaration::json),
@@ -401,9 +400,9 @@ impl Node {
             warnings: Vec::new(),
         };
         if let Some(json) = &changed.declared {
-            let settings = archiving.0.declare.settings(json).map_err(BackupError::Invalid)?;
-            archiving.check_others(&settings)?;
-            match probe_store(&archiving.0.stores, &settings, deadline).await {
+            let settings = self.0.declare.settings(json).map_err(BackupError::Invalid)?;
+            self.check_others(&settings)?;
+            match probe_store(&self.0.stores, &settings, deadline).await {
                 Ok(tried) => changed.tried = Some(tried),
                 Err(why) if !options.force => return Err(BackupError::Unusable(why)),
                 Err(why) => changed.warnings.push(format!("this node cannot use the store at present: {why}")),
@@ -411,7 +410,7 @@ impl Node {
             changed.warnings.extend(warnings(&settings, changed.tried.as_ref()));
         }
         if !silent.is_empty() && !options.force {
-            let names: Vec<String> = silent.iter().map(|id| self.member(*id).name).collect();
+            let names: Vec<String> = silent.iter().map(|id| context.find_member(*id).name).collect();
             return Err(BackupError::Conflict(format!(
                 "{} did not answer, and a member of an older version would stop at this command. Try again once all \
                  members respond, or use force if all of them run this version",
@@ -419,12 +418,11 @@ impl Node {
             )));
         }
         if !options.dry_run {
-            self.change_targets(command, deadline).await?;
+            submitter.command(Operation::Target(command), deadline).await?;
             // Who asks this node next shall see it.
-            let _ = archiving.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
-            archiving.adopt();
-            if let Some(IdleTarget { why: why @ IdleReason::SameStore(_), .. }) =
-                archiving.0.idle.lock().get(&changed.name)
+            let _ = self.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
+            self.adopt();
+            if let Some(IdleTarget { why: why @ IdleReason::SameStore(_), .. }) = self.0.idle.lock().get(&changed.name)
             {
                 changed.warnings.push(format!("{why}; remove this target"));
             }

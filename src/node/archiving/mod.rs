@@ -43,7 +43,6 @@ pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
 use self::target::BackupTarget;
 use self::thread::ArchiverContext;
-use super::Node;
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
 use crate::audit::AuditLog;
@@ -457,7 +456,7 @@ impl Archiving {
     }
 
     /// Has whoever archives to a target send a full snapshot; returns who that is.
-    async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
+    pub(super) async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
         let nobody = |why: String| BackupError::Nobody { name: name.to_owned(), why };
         let mut changes = self.0.changed.subscribe();
         let active = loop {
@@ -535,46 +534,25 @@ impl BackupTargetStatus {
     }
 }
 
-impl Node {
-    fn archiving(&self) -> Result<&Archiving, String> {
-        self.raft()?;
-        self.0.archiving.get().ok_or_else(|| "it is starting".to_owned())
+impl Archiving {
+    /// The status of all backup targets, after asking the other members for theirs.
+    pub(super) async fn current_statuses(&self) -> Vec<BackupTargetStatus> {
+        status_exchange::refresh_statuses(self).await;
+        self.target_statuses()
     }
 
-    /// The backup targets and how they stand, as this node and those that it hears of know it.
-    ///
-    /// # Errors
-    /// Why this node does not know.
-    pub async fn backups(&self) -> Result<Vec<BackupTargetStatus>, BackupError> {
-        let archiving = self.archiving().map_err(BackupError::NotReady)?;
-        status_exchange::refresh_statuses(archiving).await;
-        Ok(archiving.target_statuses())
-    }
-
-    /// Has a full snapshot sent to the target of this name; returns which node will do it.
-    ///
-    /// # Errors
-    /// [`BackupError`].
-    pub async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
-        self.archiving().map_err(BackupError::NotReady)?.send_full(name, deadline).await
-    }
-
-    /// The alarms of all members, and the members that did not tell theirs.
-    ///
-    /// # Errors
-    /// Why this node does not know.
-    pub async fn alarms(&self) -> Result<(Vec<(NodeId, Alarm)>, Vec<NodeId>), BackupError> {
-        let archiving = self.archiving().map_err(BackupError::NotReady)?;
-        let silent = status_exchange::poll_peers(archiving).await;
-        let me = archiving.0.raft.id();
-        let mut alarms: Vec<_> = self.own_alarms().into_iter().map(|alarm| (me, alarm)).collect();
-        let received = archiving.0.received.lock();
+    /// The alarms of all members, and the members that did not report theirs.
+    pub(super) async fn cluster_alarms(&self, local: &Board) -> (Vec<(NodeId, Alarm)>, Vec<NodeId>) {
+        let silent = status_exchange::poll_peers(self).await;
+        let me = self.0.raft.id();
+        let mut alarms: Vec<_> = local.all().into_iter().map(|alarm| (me, alarm)).collect();
+        let received = self.0.received.lock();
         let others =
             received.iter().filter(|(id, received)| received.at.elapsed() < PEER_TIMEOUT && !silent.contains(id));
         alarms.extend(
             others.flat_map(|(id, received)| received.reported.alarms.iter().map(|alarm| (*id, alarm.clone()))),
         );
-        Ok((alarms, silent))
+        (alarms, silent)
     }
 }
 

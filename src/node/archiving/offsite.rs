@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::{Archiving, PEER_TIMEOUT, ReceivedStatus};
 use crate::clock::Instant;
-use crate::node::Node;
 use crate::node::request::WriteError;
 use crate::state::{OpReply, Txn, TxnOp, TxnReply};
 use crate::types::{NodeId, Revision, Selector};
@@ -95,7 +94,7 @@ impl Archiving {
     }
 
     /// Returns once enough archives have this revision.
-    async fn offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
+    pub(in crate::node) async fn offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
         let mut changed = self.0.changed.subscribe();
         let wanted = self.0.offsite.min_copies;
         {
@@ -132,33 +131,21 @@ fn peer_progress(
     durable.map(|target| (target.url_hash, target.archived.map(|archived| archived.revision)))
 }
 
-impl Node {
-    /// Whether a transaction must be off-site before it is answered, by the rules of this node.
-    #[must_use]
-    pub fn must_be_offsite(&self, txn: &Txn) -> bool {
-        self.0.archiving.get().is_some_and(|archiving| archiving.0.offsite.covers(txn))
+impl Archiving {
+    /// Whether this node's rule requires a transaction to be archived before it is acknowledged.
+    pub(in crate::node) fn requires_offsite(&self, txn: &Txn) -> bool {
+        self.0.offsite.covers(txn)
     }
 
-    /// Refuses what could not be off-site in any case: call it before the write is done.
-    ///
-    /// # Errors
-    /// [`WriteError::NotReady`], or [`WriteError::NoOffsite`] where too few backup targets are known.
-    pub fn can_be_offsite(&self) -> Result<(), WriteError> {
-        let archiving = self.archiving().map_err(WriteError::NotReady)?;
-        let (known, wanted) = (archiving.durable_targets(), archiving.0.offsite.min_copies);
+    /// Fails if too few backup targets are known for an off-site write.
+    pub(in crate::node) fn check_offsite_targets(&self) -> Result<(), WriteError> {
+        let (known, wanted) = (self.durable_targets(), self.0.offsite.min_copies);
         if known < wanted { Err(WriteError::NoOffsite { known, wanted }) } else { Ok(()) }
     }
 
-    /// Returns once enough archives have what a transaction wrote, no later than at `deadline`.
-    ///
-    /// # Errors
-    /// [`WriteError::NotOffsite`]: it was done, but is not off-site yet.
-    pub async fn await_offsite(&self, reply: &TxnReply, deadline: Instant) -> Result<(), WriteError> {
-        if !reply.responses.iter().any(wrote) {
-            return Ok(());
-        }
-        let archiving = self.archiving().map_err(WriteError::OutcomeUnknown)?;
-        archiving.offsite(reply.revision, deadline).await
+    /// The revision that must be archived for a transaction; `None` if it changed nothing.
+    pub(in crate::node) fn written_revision(reply: &TxnReply) -> Option<Revision> {
+        reply.responses.iter().any(wrote).then_some(reply.revision)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::node::datadir::{cleanup, quarantine, swap};
 use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::{Join, MemberPolicy, Membership};
-use crate::node::mirrors::{self, MirrorCollector};
+use crate::node::mirrors::MirrorCollector;
 use crate::raft::{OpenError, RaftConfig, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
@@ -256,19 +256,19 @@ impl Node {
             path: data_dir.clone(),
         };
         tasks.spawn_until_stopped(monitor.run());
-        let (audit, node) = (parts.audit.get().cloned(), self.clone());
+        let audit = parts.audit.get().cloned();
         let checks = AlarmChecks {
             context: context.clone(),
             raft: raft.clone(),
             prober: parts.prober.clone(),
             auth: parts.auth.clone(),
             audit: audit.clone(),
-            syncs: Box::new(move || mirrors::causes(&node)),
+            mirrors: parts.mirrors.clone(),
         };
         checks.spawn(parts.alarms.clone(), data_dir, metrics);
         metrics.register(|registry| {
             registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
-            registry.register_collector(Box::new(MirrorCollector::new(self)));
+            registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
         });
         running.archiving.spawn((&identity.name, audit), &data_dir.join("verify"), tasks.tracker(), tasks.stopping());
     }

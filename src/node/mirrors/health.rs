@@ -1,18 +1,18 @@
 //! Checks before a sync is added or switched, and the alarms of syncs.
 //!
-//! The checks need files and the other cluster, so `sync` installs them here, where `service` can reach them.
+//! The checks need files and the other cluster, so `sync` installs them in the node, where `service` can reach them.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
+use super::MirrorManager;
 use crate::clock::{self, Instant};
 use crate::node::alarms::{Cause, Causes};
-use crate::node::{Node, WriteError};
+use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRefusal, Rejection};
 
 /// How long a failed switchover is reported, unless another one starts.
@@ -32,12 +32,31 @@ pub(crate) enum SyncCheck {
     Switch { name: String, force: bool },
 }
 
-type Checker = Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+impl SyncCheck {
+    /// Runs the check through `checker` within the deadline, and turns a failure into a rejection.
+    pub(in crate::node) async fn run(
+        self,
+        checker: impl FnOnce(Self) -> BoxFuture<'static, Result<(), String>>,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
+        let time = deadline.saturating_duration_since(clock::now()).saturating_sub(RESPONSE_MARGIN);
+        let checked = tokio::time::timeout(time.max(RESPONSE_MARGIN), checker(self.clone())).await;
+        let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
+        checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
+            let refusal = match self {
+                Self::Switch { name, .. } => MirrorRefusal::CannotSwitch(format!(
+                    "the sync {name} cannot switch, and nothing was changed: {why}"
+                )),
+                Self::Files(_) | Self::Source(_) => MirrorRefusal::Invalid(why),
+            };
+            Rejection::from(refusal).into()
+        })
+    }
+}
 
-/// The checks, and the problems that are found outside the replication of a sync.
+/// The problems that are found outside the replication of a sync.
 #[derive(Default)]
 pub(super) struct Health {
-    checker: OnceLock<Checker>,
     /// Why this node cannot use the files of a sync, by name.
     file_problems: Mutex<BTreeMap<String, String>>,
     /// When and why the last switchover was rolled back, by name.
@@ -46,96 +65,73 @@ pub(super) struct Health {
     pause_reasons: Mutex<BTreeMap<String, String>>,
 }
 
-impl Node {
-    /// Installs the function that runs checks.
-    pub(crate) fn set_sync_checker(&self, checker: Checker) {
-        let _ = self.0.mirrors.health.checker.set(checker);
+impl MirrorManager {
+    pub(in crate::node) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
+        *self.health.file_problems.lock() = problems;
     }
 
-    /// Runs a check. A node that runs no syncs has none.
-    pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
-        let Some(checker) = self.0.mirrors.health.checker.get() else { return Ok(()) };
-        let time = deadline.saturating_duration_since(clock::now()).saturating_sub(RESPONSE_MARGIN);
-        let checked = tokio::time::timeout(time.max(RESPONSE_MARGIN), checker(self.clone(), check.clone())).await;
-        let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
-        checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
-            let refusal = match check {
-                SyncCheck::Switch { name, .. } => MirrorRefusal::CannotSwitch(format!(
-                    "the sync {name} cannot switch, and nothing was changed: {why}"
-                )),
-                SyncCheck::Files(_) | SyncCheck::Source(_) => MirrorRefusal::Invalid(why),
-            };
-            Rejection::from(refusal).into()
-        })
-    }
-
-    /// Replaces the list of syncs whose files this node cannot use.
-    pub(crate) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
-        *self.0.mirrors.health.file_problems.lock() = problems;
-    }
-
-    /// Records why a switchover was rolled back; `None` clears the record.
-    pub(crate) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
-        let mut failed = self.0.mirrors.health.failed_switches.lock();
+    pub(in crate::node) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
+        let mut failed = self.health.failed_switches.lock();
         match reason {
             Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
             None => drop(failed.remove(name)),
         }
     }
 
-    /// Records why this node pauses a feed; `None` clears the record.
-    pub(crate) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
-        let mut reasons = self.0.mirrors.health.pause_reasons.lock();
+    pub(in crate::node) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
+        let mut reasons = self.health.pause_reasons.lock();
         match reason {
             Some(reason) => drop(reasons.insert(name.to_owned(), reason)),
             None => drop(reasons.remove(name)),
         }
     }
 
-    /// Keeps only the reasons of the syncs for which `keep` holds.
-    pub(crate) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
-        self.0.mirrors.health.pause_reasons.lock().retain(|name, _| keep(name));
+    pub(in crate::node) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
+        self.health.pause_reasons.lock().retain(|name, _| keep(name));
     }
 
-    /// Why a feed is paused, if this node paused it.
-    pub(crate) fn pause_reason(&self, name: &str) -> Option<String> {
+    pub(in crate::node) fn pause_reason(&self, name: &str) -> Option<String> {
         let is_paused = self.mirrors().get(name).is_some_and(|mirror| mirror.is_paused);
-        self.0.mirrors.health.pause_reasons.lock().get(name).filter(|_| is_paused).cloned()
+        self.health.pause_reasons.lock().get(name).filter(|_| is_paused).cloned()
     }
 
-    /// Why this node recently rolled back a switchover.
-    pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
+    pub(in crate::node) fn failed_switch(&self, name: &str) -> Option<String> {
         let mirrors = self.mirrors();
-        let mut failed = self.0.mirrors.health.failed_switches.lock();
+        let mut failed = self.health.failed_switches.lock();
         failed.retain(|name, (at, _)| at.elapsed() < FAILURE_REPORTED_FOR && mirrors.get(name).is_some());
         failed.get(name).map(|(_, reason)| reason.clone())
     }
-}
 
-/// The alarms of all syncs.
-pub(in crate::node) fn causes(node: &Node) -> Causes {
-    let mut found = Causes::new();
-    for (name, mirror) in node.mirrors().iter() {
-        let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
-            let detail = detail.to_owned();
-            found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
-        };
-        if let Some(trouble) = node.source_status(name).and_then(|status| status.trouble) {
-            raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
+    /// The alarms of all syncs.
+    pub(in crate::node) fn alarm_causes(&self) -> Causes {
+        let mut found = Causes::new();
+        for (name, mirror) in self.mirrors().iter() {
+            let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
+                let detail = detail.to_owned();
+                found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
+            };
+            if let Some(trouble) = self.source_status(name).and_then(|status| status.trouble) {
+                raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
+            }
+            if let Some(problem) = self.health.file_problems.lock().get(name) {
+                let action =
+                    "copy the sync's files from another member to this node's sync-files directory (--sync-files)";
+                raise(
+                    "sync_files_missing",
+                    &format!("the sync would stop if this node became leader: {problem}"),
+                    action,
+                );
+            }
+            if let Some(reason) = self.failed_switch(name) {
+                raise("sync_switch_failed", &reason, "fix the cause, then run 'quorate sync switch' again");
+            }
+            if mirror.is_paused && self.leads() {
+                let (detail, action) = paused(mirror);
+                raise("sync_paused", self.pause_reason(name).as_deref().unwrap_or(detail), action);
+            }
         }
-        if let Some(problem) = node.0.mirrors.health.file_problems.lock().get(name) {
-            let action = "copy the sync's files from another member to this node's sync-files directory (--sync-files)";
-            raise("sync_files_missing", &format!("the sync would stop if this node became leader: {problem}"), action);
-        }
-        if let Some(reason) = node.failed_switch(name) {
-            raise("sync_switch_failed", &reason, "fix the cause, then run 'quorate sync switch' again");
-        }
-        if mirror.is_paused && node.leads() {
-            let (detail, action) = paused(mirror);
-            raise("sync_paused", node.pause_reason(name).as_deref().unwrap_or(detail), action);
-        }
+        found
     }
-    found
 }
 
 /// The detail and action of the alarm for a paused sync.

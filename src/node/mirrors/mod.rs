@@ -14,9 +14,10 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
 pub(crate) use self::health::SyncCheck;
-pub(super) use self::health::causes;
+use super::cluster::format_level::FormatLevel;
+use super::context::Context;
+use super::kv::submit::Submitter;
 use super::request::WriteError;
-use super::{Inner, Node};
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
@@ -52,11 +53,11 @@ impl SourceStatus {
 }
 
 /// Collects the metrics of all syncs at each scrape.
-pub(super) struct MirrorCollector(Weak<Inner>);
+pub(super) struct MirrorCollector(Weak<MirrorManager>);
 
 impl MirrorCollector {
-    pub(super) fn new(node: &Node) -> Self {
-        Self(Arc::downgrade(&node.0))
+    pub(super) fn new(manager: &Arc<MirrorManager>) -> Self {
+        Self(Arc::downgrade(manager))
     }
 }
 
@@ -68,12 +69,12 @@ impl fmt::Debug for MirrorCollector {
 
 impl Collector for MirrorCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(node) = self.0.upgrade().map(Node::from_inner) else { return Ok(()) };
-        let mirrors = node.mirrors();
-        let synced = |name: &str| mirrors.get(name).map(|mirror| node.synced_revision(name, mirror).get() as f64);
-        let status = |name: &str| node.source_status(name).filter(|status| status.at.is_some());
+        let Some(manager) = self.0.upgrade() else { return Ok(()) };
+        let mirrors = manager.mirrors();
+        let synced = |name: &str| mirrors.get(name).map(|mirror| manager.synced_revision(name, mirror).get() as f64);
+        let status = |name: &str| manager.source_status(name).filter(|status| status.at.is_some());
         let bytes =
-            |name: &str| Some(status(name)?.bytes_behind(node.synced_revision(name, mirrors.get(name)?)) as f64);
+            |name: &str| Some(status(name)?.bytes_behind(manager.synced_revision(name, mirrors.get(name)?)) as f64);
         let behind = |name: &str| Some(status(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
         type Gauge<'a> = &'a dyn Fn(&str) -> Option<f64>;
         let gauges: [(_, _, Gauge<'_>); 5] = [
@@ -103,52 +104,48 @@ impl Collector for MirrorCollector {
     }
 }
 
-/// What this node knows about syncs beyond the replicated state.
-#[derive(Default)]
-pub(super) struct MirrorState {
+/// Changes mirrors and feeds, and keeps their unreplicated status.
+pub(super) struct MirrorManager {
+    context: Arc<Context>,
+    level: Arc<FormatLevel>,
     by_name: Mutex<BTreeMap<String, SourceStatus>>,
     health: health::Health,
 }
 
-impl Node {
-    /// All mirrors; none while the node starts.
-    #[must_use]
-    pub fn mirrors(&self) -> Mirrors {
-        self.0.raft.get().map_or_else(Mirrors::default, |raft| raft.reader().applied().mirrors.clone())
+impl MirrorManager {
+    pub(super) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
+        Self { context, level, by_name: Mutex::default(), health: health::Health::default() }
     }
 
-    /// Subscribes to changes of the mirrors; `None` while the node starts.
-    #[must_use]
-    pub fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
-        self.0.raft.get().map(crate::raft::RaftNode::mirrors)
+    pub(in crate::node) fn mirrors(&self) -> Mirrors {
+        self.context.started().map_or_else(Mirrors::default, |raft| raft.reader().applied().mirrors.clone())
     }
 
-    /// Whether this node leads, and reaches a quorum. Cheap.
-    #[must_use]
-    pub fn leads(&self) -> bool {
-        self.0.raft.get().is_some_and(crate::raft::RaftNode::leads)
+    pub(in crate::node) fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
+        self.context.started().map(crate::raft::RaftNode::mirrors)
     }
 
-    /// The advertised client URLs of the members.
-    #[must_use]
-    pub fn client_urls(&self) -> Vec<String> {
-        let members = self.0.raft.get().map(|raft| raft.roster().members).unwrap_or_default();
+    pub(in crate::node) fn leads(&self) -> bool {
+        self.context.started().is_some_and(crate::raft::RaftNode::leads)
+    }
+
+    pub(in crate::node) fn client_urls(&self) -> Vec<String> {
+        let members = self.context.started().map(|raft| raft.roster().members).unwrap_or_default();
         let urls = members.into_values().map(|member| member.client_url);
         urls.filter(|url| !url.is_empty()).collect()
     }
 
-    /// The format level that this node has applied.
-    pub(crate) fn applied_level(&self) -> Level {
-        self.0.raft.get().map_or(Level::FIRST, |raft| raft.reader().applied().level)
+    pub(in crate::node) fn applied_level(&self) -> Level {
+        self.context.started().map_or(Level::FIRST, |raft| raft.reader().applied().level)
     }
 
-    /// Changes mirrors, and raises the format level up to [`Level::FEEDS`] if the change needs it. On return the change is applied on
-    /// this node.
-    ///
-    /// # Errors
-    /// As [`Self::write`], and as [`Self::raise_level`].
-    pub async fn change_mirrors(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
-        self.raft().map_err(WriteError::NotReady)?;
+    pub(in crate::node) async fn change_mirrors(
+        &self,
+        submitter: &Submitter,
+        change: MirrorChange,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
+        self.context.raft().map_err(WriteError::NotReady)?;
         change.check_keys()?;
         let needed = match &change {
             MirrorChange::Add { declaration, .. } | MirrorChange::Declare { declaration, .. }
@@ -160,35 +157,45 @@ impl Node {
             change => change.level(),
         };
         if needed >= Level::CHECKED_APPLY {
-            self.require_level(needed)?;
+            self.level.require(needed)?;
         } else if self.applied_level() < needed {
-            self.raise_level(needed, deadline).await?;
+            self.level.raise(submitter, needed, deadline).await?;
         }
         match change {
             MirrorChange::Remove { .. } | MirrorChange::CompleteSwitch { .. } | MirrorChange::RemovePaused { .. } => {
-                self.promote_mirror(change, deadline).await
+                self.promote_mirror(submitter, change, deadline).await
             }
-            change => self.propose_mirror_change(change, deadline).await.map(drop),
+            change => self.propose_mirror_change(submitter, change, deadline).await.map(drop),
         }
     }
 
     /// Returns whether this node has applied the change.
-    async fn propose_mirror_change(&self, change: MirrorChange, deadline: Instant) -> Result<bool, WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
-        self.command(Operation::Mirror(change), deadline).await?;
+    async fn propose_mirror_change(
+        &self,
+        submitter: &Submitter,
+        change: MirrorChange,
+        deadline: Instant,
+    ) -> Result<bool, WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        submitter.command(Operation::Mirror(change), deadline).await?;
         // The change is committed even if the barrier fails.
         Ok(raft.leads() || raft.read_barrier(deadline).await.is_ok())
     }
 
     /// Repeats a removal until the mirror is gone: each command attaches a limited number of leases.
-    async fn promote_mirror(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
+    async fn promote_mirror(
+        &self,
+        submitter: &Submitter,
+        change: MirrorChange,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
         let name = change.name();
-        let mut is_current = self.propose_mirror_change(change.clone(), deadline).await?;
+        let mut is_current = self.propose_mirror_change(submitter, change.clone(), deadline).await?;
         let is_unfinished = |mirror: &Mirror| mirror.is_paused || mirror.is_switching;
         while self.applied_level() >= Level::CHECKED_APPLY
             && (!is_current || self.mirrors().get(name).is_some_and(is_unfinished))
         {
-            is_current = match self.propose_mirror_change(change.clone(), deadline).await {
+            is_current = match self.propose_mirror_change(submitter, change.clone(), deadline).await {
                 Ok(is_current) => is_current,
                 Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { .. }))) => break,
                 Err(error) => {
@@ -202,9 +209,13 @@ impl Node {
         Ok(())
     }
 
-    /// Removes a mirror only if it is paused.
-    pub(crate) async fn remove_paused_mirror(&self, name: &str, deadline: Instant) -> Result<(), WriteError> {
-        let raft = self.raft().map_err(WriteError::NotReady)?;
+    pub(in crate::node) async fn remove_paused_mirror(
+        &self,
+        submitter: &Submitter,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
+        let raft = self.context.raft().map_err(WriteError::NotReady)?;
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(super::kv::read::barrier_error(error)))?;
         let name = name.to_owned();
         let change = match self.mirrors().get(&name) {
@@ -212,25 +223,20 @@ impl Node {
             _ if self.applied_level() >= Level::CHECKED_APPLY => MirrorChange::RemovePaused { name },
             _ => MirrorChange::Remove { name },
         };
-        self.change_mirrors(change, deadline).await
+        self.change_mirrors(submitter, change, deadline).await
     }
 
-    /// The source revision up to which a sync is complete, as far as this node knows.
-    #[must_use]
-    pub fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
+    pub(in crate::node) fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
         let status = self.source_status(name).filter(|_| mirror.progress.comparing.is_none());
         status.map_or(Revision::ZERO, |status| status.reached).max(mirror.progress.revision)
     }
 
-    /// The status of a sync's source; `None` unless this node runs the sync.
-    #[must_use]
-    pub fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
-        self.leads().then(|| self.0.mirrors.by_name.lock().get(mirror).cloned()).flatten()
+    pub(in crate::node) fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
+        self.leads().then(|| self.by_name.lock().get(mirror).cloned()).flatten()
     }
 
-    /// Records the status of a sync's source; `None` when this node stops running the sync.
-    pub fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
-        let mut sources = self.0.mirrors.by_name.lock();
+    pub(in crate::node) fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
+        let mut sources = self.by_name.lock();
         match status {
             Some(status) => drop(sources.insert(mirror.to_owned(), status)),
             None => drop(sources.remove(mirror)),
@@ -242,30 +248,4 @@ impl Node {
 fn has_sink_options(declaration: &[u8]) -> bool {
     let json: serde_json::Value = serde_json::from_slice(declaration).unwrap_or_default();
     json["sink"].as_str().and_then(|sink| sink.parse::<Sink>().ok()).is_some_and(|sink| sink.has_options())
-}
-
-// Former names, kept for compatibility.
-impl Node {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
-        self.subscribe_mirrors()
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn mirror_reached(&self, name: &str, mirror: &Mirror) -> Revision {
-        self.synced_revision(name, mirror)
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
-        self.source_status(mirror)
-    }
-
-    #[doc(hidden)]
-    pub fn note_source(&self, mirror: &str, status: Option<SourceStatus>) {
-        self.set_source_status(mirror, status);
-    }
 }

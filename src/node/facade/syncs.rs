@@ -1,0 +1,119 @@
+//! The methods of [`Node`] for mirrors and feeds. Each forwards to `mirrors`.
+
+use std::collections::BTreeMap;
+
+use futures::future::BoxFuture;
+
+use crate::clock::Instant;
+use crate::latest_value;
+use crate::node::{Node, SourceStatus, SyncCheck, WriteError};
+use crate::state::{Level, Mirror, MirrorChange, Mirrors};
+use crate::types::Revision;
+
+/// Runs the checks of syncs. `sync` provides it, because the checks need files and the other cluster.
+pub(in crate::node) type SyncChecker =
+    Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Mirrors and feeds.
+impl Node {
+    /// All mirrors; none while the node starts.
+    #[must_use]
+    pub fn mirrors(&self) -> Mirrors {
+        self.0.mirrors.mirrors()
+    }
+
+    /// Subscribes to changes of the mirrors; `None` while the node starts.
+    #[must_use]
+    pub fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
+        self.0.mirrors.subscribe_mirrors()
+    }
+
+    /// Whether this node leads, and reaches a quorum. Cheap.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.0.mirrors.leads()
+    }
+
+    /// The advertised client URLs of the members.
+    #[must_use]
+    pub fn client_urls(&self) -> Vec<String> {
+        self.0.mirrors.client_urls()
+    }
+
+    /// The format level that this node has applied.
+    pub(crate) fn applied_level(&self) -> Level {
+        self.0.mirrors.applied_level()
+    }
+
+    /// Changes mirrors, and raises the format level up to [`Level::FEEDS`] if the change needs it. On return the change is applied on
+    /// this node.
+    ///
+    /// # Errors
+    /// As [`Self::write`], and as [`Self::raise_level`].
+    pub async fn change_mirrors(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
+        self.0.mirrors.change_mirrors(&self.1, change, deadline).await
+    }
+
+    /// Removes a mirror only if it is paused.
+    pub(crate) async fn remove_paused_mirror(&self, name: &str, deadline: Instant) -> Result<(), WriteError> {
+        self.0.mirrors.remove_paused_mirror(&self.1, name, deadline).await
+    }
+
+    /// The source revision up to which a sync is complete, as far as this node knows.
+    #[must_use]
+    pub fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
+        self.0.mirrors.synced_revision(name, mirror)
+    }
+
+    /// The status of a sync's source; `None` unless this node runs the sync.
+    #[must_use]
+    pub fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
+        self.0.mirrors.source_status(mirror)
+    }
+
+    /// Records the status of a sync's source; `None` when this node stops running the sync.
+    pub fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
+        self.0.mirrors.set_source_status(mirror, status);
+    }
+
+    /// Installs the function that runs checks.
+    pub(crate) fn set_sync_checker(&self, checker: SyncChecker) {
+        let _ = self.0.sync_checker.set(checker);
+    }
+
+    /// Runs a check. A node that runs no syncs has none.
+    pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
+        let Some(checker) = self.0.sync_checker.get() else { return Ok(()) };
+        check.run(|check| checker(self.clone(), check), deadline).await
+    }
+
+    /// Replaces the list of syncs whose files this node cannot use.
+    pub(crate) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
+        self.0.mirrors.set_sync_file_problems(problems);
+    }
+
+    /// Records why a switchover was rolled back; `None` clears the record.
+    pub(crate) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
+        self.0.mirrors.set_failed_switch(name, reason);
+    }
+
+    /// Records why this node pauses a feed; `None` clears the record.
+    pub(crate) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
+        self.0.mirrors.set_pause_reason(name, reason);
+    }
+
+    /// Keeps only the reasons of the syncs for which `keep` holds.
+    pub(crate) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
+        self.0.mirrors.retain_pause_reasons(keep);
+    }
+
+    /// Why a feed is paused, if this node paused it.
+    pub(crate) fn pause_reason(&self, name: &str) -> Option<String> {
+        self.0.mirrors.pause_reason(name)
+    }
+
+    /// Why this node recently rolled back a switchover.
+    pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
+        self.0.mirrors.failed_switch(name)
+    }
+}

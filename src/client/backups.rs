@@ -6,18 +6,18 @@ use http::{HeaderValue, Method, header};
 use serde_json::{Map, Value};
 
 use super::call::Call;
-use super::{Answer, Client, Error};
+use super::{Client, Error, Response};
 use crate::wire::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupsReply};
 
 /// How long a change may take: the store is tried first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How what is declared for backups is to be changed.
+/// The options for adding or changing a backup target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BackupChangeOptions {
-    /// Only try the store.
+    /// Only test the object store.
     pub dry_run: bool,
-    /// Also where the store can't be used at present, or a member does not answer.
+    /// Make the change even if the object store is unusable, or a member does not respond.
     pub force: bool,
 }
 
@@ -26,7 +26,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn backups(&self) -> Result<Answer<BackupsReply>, Error> {
+    pub async fn backups(&self) -> Result<Response<BackupsReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/backups".to_owned())).await?.json()
     }
 
@@ -34,19 +34,19 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn run_backup(&self, name: &str) -> Result<Answer<BackupRunReply>, Error> {
+    pub async fn run_backup(&self, name: &str) -> Result<Response<BackupRunReply>, Error> {
         self.call(Call::write(Method::POST, format!("/v1/backups/{}/run", encoded(name)))).await?.json()
     }
 
     /// Adds a backup target. The fields are those of [`BackupDeclaration`](crate::wire::BackupDeclaration).
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn add_backup(
         &self,
         block: &Map<String, Value>,
         options: BackupChangeOptions,
-    ) -> Result<Answer<BackupChangeReply>, Error> {
+    ) -> Result<Response<BackupChangeReply>, Error> {
         self.change_backups(Method::POST, "", options, Some(block)).await
     }
 
@@ -54,21 +54,21 @@ impl Client {
     /// the default.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be changed or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn update_backup(
         &self,
         name: &str,
         patch: &Map<String, Value>,
         options: BackupChangeOptions,
-    ) -> Result<Answer<BackupChangeReply>, Error> {
+    ) -> Result<Response<BackupChangeReply>, Error> {
         self.change_backups(Method::PATCH, name, options, Some(patch)).await
     }
 
     /// Removes a backup target that was added through the API. Its archive is kept.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be forgotten or not.
-    pub async fn remove_backup(&self, name: &str, force: bool) -> Result<Answer<BackupChangeReply>, Error> {
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn remove_backup(&self, name: &str, force: bool) -> Result<Response<BackupChangeReply>, Error> {
         let options = BackupChangeOptions { dry_run: false, force };
         self.change_backups(Method::DELETE, name, options, None).await
     }
@@ -79,7 +79,7 @@ impl Client {
         name: &str,
         options: BackupChangeOptions,
         block: Option<&Map<String, Value>>,
-    ) -> Result<Answer<BackupChangeReply>, Error> {
+    ) -> Result<Response<BackupChangeReply>, Error> {
         let BackupChangeOptions { dry_run, force } = options;
         let place = if name.is_empty() { String::new() } else { format!("/{}", encoded(name)) };
         let tried = if dry_run { "&dry_run=true" } else { "" };
@@ -94,11 +94,11 @@ impl Client {
         self.call(call.timeout(Some(CHANGE_TIMEOUT))).await?.json()
     }
 
-    /// What an operator should look at, on all members.
+    /// Lists the active alarms of all members.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn alarms(&self) -> Result<Answer<AlarmsReply>, Error> {
+    pub async fn alarms(&self) -> Result<Response<AlarmsReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/alarms".to_owned())).await?.json()
     }
 }

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
-use super::{Answer, Client, Error, legacy};
+use super::{Client, Error, Response, legacy};
 use crate::clock::{self, Instant};
 use crate::tls;
 use crate::types::Revision;
@@ -77,9 +77,9 @@ pub(super) struct Call {
     /// "There is no such key" is an answer, not an error.
     pub(super) may_be_absent: bool,
     /// Whether the cluster takes an idempotency key for it.
-    pub(super) can_be_named: bool,
+    pub(super) takes_idempotency_key: bool,
     /// Whether a conflict that may pass is not waited for.
-    pub(super) ends_where_refused: bool,
+    pub(super) fails_on_conflict: bool,
 }
 
 /// An answer of success.
@@ -93,7 +93,7 @@ pub(super) struct Reply {
 
 /// What one attempt met instead of success.
 #[derive(Debug)]
-enum Miss {
+enum AttemptError {
     /// The request did not leave: no connection.
     Unsent(String),
     /// The TLS handshake failed because of the client certificate, so the request was not processed.
@@ -106,7 +106,7 @@ enum Miss {
     Foreign(StatusCode, String),
 }
 
-impl Miss {
+impl AttemptError {
     fn of_transport(error: &reqwest::Error) -> Self {
         match tls::certificate_rejection(error) {
             Some(why) => Self::CertificateRejected(why),
@@ -116,7 +116,7 @@ impl Miss {
     }
 
     /// Whether a write may have been done.
-    fn leaves_open(&self) -> bool {
+    fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::Unsent(_) | Self::CertificateRejected(_) => false,
             Self::Lost(_) => true,
@@ -157,7 +157,7 @@ impl From<Error> for Failed {
     }
 }
 
-impl fmt::Display for Miss {
+impl fmt::Display for AttemptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unsent(why) | Self::Lost(why) => f.write_str(why),
@@ -183,8 +183,8 @@ impl Call {
             timeout,
             work,
             may_be_absent: false,
-            can_be_named: false,
-            ends_where_refused: false,
+            takes_idempotency_key: false,
+            fails_on_conflict: false,
         }
     }
 
@@ -207,13 +207,13 @@ impl Call {
         self
     }
 
-    pub(super) fn named(mut self, can_be_named: bool) -> Self {
-        self.can_be_named = can_be_named;
+    pub(super) fn idempotent(mut self, takes_idempotency_key: bool) -> Self {
+        self.takes_idempotency_key = takes_idempotency_key;
         self
     }
 
-    pub(super) fn ends_where_refused(mut self) -> Self {
-        self.ends_where_refused = true;
+    pub(super) fn fails_on_conflict(mut self) -> Self {
+        self.fails_on_conflict = true;
         self
     }
 
@@ -244,8 +244,8 @@ impl Client {
         }
     }
 
-    async fn attempts(&self, call: &Call, collect: bool) -> Result<Response, Error> {
-        if call.can_be_named && self.shared.names.load(Ordering::Relaxed) {
+    async fn attempts(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
+        if call.takes_idempotency_key && self.shared.retry_writes.load(Ordering::Relaxed) {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
             let name = HeaderValue::try_from(name).map_err(|error| Error::Usage(error.to_string()))?;
             let named = Call { effect: Effect::Once, ..call.clone() };
@@ -254,7 +254,7 @@ impl Client {
             match self.attempts_as_is(&named, collect).await {
                 // Nothing was done, or it would be told that its fate is unknown.
                 Err(Failed { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
-                    self.shared.names.store(false, Ordering::Relaxed);
+                    self.shared.retry_writes.store(false, Ordering::Relaxed);
                 }
                 Err(Failed { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
                 done => return done.map_err(|failed| failed.error),
@@ -263,7 +263,7 @@ impl Client {
         self.attempts_as_is(call, collect).await.map_err(|failed| failed.error)
     }
 
-    async fn attempts_as_is(&self, call: &Call, collect: bool) -> Result<Response, Failed> {
+    async fn attempts_as_is(&self, call: &Call, collect: bool) -> Result<RawResponse, Failed> {
         let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.shared.timeout));
         let (mut deadline, end) = (now + timeout, now + timeout.max(call.work));
         let endpoints = &self.shared.endpoints;
@@ -285,7 +285,7 @@ impl Client {
                 Err(miss) => miss,
             };
             // During the rotation of a CA, another node may accept the certificate.
-            rejections = if matches!(miss, Miss::CertificateRejected(_)) { rejections + 1 } else { 0 };
+            rejections = if matches!(miss, AttemptError::CertificateRejected(_)) { rejections + 1 } else { 0 };
             if rejections == endpoints.len() && unknown.is_none() {
                 return Err(unauthenticated(format!("{endpoint}: {miss}")).into());
             }
@@ -297,8 +297,8 @@ impl Client {
                 authorization = Some(renewed);
                 continue;
             }
-            if call.ends_where_refused
-                && let Miss::Problem(problem, ..) = &miss
+            if call.fails_on_conflict
+                && let AttemptError::Problem(problem, ..) = &miss
                 && problem.status == StatusCode::CONFLICT.as_u16()
             {
                 return Err(Failed { error: Error::Refused(problem.clone()), reason: miss.reason() });
@@ -315,10 +315,10 @@ impl Client {
                 }
                 Err(error) => return Err(Failed { error, reason: miss.reason() }),
             };
-            if call.effect == Effect::Once && miss.leaves_open() {
+            if call.effect == Effect::Once && miss.is_outcome_unknown() {
                 unknown = Some((format!("{endpoint}: {miss}"), miss.problem()));
             }
-            if matches!(miss, Miss::Lost(_)) && !call.work.is_zero() {
+            if matches!(miss, AttemptError::Lost(_)) && !call.work.is_zero() {
                 // Whoever was at work was reached.
                 deadline = (deadline + (clock::now() - began)).min(end);
             }
@@ -344,7 +344,7 @@ impl Client {
         endpoint: &str,
         until: Instant,
         collect: bool,
-    ) -> Result<Response, Miss> {
+    ) -> Result<RawResponse, AttemptError> {
         let left = until.saturating_duration_since(clock::now());
         let budget = match call.effect {
             // A write that was sent must be waited for: giving up on it early would only make its outcome unknown.
@@ -370,26 +370,29 @@ impl Client {
         }
         let response = match tokio::time::timeout_at(give_up, request.send()).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(Miss::of_transport(&error)),
+            Ok(Err(error)) => return Err(AttemptError::of_transport(&error)),
             Err(_) => {
-                return Err(Miss::Lost(format!("no answer within {}", humantime::format_duration(whole(budget)))));
+                return Err(AttemptError::Lost(format!(
+                    "no answer within {}",
+                    humantime::format_duration(whole(budget))
+                )));
             }
         };
         let (status, headers) = (response.status(), response.headers().clone());
         if status.is_success() && !collect {
-            return Ok(Response { absent: false, headers, whole: Bytes::new(), stream: Some(response) });
+            return Ok(RawResponse { absent: false, headers, whole: Bytes::new(), stream: Some(response) });
         }
         let body = match tokio::time::timeout_at(give_up, whole_body(response)).await {
             Ok(body) => body?,
-            Err(_) => return Err(Miss::Lost("the response was not complete within the timeout".to_owned())),
+            Err(_) => return Err(AttemptError::Lost("the response was not complete within the timeout".to_owned())),
         };
         // A node says at which revision it answers; a success without it comes from something else that listens there.
         if status.is_success() && headers.contains_key(REVISION_HEADER) {
-            return Ok(Response { absent: false, headers, whole: body, stream: None });
+            return Ok(RawResponse { absent: false, headers, whole: body, stream: None });
         }
         match problem_of(status, &headers, &body) {
-            Miss::Problem(problem, ..) if call.may_be_absent && problem.code == Code::KeyNotFound => {
-                Ok(Response { absent: true, headers, whole: body, stream: None })
+            AttemptError::Problem(problem, ..) if call.may_be_absent && problem.code == Code::KeyNotFound => {
+                Ok(RawResponse { absent: true, headers, whole: body, stream: None })
             }
             miss => Err(miss),
         }
@@ -403,7 +406,7 @@ fn backoff() -> backon::ExponentialBackoff {
 }
 
 /// A successful answer; its body is in `whole` or still to come from `stream`.
-struct Response {
+struct RawResponse {
     absent: bool,
     headers: HeaderMap,
     whole: Bytes,
@@ -411,31 +414,34 @@ struct Response {
 }
 
 /// Whether the call may be tried again after this miss, and after which pause at least; the error if not.
-fn judge(effect: Effect, endpoint: &str, miss: &Miss, attempts: u32) -> Result<Duration, Error> {
+fn judge(effect: Effect, endpoint: &str, miss: &AttemptError, attempts: u32) -> Result<Duration, Error> {
     let unknown = |problem| Error::OutcomeUnknown { why: format!("{endpoint}: {miss}"), problem };
     match (effect, miss) {
-        (_, Miss::Unsent(_) | Miss::CertificateRejected(_)) | (Effect::Read | Effect::Once, Miss::Lost(_)) => {
-            Ok(Duration::ZERO)
-        }
-        (Effect::Once, Miss::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
+        (_, AttemptError::Unsent(_) | AttemptError::CertificateRejected(_))
+        | (Effect::Read | Effect::Once, AttemptError::Lost(_)) => Ok(Duration::ZERO),
+        (Effect::Once, AttemptError::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
             Ok(pause.unwrap_or_default())
         }
-        (Effect::Write, Miss::Lost(_)) => Err(unknown(None)),
-        (Effect::Write, Miss::Problem(problem, ..)) if problem.outcome == OutcomeKind::Unknown => {
+        (Effect::Write, AttemptError::Lost(_)) => Err(unknown(None)),
+        (Effect::Write, AttemptError::Problem(problem, ..)) if problem.outcome == OutcomeKind::Unknown => {
             Err(unknown(Some(problem.clone())))
         }
-        (_, Miss::Problem(problem, ..)) if problem.outcome == OutcomeKind::Applied => {
+        (_, AttemptError::Problem(problem, ..)) if problem.outcome == OutcomeKind::Applied => {
             Err(Error::Incomplete(problem.clone()))
         }
-        (_, Miss::Problem(problem, pause, _)) if problem.retryable => Ok(pause.unwrap_or_default()),
-        (_, Miss::Problem(problem, ..)) if problem.code == Code::Internal => Err(unavailable(endpoint, miss, attempts)),
-        (_, Miss::Problem(problem, ..)) => Err(Error::Refused(problem.clone())),
-        (Effect::Read | Effect::Once, Miss::Foreign(status, _)) if status.is_server_error() => Ok(Duration::ZERO),
-        // Who turned the request away did not pass it on.
-        (_, Miss::Foreign(status, _)) if effect == Effect::Read || status.is_client_error() => {
+        (_, AttemptError::Problem(problem, pause, _)) if problem.retryable => Ok(pause.unwrap_or_default()),
+        (_, AttemptError::Problem(problem, ..)) if problem.code == Code::Internal => {
             Err(unavailable(endpoint, miss, attempts))
         }
-        (_, Miss::Foreign(..)) => Err(unknown(None)),
+        (_, AttemptError::Problem(problem, ..)) => Err(Error::Refused(problem.clone())),
+        (Effect::Read | Effect::Once, AttemptError::Foreign(status, _)) if status.is_server_error() => {
+            Ok(Duration::ZERO)
+        }
+        // Who turned the request away did not pass it on.
+        (_, AttemptError::Foreign(status, _)) if effect == Effect::Read || status.is_client_error() => {
+            Err(unavailable(endpoint, miss, attempts))
+        }
+        (_, AttemptError::Foreign(..)) => Err(unknown(None)),
     }
 }
 
@@ -455,40 +461,42 @@ fn unauthenticated(detail: String) -> Error {
     }))
 }
 
-fn unavailable(endpoint: &str, miss: &Miss, attempts: u32) -> Error {
+fn unavailable(endpoint: &str, miss: &AttemptError, attempts: u32) -> Error {
     let problem = match miss {
-        Miss::Problem(problem, ..) => Some(problem.clone()),
+        AttemptError::Problem(problem, ..) => Some(problem.clone()),
         _ => None,
     };
     Error::Unavailable { attempts, last: format!("{endpoint}: {miss}"), problem }
 }
 
 /// Takes the body into memory, up to [`ANSWER_BYTES_MAX`].
-async fn whole_body(mut response: reqwest::Response) -> Result<Bytes, Miss> {
+async fn whole_body(mut response: reqwest::Response) -> Result<Bytes, AttemptError> {
     let mut body = BytesMut::new();
     loop {
         match response.chunk().await {
             Ok(Some(chunk)) if body.len() + chunk.len() > ANSWER_BYTES_MAX => {
-                return Err(Miss::Lost(format!("the response has more than {ANSWER_BYTES_MAX} bytes")));
+                return Err(AttemptError::Lost(format!("the response has more than {ANSWER_BYTES_MAX} bytes")));
             }
             Ok(Some(chunk)) => body.extend_from_slice(&chunk),
             Ok(None) => return Ok(body.freeze()),
-            Err(error) => return Err(Miss::Lost(format!("the response was interrupted: {}", root_cause(&error)))),
+            Err(error) => {
+                return Err(AttemptError::Lost(format!("the response was interrupted: {}", root_cause(&error))));
+            }
         }
     }
 }
 
-fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> Miss {
+fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> AttemptError {
     match serde_json::from_slice::<ProblemBody>(body) {
         Ok(ProblemBody { problem, reason }) => {
             let retry_after = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
             let reason = reason.or_else(|| legacy::reason_from_wording(&problem));
-            Miss::Problem(Box::new(problem), retry_after.map(Duration::from_secs), reason)
+            AttemptError::Problem(Box::new(problem), retry_after.map(Duration::from_secs), reason)
         }
         Err(_) => {
             let text = String::from_utf8_lossy(body);
             let excerpt = text.split_whitespace().collect::<Vec<_>>().join(" ");
-            Miss::Foreign(status, excerpt.chars().take(EXCERPT_CHARS_MAX).collect())
+            AttemptError::Foreign(status, excerpt.chars().take(EXCERPT_CHARS_MAX).collect())
         }
     }
 }
@@ -516,8 +524,8 @@ pub(super) fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
 
 impl Reply {
     /// The answer with what the headers say about it.
-    pub(super) fn answer<T>(&self, value: T) -> Answer<T> {
-        Answer {
+    pub(super) fn answer<T>(&self, value: T) -> Response<T> {
+        Response {
             value,
             revision: Revision::new(number(&self.headers, REVISION_HEADER.as_str()).unwrap_or_default()),
             staleness: number(&self.headers, STALENESS_HEADER.as_str()).map(Duration::from_millis),
@@ -525,7 +533,7 @@ impl Reply {
     }
 
     /// The body as JSON. A body that can't be read says nothing about whether a write was applied: it was.
-    pub(super) fn json<T: DeserializeOwned>(&self) -> Result<Answer<T>, Error> {
+    pub(super) fn json<T: DeserializeOwned>(&self) -> Result<Response<T>, Error> {
         let value = serde_json::from_slice(&self.body)
             .map_err(|error| Error::Integrity(format!("the cluster's response can't be parsed: {error}")))?;
         Ok(self.answer(value))

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::call::Call;
-use super::{Answer, Client, Error};
+use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
     AddMemberRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
@@ -18,82 +18,90 @@ use crate::wire::{
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 impl Client {
-    /// How the node that answers sees itself.
+    /// The status of the node that responds.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn status(&self) -> Result<Answer<StatusReply>, Error> {
+    pub async fn status(&self) -> Result<Response<StatusReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/status".to_owned())).await?.json()
     }
 
-    /// How the node that answers sees the group.
+    /// The status of the cluster and its members.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn cluster(&self) -> Result<Answer<ClusterReply>, Error> {
+    pub async fn cluster(&self) -> Result<Response<ClusterReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
     }
 
-    /// Moves the leadership to a voter.
+    /// Transfers the leadership to a voter.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may have been moved or not.
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<Answer<LeaderReply>, Error> {
-        self.order("/v1/cluster/leader", &LeaderRequest { to: to.get() }).await
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<Response<LeaderReply>, Error> {
+        self.post_json("/v1/cluster/leader", &LeaderRequest { to: to.get() }).await
     }
 
-    /// Raises the format level of the cluster; gives the one that it is at.
+    /// Raises the format level of the cluster, and returns the current level.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may have been raised or not.
-    pub async fn raise_level(&self, level: u8) -> Result<Answer<LevelReply>, Error> {
-        self.order("/v1/cluster/level", &LevelRequest { level }).await
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn raise_level(&self, level: u8) -> Result<Response<LevelReply>, Error> {
+        self.post_json("/v1/cluster/level", &LevelRequest { level }).await
     }
 
-    /// Gives up history below a revision.
+    /// Compacts the history below a revision.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be given up or not.
-    pub async fn compact(&self, revision: Revision) -> Result<Answer<CompactReply>, Error> {
-        self.order("/v1/compact", &CompactRequest { revision: revision.get() }).await
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn compact(&self, revision: Revision) -> Result<Response<CompactReply>, Error> {
+        self.post_json("/v1/compact", &CompactRequest { revision: revision.get() }).await
     }
 
-    async fn order<T: DeserializeOwned>(&self, target: &str, order: &impl Serialize) -> Result<Answer<T>, Error> {
-        let body = serde_json::to_vec(order).map_err(|error| Error::Usage(error.to_string()))?;
+    async fn post_json<T: DeserializeOwned>(
+        &self,
+        target: &str,
+        request: &impl Serialize,
+    ) -> Result<Response<T>, Error> {
+        let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::write(Method::POST, target.to_owned());
         self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
     }
 
-    /// Adds a node that runs and waits for it.
+    /// Adds a member. The node must be running, with an empty directory and `--join`.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be a member or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn add_member(
         &self,
         member: &AddMemberRequest,
         options: MemberOptions,
-    ) -> Result<Answer<MemberChangeReply>, Error> {
+    ) -> Result<Response<MemberChangeReply>, Error> {
         self.change_members(Method::POST, String::new(), options, Some(member)).await
     }
 
-    /// Changes what is known of a member, or whether it votes.
+    /// Changes a member's name, addresses, zone, priority or role.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be changed or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn update_member(
         &self,
         id: NodeId,
         change: &UpdateMemberRequest,
         options: MemberOptions,
-    ) -> Result<Answer<MemberChangeReply>, Error> {
+    ) -> Result<Response<MemberChangeReply>, Error> {
         self.change_members(Method::PATCH, format!("/{id}"), options, Some(change)).await
     }
 
-    /// Takes a member out.
+    /// Removes a member.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be out or not.
-    pub async fn remove_member(&self, id: NodeId, options: MemberOptions) -> Result<Answer<MemberChangeReply>, Error> {
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn remove_member(
+        &self,
+        id: NodeId,
+        options: MemberOptions,
+    ) -> Result<Response<MemberChangeReply>, Error> {
         self.change_members(Method::DELETE, format!("/{id}"), options, None::<&()>).await
     }
 
@@ -103,7 +111,7 @@ impl Client {
         member: String,
         options: MemberOptions,
         body: Option<&T>,
-    ) -> Result<Answer<MemberChangeReply>, Error> {
+    ) -> Result<Response<MemberChangeReply>, Error> {
         let MemberOptions { dry_run, force } = options;
         let target = format!("/v1/cluster/members{member}?dry_run={dry_run}&force={force}");
         let call = if dry_run { Call::read(method, target) } else { Call::write(method, target) };
@@ -115,11 +123,11 @@ impl Client {
     }
 }
 
-/// How the members are to be changed.
+/// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberOptions {
     /// Only report what would happen.
     pub dry_run: bool,
-    /// Also where too few voters would be reachable.
+    /// Make the change even if too few voters would be reachable.
     pub force: bool,
 }

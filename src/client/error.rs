@@ -7,26 +7,26 @@ use std::io;
 
 use crate::wire::{Code, Problem};
 
-/// Why a call brought nothing.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// What was asked for makes no sense; nothing was sent.
+    /// The request is invalid. Nothing was sent.
     #[error("{0}")]
     Usage(String),
-    /// The cluster said no, and would again: nothing was changed.
+    /// The cluster rejected the request, and would do so again. Nothing was changed.
     #[error("{}", .0.detail)]
     Refused(Box<Problem>),
-    /// Nobody could serve it within the time; nothing was changed.
+    /// No endpoint could serve the request before the deadline. Nothing was changed.
     #[error("no endpoint could serve the request ({attempts} attempted): {last}")]
     Unavailable {
         /// How many requests were tried.
         attempts: u32,
-        /// What the last one met.
+        /// The error of the last attempt.
         last: String,
         /// The last problem document that came back, if any.
         problem: Option<Box<Problem>>,
     },
-    /// The write was applied; what else was asked for (to be off-site) was not had in time. Don't write again.
+    /// The write was applied, but not archived off-site in time. Do not repeat it.
     #[error("{}", .0.detail)]
     Incomplete(Box<Problem>),
     /// The write may have been applied, now or later, or not at all. Read before writing again.
@@ -37,21 +37,21 @@ pub enum Error {
         /// The problem document, if one came back.
         problem: Option<Box<Problem>>,
     },
-    /// What arrived is not what was sent.
+    /// The response was corrupt or malformed.
     #[error("{0}")]
     Integrity(String),
-    /// A file of this machine can't be written.
+    /// A local file can't be written.
     #[error("can't write {}: {error}", .path.display())]
     Local {
         /// The file.
         path: std::path::PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         error: io::Error,
     },
 }
 
 impl Error {
-    /// The stable code of the problem behind this error, where the cluster sent one.
+    /// The stable error code, if the cluster sent one.
     #[must_use]
     pub fn code(&self) -> Option<Code> {
         match self {

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::call::{Call, number};
-use super::{Answer, Client, Consistency, Error, ListOptions, Precondition, ReadOptions, WriteOptions};
+use super::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, Response, WriteOptions};
 use crate::types::{Key, KeyRange};
 use crate::wire::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 
@@ -25,9 +25,9 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`]; `precondition_failed` if the precondition does not hold.
-    pub async fn put(&self, key: &Key, value: Bytes, options: WriteOptions) -> Result<Answer<PutReply>, Error> {
+    pub async fn put(&self, key: &Key, value: Bytes, options: WriteOptions) -> Result<Response<PutReply>, Error> {
         let call = Call::write(Method::PUT, key_target(key, options)?).body(value).timeout(options.timeout);
-        let call = call.named(!options.offsite);
+        let call = call.idempotent(!options.offsite);
         self.call(with_precondition(call, options.precondition)?).await?.json()
     }
 
@@ -35,7 +35,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn get(&self, key: &Key, options: ReadOptions) -> Result<Answer<Option<Record>>, Error> {
+    pub async fn get(&self, key: &Key, options: ReadOptions) -> Result<Response<Option<Record>>, Error> {
         let mut target = path_of(key)?;
         append(&mut target, &read_query(options));
         let reply = self.call(Call::read(Method::GET, target).may_be_absent().timeout(options.timeout)).await?;
@@ -46,18 +46,18 @@ impl Client {
         Ok(reply.answer(record))
     }
 
-    /// Deletes a key. Nothing deleted is no error: `deleted` is 0 then.
+    /// Deletes a key. A missing key is not an error: `deleted` is 0.
     ///
     /// # Errors
     /// [`Error`]; `precondition_failed` if the precondition does not hold.
-    pub async fn delete(&self, key: &Key, options: WriteOptions) -> Result<Answer<DeleteReply>, Error> {
+    pub async fn delete(&self, key: &Key, options: WriteOptions) -> Result<Response<DeleteReply>, Error> {
         let call = Call::write(Method::DELETE, key_target(key, options)?).may_be_absent().timeout(options.timeout);
-        let call = call.named(!options.offsite);
+        let call = call.idempotent(!options.offsite);
         let reply = self.call(with_precondition(call, options.precondition)?).await?;
         if reply.absent {
             let nothing = reply.answer(DeleteReply { deleted: 0, revision: 0 });
             let value = DeleteReply { revision: nothing.revision.get(), ..nothing.value };
-            return Ok(Answer { value, ..nothing });
+            return Ok(Response { value, ..nothing });
         }
         reply.json()
     }
@@ -66,12 +66,12 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn delete_range(&self, range: &KeyRange, options: WriteOptions) -> Result<Answer<DeleteReply>, Error> {
+    pub async fn delete_range(&self, range: &KeyRange, options: WriteOptions) -> Result<Response<DeleteReply>, Error> {
         let mut target = "/v1/kv".to_owned();
         let mut query = range_query(range);
         query.extend(write_query(options));
         append(&mut target, &query);
-        let call = Call::write(Method::DELETE, target).timeout(options.timeout).named(!options.offsite);
+        let call = Call::write(Method::DELETE, target).timeout(options.timeout).idempotent(!options.offsite);
         self.call(call).await?.json()
     }
 
@@ -84,7 +84,7 @@ impl Client {
         range: &KeyRange,
         cursor: Option<&str>,
         options: ListOptions,
-    ) -> Result<Answer<Listing>, Error> {
+    ) -> Result<Response<Listing>, Error> {
         let mut query = range_query(range);
         query.extend(read_query(options.read));
         query.extend(options.page_records.map(|limit| format!("limit={limit}")));
@@ -108,7 +108,7 @@ impl Client {
         skip: usize,
         keys: u32,
         options: ReadOptions,
-    ) -> Result<Answer<DigestReply>, Error> {
+    ) -> Result<Response<DigestReply>, Error> {
         let mut query = range_query(range);
         query.extend(read_query(options));
         query.extend([format!("skip={skip}"), format!("limit={keys}")]);
@@ -136,17 +136,18 @@ impl Client {
         pages.try_flatten()
     }
 
-    /// Carries out a transaction: all of one branch at one revision, or nothing.
+    /// Runs a transaction. All operations of the chosen branch take effect at one revision.
     ///
     /// # Errors
     /// [`Error`]. A comparison that does not hold is no error: `succeeded` is false then.
-    pub async fn txn(&self, request: &TxnRequest, options: WriteOptions) -> Result<Answer<TxnReply>, Error> {
+    pub async fn txn(&self, request: &TxnRequest, options: WriteOptions) -> Result<Response<TxnReply>, Error> {
         let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
         let mut target = "/v1/txn".to_owned();
         append(&mut target, &write_query(options));
         let reads_only =
             request.success.iter().chain(&request.failure).all(|op| matches!(op, TxnOp::Get(_) | TxnOp::Query(_)));
-        let call = Call::write(Method::POST, target).timeout(options.timeout).named(!options.offsite && !reads_only);
+        let call =
+            Call::write(Method::POST, target).timeout(options.timeout).idempotent(!options.offsite && !reads_only);
         self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
     }
 }

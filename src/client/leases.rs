@@ -10,20 +10,20 @@ use serde::Serialize;
 
 use super::call::Call;
 use super::kv::{SEGMENT, append, key_target, with_precondition};
-use super::{Answer, Client, Error, WriteOptions};
+use super::{Client, Error, Response, WriteOptions};
 use crate::types::{Key, LeaseId};
 use crate::wire::{
     CampaignRequest, DeleteReply, GrantLeaseRequest, LeaseInfo, LeaseReply, LeasesReply, LockReply, LockRequest,
     OutcomeReply, PutReply,
 };
 
-/// What a key is attached to.
+/// When a key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lasting {
-    /// A lease: they end together.
-    With(LeaseId),
-    /// A lease of its own, for so long unless it is put again.
-    For(Duration),
+pub enum Expiry {
+    /// Together with an existing lease.
+    Lease(LeaseId),
+    /// After this TTL, unless the key is put again. The key gets a lease of its own.
+    Ttl(Duration),
 }
 
 /// With how much more time a node is asked for a lock than it is to wait for it.
@@ -35,25 +35,25 @@ fn json(call: Call, body: &impl Serialize) -> Result<Call, Error> {
 }
 
 impl Client {
-    /// Writes a value that goes away by itself.
+    /// Writes a key with a lease or a TTL.
     ///
     /// # Errors
-    /// As [`Self::put`]; `lease_not_found` if the lease has ended.
-    pub async fn put_lasting(
+    /// As [`Self::put`]; `lease_not_found` if the lease has expired or was revoked.
+    pub async fn put_expiring(
         &self,
         key: &Key,
         value: bytes::Bytes,
-        lasting: Lasting,
+        expiry: Expiry,
         options: WriteOptions,
-    ) -> Result<Answer<PutReply>, Error> {
+    ) -> Result<Response<PutReply>, Error> {
         let mut target = key_target(key, options)?;
-        let parameter = match lasting {
-            Lasting::With(lease) => format!("lease={lease}"),
-            Lasting::For(ttl) => format!("ttl={}ms", ttl.as_millis()),
+        let parameter = match expiry {
+            Expiry::Lease(lease) => format!("lease={lease}"),
+            Expiry::Ttl(ttl) => format!("ttl={}ms", ttl.as_millis()),
         };
         target.push(if options.offsite { '&' } else { '?' });
         target.push_str(&parameter);
-        let call = Call::write(Method::PUT, target).body(value).timeout(options.timeout).named(!options.offsite);
+        let call = Call::write(Method::PUT, target).body(value).timeout(options.timeout).idempotent(!options.offsite);
         self.call(with_precondition(call, options.precondition)?).await?.json()
     }
 
@@ -61,33 +61,37 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn grant_lease(&self, ttl_seconds: u64) -> Result<Answer<LeaseReply>, Error> {
-        let call = Call::write(Method::POST, "/v1/leases".to_owned()).named(true);
+    pub async fn grant_lease(&self, ttl_seconds: u64) -> Result<Response<LeaseReply>, Error> {
+        let call = Call::write(Method::POST, "/v1/leases".to_owned()).idempotent(true);
         self.call(json(call, &GrantLeaseRequest { ttl_seconds, id: None })?).await?.json()
     }
 
-    /// Keeps a lease alive: it has all of its time again, counted from before the call.
+    /// Restarts the TTL of a lease. The lease lasts at least one TTL from the start of this call.
     ///
     /// # Errors
-    /// [`Error`]; `lease_not_found` if it has ended.
-    pub async fn keep_lease(&self, lease: LeaseId, timeout: Option<Duration>) -> Result<Answer<LeaseReply>, Error> {
+    /// [`Error`]; `lease_not_found` if it has expired or was revoked.
+    pub async fn keep_lease_alive(
+        &self,
+        lease: LeaseId,
+        timeout: Option<Duration>,
+    ) -> Result<Response<LeaseReply>, Error> {
         let call = Call::read(Method::POST, format!("/v1/leases/{lease}/keepalive"));
         self.call(call.timeout(timeout)).await?.json()
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// [`Error`]; `lease_not_found` if it has ended.
-    pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Answer<DeleteReply>, Error> {
-        self.call(Call::write(Method::DELETE, format!("/v1/leases/{lease}")).named(true)).await?.json()
+    /// [`Error`]; `lease_not_found` if it has expired or was revoked.
+    pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Response<DeleteReply>, Error> {
+        self.call(Call::write(Method::DELETE, format!("/v1/leases/{lease}")).idempotent(true)).await?.json()
     }
 
     /// Gets a lease, with its remaining time and keys.
     ///
     /// # Errors
-    /// [`Error`]; `lease_not_found` if it has ended.
-    pub async fn lease(&self, lease: LeaseId) -> Result<Answer<LeaseInfo>, Error> {
+    /// [`Error`]; `lease_not_found` if it has expired or was revoked.
+    pub async fn lease(&self, lease: LeaseId) -> Result<Response<LeaseInfo>, Error> {
         self.call(Call::read(Method::GET, format!("/v1/leases/{lease}"))).await?.json()
     }
 
@@ -95,24 +99,24 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn leases(&self, after: LeaseId) -> Result<Answer<LeasesReply>, Error> {
+    pub async fn leases(&self, after: LeaseId) -> Result<Response<LeasesReply>, Error> {
         self.call(Call::read(Method::GET, format!("/v1/leases?after={after}"))).await?.json()
     }
 
-    /// What became of a write that had an idempotency key.
+    /// Gets the stored response of a write that had this idempotency key.
     ///
     /// # Errors
-    /// [`Error`]; `outcome_not_found` if it was not done so far.
-    pub async fn outcome(&self, key: &str) -> Result<Answer<OutcomeReply>, Error> {
+    /// [`Error`]; `outcome_not_found` if no such write was applied.
+    pub async fn outcome(&self, key: &str) -> Result<Response<OutcomeReply>, Error> {
         let key = percent_encode(key.as_bytes(), SEGMENT);
         self.call(Call::read(Method::GET, format!("/v1/outcomes/{key}"))).await?.json()
     }
 
-    /// Takes a lock with a lease that there is, and waits for it up to so many seconds.
+    /// Acquires a lock with an existing lease, and waits up to `wait_seconds` for it.
     ///
     /// # Errors
-    /// [`Error`]; `lock_held` if somebody else has it until then.
-    pub async fn lock(&self, name: &Key, lease: LeaseId, wait_seconds: u64) -> Result<Answer<LockReply>, Error> {
+    /// [`Error`]; `lock_held` if another client still holds it after the wait.
+    pub async fn lock(&self, name: &Key, lease: LeaseId, wait_seconds: u64) -> Result<Response<LockReply>, Error> {
         let request = LockRequest { lease: Some(lease.get()), wait_seconds: Some(wait_seconds), ttl_seconds: None };
         self.claim("/v1/locks/", name, &request, wait_seconds).await
     }
@@ -121,14 +125,14 @@ impl Client {
     /// leader.
     ///
     /// # Errors
-    /// [`Error`]; `lock_held` if somebody else leads until then.
+    /// [`Error`]; `lock_held` if another candidate is still the leader after the wait.
     pub async fn campaign(
         &self,
         name: &Key,
         value: String,
         lease: LeaseId,
         wait_seconds: u64,
-    ) -> Result<Answer<LockReply>, Error> {
+    ) -> Result<Response<LockReply>, Error> {
         let (lease, wait) = (Some(lease.get()), Some(wait_seconds));
         let request = CampaignRequest { value, lease, wait_seconds: wait, ttl_seconds: None };
         self.claim("/v1/elections/", name, &request, wait_seconds).await
@@ -140,11 +144,11 @@ impl Client {
         name: &Key,
         request: &impl Serialize,
         wait_seconds: u64,
-    ) -> Result<Answer<LockReply>, Error> {
+    ) -> Result<Response<LockReply>, Error> {
         let target = format!("{folder}{}", percent_encode(name.as_ref(), SEGMENT));
         // Asked again it comes to the same. Half of the time may go by before another node is asked.
         let timeout = 2 * (Duration::from_secs(wait_seconds) + ANSWER_TIME);
-        let call = Call::read(Method::POST, target).timeout(Some(timeout)).ends_where_refused();
+        let call = Call::read(Method::POST, target).timeout(Some(timeout)).fails_on_conflict();
         self.call(json(call, request)?).await?.json()
     }
 
@@ -152,7 +156,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`]; `lock_not_held` if there was nothing to release.
-    pub async fn unlock(&self, name: &Key, lease: LeaseId) -> Result<Answer<DeleteReply>, Error> {
+    pub async fn unlock(&self, name: &Key, lease: LeaseId) -> Result<Response<DeleteReply>, Error> {
         let mut target = format!("/v1/locks/{}", percent_encode(name.as_ref(), SEGMENT));
         append(&mut target, &[format!("lease={lease}")]);
         self.call(Call::write(Method::DELETE, target)).await?.json()

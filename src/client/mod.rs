@@ -1,4 +1,4 @@
-//! The typed client: several endpoints, deadlines, and retries only where they are safe.
+//! The asynchronous client: several endpoints, deadlines, and retries only where they are safe.
 //!
 //! A read is retried until its deadline. A write is retried only if it was certainly not applied, or if it has an
 //! idempotency key. Otherwise, a write with an unknown outcome returns [`Error::OutcomeUnknown`] and is never sent
@@ -14,6 +14,7 @@ mod error;
 mod kv;
 mod leases;
 mod legacy;
+mod old_names;
 mod options;
 mod quotas;
 mod snapshot;
@@ -31,11 +32,18 @@ use std::time::Duration;
 pub use backups::BackupChangeOptions;
 pub use cluster::MemberOptions;
 pub use error::Error;
-pub use leases::Lasting;
+pub use leases::Expiry;
 pub use options::{Consistency, ListOptions, Precondition, ReadOptions, WriteOptions};
 pub use snapshot::{SavedSnapshot, SnapshotDownload};
-pub use syncs::SyncOrder;
+pub use syncs::SyncAction;
 pub use watch::WatchOptions;
+
+#[doc(inline)]
+pub use crate::tls::ClientTls;
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{Response as Answer, SyncAction as SyncOrder, old_names::Lasting};
 
 #[doc(hidden)]
 pub use crate::migrate::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey, EtcdPage};
@@ -45,13 +53,13 @@ use credentials::{CredentialSource, Credentials};
 use endpoints::Endpoints;
 use http::HeaderMap;
 
-use crate::tls::{self, ClientTls};
+use crate::tls;
 use crate::types::{Revision, UserName};
 
-/// The node that is talked to where none is named: the default client listener on this machine.
+/// The default endpoint: a node on this machine.
 pub const ENDPOINT_DEFAULT: &str = "http://127.0.0.1:7480";
 
-/// How long a call may take where nothing else is said.
+/// The default timeout of a call, including its retries.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// How long to wait for a connection before another endpoint gets its turn.
@@ -60,10 +68,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection is kept without a request: less than nodes keep one (75 s), so that no request meets the end of it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An answer with what its headers say about it.
+/// The result of a call, with the revision that it reflects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer<T> {
-    /// The answer.
+pub struct Response<T> {
+    /// The result.
     pub value: T,
     /// The revision of the store after the call.
     pub revision: Revision,
@@ -71,7 +79,7 @@ pub struct Answer<T> {
     pub staleness: Option<Duration>,
 }
 
-/// A client of one cluster: a cheap handle, to be cloned rather than built again, because it keeps connections.
+/// A client of one cluster. It keeps its connections open and is cheap to clone, so build one and share it.
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -83,18 +91,18 @@ struct Shared {
     endpoints: Endpoints,
     timeout: Duration,
     attempts_max: u32,
-    /// Whether writes get names.
-    names: AtomicBool,
+    /// Whether writes get idempotency keys.
+    retry_writes: AtomicBool,
     credentials: Option<Credentials>,
 }
 
-/// What a [`Client`] is made of.
+/// The settings of a [`Client`].
 #[derive(Clone)]
 pub struct Builder {
     endpoints: Vec<String>,
     timeout: Duration,
     attempts_max: u32,
-    names: bool,
+    retry_writes: bool,
     tls: Option<ClientTls>,
     credentials: Option<CredentialSource>,
 }
@@ -110,7 +118,7 @@ impl std::fmt::Debug for Builder {
 }
 
 impl Client {
-    /// A client of the default endpoint, to be changed before it is built.
+    /// A builder with the default settings.
     #[must_use]
     pub fn builder() -> Builder {
         let attempts_max = call::ATTEMPTS_MAX;
@@ -118,7 +126,7 @@ impl Client {
             endpoints: vec![ENDPOINT_DEFAULT.to_owned()],
             timeout: TIMEOUT_DEFAULT,
             attempts_max,
-            names: false,
+            retry_writes: false,
             tls: None,
             credentials: None,
         }
@@ -131,22 +139,22 @@ impl Client {
 }
 
 impl Builder {
-    /// The nodes to talk to, as `http://host:port` or `https://host:port`. Any node takes any request: they are alternatives, and
-    /// the one that answered last is asked first.
+    /// The nodes to use, as `http://host:port` or `https://host:port`. Any node serves any request. The client tries the
+    /// one that responded last, and fails over to the others.
     #[must_use]
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints = endpoints.into_iter().map(Into::into).collect();
         self
     }
 
-    /// How long a call may take with all its retries, unless its options say otherwise.
+    /// The deadline of a call, including its retries. The options of a call can override it.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Ends every call after this many attempts, at least one: a look at a node that may be down should not wait for it.
+    /// Limits the attempts per call, to between 1 and 100. Use 1 to probe a node that may be down.
     #[must_use]
     pub fn attempts_max(mut self, attempts: u32) -> Self {
         self.attempts_max = attempts.clamp(1, call::ATTEMPTS_MAX);
@@ -156,8 +164,8 @@ impl Builder {
     /// Sends writes of keys, transactions and leases with an idempotency key, and retries them if their outcome is
     /// unknown. Has no effect if the cluster does not support idempotency keys yet.
     #[must_use]
-    pub fn repeats_writes(mut self, repeats: bool) -> Self {
-        self.names = repeats;
+    pub fn retry_writes(mut self, repeats: bool) -> Self {
+        self.retry_writes = repeats;
         self
     }
 
@@ -193,7 +201,7 @@ impl Builder {
         self
     }
 
-    /// Builds the client. Connects to nothing yet.
+    /// Builds the client. It connects with the first call.
     ///
     /// # Errors
     /// [`Error::Usage`] if there is no endpoint, an endpoint is not a valid URL, no CA is trusted, or the file with the token
@@ -202,9 +210,16 @@ impl Builder {
         let endpoints = Endpoints::new(self.endpoints)?;
         let credentials = self.credentials.map(Credentials::open).transpose()?;
         let http = http_client(self.tls, endpoints.are_encrypted(), HeaderMap::new())?;
-        let Self { timeout, attempts_max, names, .. } = self;
+        let Self { timeout, attempts_max, retry_writes, .. } = self;
         Ok(Client {
-            shared: Arc::new(Shared { http, endpoints, timeout, attempts_max, names: names.into(), credentials }),
+            shared: Arc::new(Shared {
+                http,
+                endpoints,
+                timeout,
+                attempts_max,
+                retry_writes: retry_writes.into(),
+                credentials,
+            }),
         })
     }
 }

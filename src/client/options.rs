@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::types::Revision;
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
@@ -14,19 +14,19 @@ pub enum Consistency {
     Linearizable,
     /// Proven to be no older than this.
     Bounded {
-        /// The oldest the answer may be.
+        /// The maximum age of the data.
         max_staleness: Duration,
     },
-    /// Whatever the node that is asked has.
+    /// Reads the local state of the node, without a bound on its age.
     Stale,
 }
 
-/// What a read asks for.
+/// The options of a read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadOptions {
-    /// How fresh.
+    /// The consistency level.
     pub consistency: Consistency,
-    /// Wait until this revision is there ("read your writes").
+    /// Wait until the node has applied this revision ("read your writes").
     pub min_revision: Option<Revision>,
     /// Read the store as it was at this revision.
     pub revision: Option<Revision>,
@@ -34,7 +34,7 @@ pub struct ReadOptions {
     pub timeout: Option<Duration>,
 }
 
-/// When a write may take place.
+/// The condition of a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Precondition {
     /// Always.
@@ -46,21 +46,21 @@ pub enum Precondition {
     Absent,
 }
 
-/// What a write asks for.
+/// The options of a write.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteOptions {
-    /// When it may take place.
+    /// The condition of the write.
     pub precondition: Precondition,
-    /// Answer only once it is off-site. If that takes too long it was done all the same: [`super::Error::Incomplete`].
+    /// Wait until the write is archived off-site. After a timeout it is still committed: [`super::Error::Incomplete`].
     pub offsite: bool,
     /// How long the call may take with all its retries; the client's timeout if not given.
     pub timeout: Option<Duration>,
 }
 
-/// What a listing asks for.
+/// The options of a listing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ListOptions {
-    /// Freshness, revision and time; the time is that of one page.
+    /// The consistency level and revision, and the timeout of each page.
     pub read: ReadOptions,
     /// Records in one page; the server's choice if not given.
     pub page_records: Option<u32>,

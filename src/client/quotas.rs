@@ -4,37 +4,38 @@ use http::{HeaderValue, Method, header};
 
 use super::call::Call;
 use super::kv::path_below;
-use super::{Answer, Client, Error};
+use super::{Client, Error, Response};
 use crate::types::Key;
 use crate::wire::{QuotaInfo, QuotasReply, SetQuotaRequest};
 
 impl Client {
-    /// How much is stored, and all quotas.
+    /// Lists all quotas, and the size of the whole store.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn quotas(&self) -> Result<Answer<QuotasReply>, Error> {
+    pub async fn quotas(&self) -> Result<Response<QuotasReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/quotas".to_owned())).await?.json()
     }
 
-    /// The quota of keys that begin so.
+    /// Gets the quota of a prefix.
     ///
     /// # Errors
     /// [`Error`]; [`Error::Refused`] if there is none.
-    pub async fn quota(&self, prefix: &Key) -> Result<Answer<QuotaInfo>, Error> {
+    pub async fn quota(&self, prefix: &Key) -> Result<Response<QuotaInfo>, Error> {
         self.call(Call::read(Method::GET, target(Some(prefix))?)).await?.json()
     }
 
-    /// Limits the bytes of keys and values that begin so, or of the whole store; with `force` also if more is stored.
+    /// Limits the bytes of keys and values under a prefix, or in the whole store. With `force`, the limit may be below the
+    /// current usage.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn set_quota(
         &self,
         prefix: Option<&Key>,
         limit_bytes: u64,
         force: bool,
-    ) -> Result<Answer<QuotaInfo>, Error> {
+    ) -> Result<Response<QuotaInfo>, Error> {
         let body =
             serde_json::to_vec(&SetQuotaRequest { limit_bytes }).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::write(Method::PUT, format!("{}?force={force}", target(prefix)?));
@@ -45,8 +46,8 @@ impl Client {
     /// Removes a quota and returns its last status.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be gone or not.
-    pub async fn delete_quota(&self, prefix: Option<&Key>) -> Result<Answer<QuotaInfo>, Error> {
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn delete_quota(&self, prefix: Option<&Key>) -> Result<Response<QuotaInfo>, Error> {
         self.call(Call::write(Method::DELETE, target(prefix)?)).await?.json()
     }
 }

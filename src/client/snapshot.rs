@@ -25,7 +25,7 @@ const DOWNLOADS_MAX: u32 = 3;
 /// How long a node may take to make the snapshot before its first byte.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A snapshot on its way.
+/// A snapshot that is being downloaded.
 pub struct SnapshotDownload {
     /// The revision it holds.
     pub revision: Revision,
@@ -54,7 +54,7 @@ impl fmt::Debug for SnapshotDownload {
 }
 
 impl SnapshotDownload {
-    /// The next bytes; `None` at the end, once the digest was found right.
+    /// The next bytes; `None` at the end, after the digest was verified.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the download breaks off or stands still, [`Error::Integrity`] if the digest differs.
@@ -86,7 +86,8 @@ impl SnapshotDownload {
 }
 
 impl Client {
-    /// Asks for a snapshot of this moment. The client's timeout is for reaching a node; making the snapshot may take longer.
+    /// Starts to download a current snapshot. The client's timeout covers reaching a node; building the snapshot may take
+    /// longer.
     ///
     /// # Errors
     /// [`Error`]; [`Error::Integrity`] if the answer has no digest to check it by.

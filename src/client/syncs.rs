@@ -7,27 +7,27 @@ use percent_encoding::percent_encode;
 
 use super::call::Call;
 use super::kv::SEGMENT;
-use super::{Answer, Client, Error};
+use super::{Client, Error, Response};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
 use crate::wire::{Code, LeaseReply, SyncDeclaration, SyncInfo, SyncsReply};
 
-/// What can be ordered of a sync.
+/// An action on a mirror or feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncOrder {
-    /// Wait.
+pub enum SyncAction {
+    /// Stop replicating until the sync is resumed.
     Pause,
-    /// Go on.
+    /// Continue after a pause.
     Resume,
-    /// Compare all, and mend what differs.
+    /// Compare all keys with the source, and repair the differences.
     Verify,
-    /// Become the source, and have that one follow.
+    /// Switch roles: this cluster becomes the source, and the old source becomes its mirror.
     Switch,
-    /// End, as it stands.
+    /// End the mirror at its current position, and make its keys writable.
     Promote,
 }
 
-impl SyncOrder {
+impl SyncAction {
     fn as_str(self) -> &'static str {
         match self {
             Self::Pause => "pause",
@@ -44,7 +44,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn syncs(&self) -> Result<Answer<SyncsReply>, Error> {
+    pub async fn syncs(&self) -> Result<Response<SyncsReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/syncs".to_owned())).await?.json()
     }
 
@@ -52,14 +52,14 @@ impl Client {
     /// of this name for the same keys. `is_paused` creates it paused, so that it only blocks other writers.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be declared or not.
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn put_sync(
         &self,
         name: &Name,
         declaration: &SyncDeclaration,
         overwrites: bool,
         is_paused: bool,
-    ) -> Result<Answer<SyncInfo>, Error> {
+    ) -> Result<Response<SyncInfo>, Error> {
         let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::write(Method::PUT, format!("/v1/syncs/{name}?overwrite={overwrites}&paused={is_paused}"));
         let json = HeaderValue::from_static("application/json");
@@ -69,24 +69,24 @@ impl Client {
     /// Deletes a sync and returns its last status.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may have ended or not.
-    pub async fn remove_sync(&self, name: &Name) -> Result<Answer<SyncInfo>, Error> {
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn remove_sync(&self, name: &Name) -> Result<Response<SyncInfo>, Error> {
         self.call(Call::write(Method::DELETE, format!("/v1/syncs/{name}"))).await?.json()
     }
 
-    /// Orders something of a sync.
+    /// Pauses, resumes, verifies, switches or promotes a sync.
     ///
     /// # Errors
-    /// [`Error`]; with [`Error::OutcomeUnknown`] it may be so or not.
-    pub async fn order_sync(&self, name: &Name, order: SyncOrder) -> Result<Answer<SyncInfo>, Error> {
-        self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/{}", order.as_str()))).await?.json()
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn control_sync(&self, name: &Name, action: SyncAction) -> Result<Response<SyncInfo>, Error> {
+        self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/{}", action.as_str()))).await?.json()
     }
 
     /// Starts a switchover even if the format level is too low to keep leases and fencing tokens.
     ///
     /// # Errors
-    /// As [`Self::order_sync`].
-    pub async fn force_switch(&self, name: &Name) -> Result<Answer<SyncInfo>, Error> {
+    /// As [`Self::control_sync`].
+    pub async fn force_switch(&self, name: &Name) -> Result<Response<SyncInfo>, Error> {
         self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/switch?force=true"))).await?.json()
     }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::call::{Call, Effect};
 use super::kv::SEGMENT;
-use super::{Answer, Client, Error};
+use super::{Client, Error, Response};
 use crate::clock;
 use crate::types::{Name, UserName};
 use crate::wire::{
@@ -33,7 +33,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn auth(&self) -> Result<Answer<AuthReply>, Error> {
+    pub async fn auth(&self) -> Result<Response<AuthReply>, Error> {
         self.call(Call::read(Method::GET, AUTH.to_owned())).await?.json()
     }
 
@@ -42,7 +42,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`]. After [`Error::OutcomeUnknown`], authentication may be enabled, and a generated token is lost.
-    pub async fn enable_auth(&self, user: &Name, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
+    pub async fn enable_auth(&self, user: &Name, token: Option<String>) -> Result<Response<NewTokenReply>, Error> {
         self.enable_auth_as(&user.into(), token).await
     }
 
@@ -50,7 +50,11 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::enable_auth`].
-    pub async fn enable_auth_as(&self, user: &UserName, token: Option<String>) -> Result<Answer<NewTokenReply>, Error> {
+    pub async fn enable_auth_as(
+        &self,
+        user: &UserName,
+        token: Option<String>,
+    ) -> Result<Response<NewTokenReply>, Error> {
         let request = EnableAuthRequest { user: user.to_string(), token };
         let call = json_write(Method::POST, format!("{AUTH}/enable"), &request)?;
         let Some(token) = &request.token else { return self.call(call).await?.json() };
@@ -77,7 +81,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn disable_auth(&self) -> Result<Answer<AuthReply>, Error> {
+    pub async fn disable_auth(&self) -> Result<Response<AuthReply>, Error> {
         self.call(Call::write(Method::POST, format!("{AUTH}/disable"))).await?.json()
     }
 
@@ -85,7 +89,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn sign_in(&self, request: &SignInRequest) -> Result<Answer<NewTokenReply>, Error> {
+    pub async fn sign_in(&self, request: &SignInRequest) -> Result<Response<NewTokenReply>, Error> {
         self.call(json_write(Method::POST, SIGN_IN.to_owned(), request)?).await?.json()
     }
 
@@ -93,7 +97,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn users(&self) -> Result<Answer<UsersReply>, Error> {
+    pub async fn users(&self) -> Result<Response<UsersReply>, Error> {
         self.call(Call::read(Method::GET, format!("{AUTH}/users"))).await?.json()
     }
 
@@ -101,7 +105,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn set_user(&self, name: &Name, request: &SetUserRequest) -> Result<Answer<UserInfo>, Error> {
+    pub async fn set_user(&self, name: &Name, request: &SetUserRequest) -> Result<Response<UserInfo>, Error> {
         self.put_user(&name.into(), request).await
     }
 
@@ -109,7 +113,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn put_user(&self, name: &UserName, request: &SetUserRequest) -> Result<Answer<UserInfo>, Error> {
+    pub async fn put_user(&self, name: &UserName, request: &SetUserRequest) -> Result<Response<UserInfo>, Error> {
         self.call(json_write(Method::PUT, user_path(name), request)?).await?.json()
     }
 
@@ -117,7 +121,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn remove_user(&self, name: &Name) -> Result<Answer<UserInfo>, Error> {
+    pub async fn remove_user(&self, name: &Name) -> Result<Response<UserInfo>, Error> {
         self.delete_user(&name.into()).await
     }
 
@@ -125,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn delete_user(&self, name: &UserName) -> Result<Answer<UserInfo>, Error> {
+    pub async fn delete_user(&self, name: &UserName) -> Result<Response<UserInfo>, Error> {
         self.call(Call::write(Method::DELETE, user_path(name))).await?.json()
     }
 
@@ -133,7 +137,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn roles(&self) -> Result<Answer<RolesReply>, Error> {
+    pub async fn roles(&self) -> Result<Response<RolesReply>, Error> {
         self.call(Call::read(Method::GET, format!("{AUTH}/roles"))).await?.json()
     }
 
@@ -141,7 +145,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn set_role(&self, name: &Name, request: &SetRoleRequest) -> Result<Answer<RoleInfo>, Error> {
+    pub async fn set_role(&self, name: &Name, request: &SetRoleRequest) -> Result<Response<RoleInfo>, Error> {
         self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
     }
 
@@ -149,7 +153,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn remove_role(&self, name: &Name) -> Result<Answer<RoleInfo>, Error> {
+    pub async fn remove_role(&self, name: &Name) -> Result<Response<RoleInfo>, Error> {
         self.call(Call::write(Method::DELETE, format!("{AUTH}/roles/{name}"))).await?.json()
     }
 
@@ -157,15 +161,15 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn tokens(&self) -> Result<Answer<TokensReply>, Error> {
+    pub async fn tokens(&self) -> Result<Response<TokensReply>, Error> {
         self.call(Call::read(Method::GET, format!("{AUTH}/tokens"))).await?.json()
     }
 
-    /// Creates a token.
+    /// Creates a token. Its secret is returned only here.
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn new_token(&self, request: &NewTokenRequest) -> Result<Answer<NewTokenReply>, Error> {
+    pub async fn create_token(&self, request: &NewTokenRequest) -> Result<Response<NewTokenReply>, Error> {
         self.call(json_write(Method::POST, format!("{AUTH}/tokens"), request)?).await?.json()
     }
 
@@ -173,7 +177,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn revoke_token(&self, id: &Name) -> Result<Answer<TokenInfo>, Error> {
+    pub async fn revoke_token(&self, id: &Name) -> Result<Response<TokenInfo>, Error> {
         self.call(Call::write(Method::DELETE, format!("{AUTH}/tokens/{id}"))).await?.json()
     }
 }

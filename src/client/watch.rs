@@ -16,7 +16,7 @@ use super::{Client, Error};
 use crate::types::{Revision, Selector};
 use crate::wire::WatchMessage;
 
-/// How often a node gives a sign of life.
+/// The interval of progress notifications.
 const PROGRESS: Duration = Duration::from_secs(5);
 
 /// Silent for so long, a node or the way to it is gone.
@@ -28,23 +28,23 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The longest message that is accepted. One revision can delete 100,000 keys of 4,096 bytes each, 546 MB in base64.
 const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 
-/// What a watch asks for.
+/// The options of a watch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchOptions {
     /// The first revision to deliver; by default the next one.
     pub from_revision: Option<Revision>,
     /// Deliver the previous value with each change; see [`crate::wire::WatchEvent::is_prev_missing`].
     pub previous: bool,
-    /// Only deletes, or only puts.
+    /// `Some(true)` delivers only deletes, and `Some(false)` only puts.
     pub deletes: Option<bool>,
 }
 
-/// Where a watch stands.
-struct Watching {
+/// The position and connection of a watch.
+struct WatchState {
     client: Client,
     query: Vec<String>,
     /// Up to which revision everything was told, once something was.
-    told: Option<u64>,
+    delivered: Option<u64>,
     /// The answer of a node, with what has come of its next message.
     answer: Option<(reqwest::Response, BytesMut)>,
     /// How many bytes of the next message are known to hold no line end.
@@ -55,7 +55,7 @@ struct Watching {
 }
 
 impl Client {
-    /// Watches keys. Messages are changes and signs of life; after [`WatchMessage::Compacted`], or an error, nothing follows.
+    /// Watches keys. The stream has changes and progress notifications. It ends after [`WatchMessage::Compacted`] or an error.
     pub fn watch(
         &self,
         selector: &Selector,
@@ -87,9 +87,9 @@ impl Client {
         query.push(format!("progress={}ms", PROGRESS.as_millis()));
         query.extend(options.previous.then(|| "prev=true".to_owned()));
         query.extend(options.deletes.map(|deletes| format!("type={}", if deletes { "delete" } else { "put" })));
-        let told = options.from_revision.map(|from| from.get().saturating_sub(1));
+        let delivered = options.from_revision.map(|from| from.get().saturating_sub(1));
         let watching =
-            Watching { client: self.clone(), query, told, answer: None, searched: 0, is_single, is_over: false };
+            WatchState { client: self.clone(), query, delivered, answer: None, searched: 0, is_single, is_over: false };
         stream::unfold(watching, |mut watching| async move {
             if watching.is_over {
                 return None;
@@ -101,7 +101,7 @@ impl Client {
     }
 }
 
-impl Watching {
+impl WatchState {
     /// The next message; `None` where that would take another connection and is to take none.
     async fn next(&mut self) -> Result<Option<WatchMessage>, Error> {
         let mut began = self.answer.is_some();
@@ -118,7 +118,7 @@ impl Watching {
             if let Some(end) = text[self.searched..].iter().position(|byte| *byte == b'\n') {
                 let line = text.split_to(std::mem::take(&mut self.searched) + end + 1);
                 let message = WatchMessage::from_json(&line).map_err(|error| Error::Integrity(error.to_string()))?;
-                self.told = self.told.max(Some(message.revision()));
+                self.delivered = self.delivered.max(Some(message.revision()));
                 if !matches!(message, WatchMessage::End { .. }) {
                     return Ok(Some(message));
                 }
@@ -143,14 +143,14 @@ impl Watching {
     /// Begins, or goes on behind what was told, however long nobody can be reached once it has begun.
     async fn open(&self) -> Result<reqwest::Response, Error> {
         let mut target = "/v1/watch".to_owned();
-        let from = self.told.map(|told| format!("from_revision={}", told + 1));
+        let from = self.delivered.map(|delivered| format!("from_revision={}", delivered + 1));
         append(&mut target, &self.query.iter().cloned().chain(from).collect::<Vec<_>>());
         let lines = HeaderValue::from_static("application/x-ndjson");
         loop {
             match self.client.open(Call::read(Method::GET, target.clone()).header(header::ACCEPT, lines.clone())).await
             {
                 Ok((_, answer)) => return Ok(answer),
-                Err(Error::Unavailable { .. }) if self.told.is_some() => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(Error::Unavailable { .. }) if self.delivered.is_some() => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(error),
             }
         }

@@ -251,7 +251,7 @@ impl Server {
             let log = AuditLog::open(&config.node.data_dir, &config.node.member.name, bytes_max);
             let log = log.map_err(|(path, source)| DirectoryError::Io { action: "write", path, source });
             let log = log.map_err(StartError::from)?;
-            service.audit_to(log.clone(), &rules);
+            service.set_audit_log(log.clone(), &rules);
             node.set_audit_log(log);
         }
         client_rate_max.into_iter().for_each(|rate| service.set_rate_limit(rate));

@@ -10,7 +10,7 @@ use futures::stream;
 use http::StatusCode;
 use http::header::{self, HeaderValue};
 
-use super::call::{Call, Finished, REQUEST_ID};
+use super::call::{Call, CompletedRequest, REQUEST_ID};
 use super::context::Api;
 use super::credentials::{self, CertificateUser};
 use super::problem::Failure;
@@ -51,10 +51,10 @@ pub(super) fn request(call: &Call, client: Option<IpAddr>) -> Record {
 pub(super) fn end(
     api: &Api,
     audit_event: Option<AuditEvent>,
-    finished: &Finished,
+    finished: &CompletedRequest,
     client: Option<IpAddr>,
 ) -> Option<PendingAuditWrite> {
-    let Finished { call, response, failure } = finished;
+    let CompletedRequest { call, response, failure } = finished;
     let status = response.status();
     let ended = || {
         // A rejected request may have a secret in any place.

@@ -139,7 +139,7 @@ fn name(call: &Call) -> &str {
 fn options(call: &Call, may_be_tried: bool) -> Result<BackupChangeOptions, Invalid> {
     let known: &[&'static str] = if may_be_tried { &["dry_run", "force"] } else { &["force"] };
     let query = call.query(known)?;
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
     Ok(BackupChangeOptions { dry_run: may_be_tried && flag("dry_run")?, force: flag("force")? })
 }
@@ -180,7 +180,7 @@ async fn change(
 ))]
 pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let path = call.head.uri.path();

@@ -55,21 +55,21 @@ pub(crate) async fn read(
     }
 }
 
-/// Reads an order to the cluster: a small object such as `example`.
-pub(super) async fn order<T: DeserializeOwned>(
+/// Reads a body that is a small JSON object, such as `example`.
+pub(super) async fn read_json<T: DeserializeOwned>(
     api: &Api,
     call: &Call,
     body: Body,
     example: &str,
 ) -> Result<T, Failure> {
     call.query(&[])?;
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     call.deadline(api)?;
-    Ok(object(&ordered(api, call, body, ADMIN_BODY_BYTES_MAX).await?.bytes, example)?)
+    Ok(object(&read_audited(api, call, body, ADMIN_BODY_BYTES_MAX).await?.bytes, example)?)
 }
 
-/// Reads the body of an order, and notes it for its record.
-pub(super) async fn ordered(api: &Api, call: &Call, body: Body, limit: usize) -> Result<BufferedBody, Failure> {
+/// Reads a body, and adds it to the audit record.
+pub(super) async fn read_audited(api: &Api, call: &Call, body: Body, limit: usize) -> Result<BufferedBody, Failure> {
     let held = read(body, limit, api.config().body_timeout, api.admission()).await?;
     let _ = call.order.set(held.bytes.clone());
     Ok(held)

@@ -148,8 +148,8 @@ impl Call {
         lines.flat_map(|line| line.split(',')).any(|one| one.trim().eq_ignore_ascii_case(preference))
     }
 
-    /// Refuses a name where requests have none: what an order asks for is the same when it is given again.
-    pub(super) fn refuse_name(&self) -> Result<(), Invalid> {
+    /// Rejects an idempotency key on an admin request, which is idempotent by itself.
+    pub(super) fn reject_idempotency_key(&self) -> Result<(), Invalid> {
         match self.headers().contains_key(&IDEMPOTENCY_KEY) {
             true => Err(Invalid::request(
                 "the header idempotency-key is supported only for writes of keys, transactions and leases; remove it",
@@ -158,9 +158,8 @@ impl Call {
         }
     }
 
-    /// Takes note of the name that the client has given the request, if it has. What tells it from another one is what it asks for:
-    /// method, target, preconditions and body.
-    pub(super) fn note_name(&mut self, body: &[u8]) -> Result<(), Invalid> {
+    /// Records the idempotency key, if there is one, with a fingerprint of the method, target, preconditions and body.
+    pub(super) fn note_idempotency_key(&mut self, body: &[u8]) -> Result<(), Invalid> {
         let mut names = self.headers().get_all(&IDEMPOTENCY_KEY).iter();
         let Some(name) = names.next() else { return Ok(()) };
         if names.next().is_some() {
@@ -207,7 +206,7 @@ impl Call {
     }
 
     /// Turns a failure into its document and sets the headers every answer carries.
-    pub(super) fn finish(mut self, api: &Api, result: Result<Response, Failure>) -> Finished {
+    pub(super) fn finish(mut self, api: &Api, result: Result<Response, Failure>) -> CompletedRequest {
         let mut failure = None;
         let mut response = result.unwrap_or_else(|error| {
             let response = self.problem(api, &error);
@@ -237,7 +236,7 @@ impl Call {
         if self.head.method == Method::HEAD {
             leave_out_body(&mut response);
         }
-        Finished { call: self, response, failure }
+        CompletedRequest { call: self, response, failure }
     }
 
     fn details(&self, api: &Api, headers: &mut HeaderMap) {
@@ -305,14 +304,14 @@ fn leave_out_body(response: &mut Response) {
     }
 }
 
-/// A request with its answer, for the log and the metrics.
-pub(super) struct Finished {
+/// A request and its response, for the log and the metrics.
+pub(super) struct CompletedRequest {
     pub(super) call: Call,
     pub(super) response: Response,
     pub(super) failure: Option<Failure>,
 }
 
-impl Finished {
+impl CompletedRequest {
     pub(super) fn method(&self) -> &Method {
         &self.call.head.method
     }

@@ -59,7 +59,7 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let order: LeaderRequest = body::order(api, call, body, LEADER_EXAMPLE).await?;
+    let order: LeaderRequest = body::read_json(api, call, body, LEADER_EXAMPLE).await?;
     let (moved, leader) = api.service().transfer_leadership(call.request(api, NodeId::new(order.to))?).await?;
     let reply = LeaderReply { leader: (moved.leader, leader).into(), term: moved.term.get(), moved: moved.moved };
     json(StatusCode::OK, &reply)
@@ -81,7 +81,7 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let order: LevelRequest = body::order(api, call, body, "{\"level\": 2}").await?;
+    let order: LevelRequest = body::read_json(api, call, body, "{\"level\": 2}").await?;
     let level = api.service().raise_level(call.request(api, Level::new(order.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
 }

@@ -48,7 +48,7 @@ impl Api {
 
     /// Records requests in the node's audit log. Access to keys is recorded if it matches one of `rules`.
     pub fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
-        self.service().audit_to(log, rules);
+        self.service().set_audit_log(log, rules);
     }
 
     /// Also authenticates users by JWTs signed with these keys.
@@ -89,7 +89,7 @@ impl Api {
         let _ = self.0.closing.set(shutdown.clone());
     }
 
-    pub(super) fn closing(&self) -> CancellationToken {
+    pub(super) fn shutdown_token(&self) -> CancellationToken {
         self.0.closing.get().cloned().unwrap_or_default()
     }
 

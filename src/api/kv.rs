@@ -20,7 +20,7 @@ use super::etag::{Form, etag};
 use super::freshness;
 use super::leases;
 use super::path::key_of;
-use super::precondition::{Guarded, Precondition, ReadVerdict};
+use super::precondition::{GuardedWrite, Precondition, ReadVerdict};
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::query::Query;
 use crate::state::{self, Keys, OpReply, RecordMeta, TxnOp};
@@ -102,7 +102,7 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
         return Box::pin(dataref::data_response(api, call, record, key)).await;
     }
     let (meta, form) = (record.meta, form_of(call.headers()));
-    let mut response = match precondition.judge_read(meta.mod_revision, form) {
+    let mut response = match precondition.evaluate_read(meta.mod_revision, form) {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
             let encode = move || {
                 let body = serde_json::to_vec(&Record::from_state(record, false));
@@ -163,23 +163,23 @@ fn set_meta(headers: &mut HeaderMap, meta: RecordMeta, form: Form) {
     headers.insert(LEASE, meta.lease.get().into());
 }
 
-/// What a put is attached to.
+/// The lease or TTL of a put.
 #[derive(Debug, PartialEq, Eq)]
-enum Attached {
+enum PutExpiry {
     /// A lease that there is; zero for none.
-    To(LeaseId),
+    Lease(LeaseId),
     /// One of its own, for so long.
-    For { ttl_ms: u64 },
+    Ttl { ttl_ms: u64 },
 }
 
-fn lease_of(query: &Query<'_>) -> Result<Attached, Invalid> {
+fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
     let lease = query.number("lease", 1..=JSON_INTEGER_MAX)?;
     match (query.duration("ttl", Duration::MAX)?, lease) {
         (Some(_), Some(_)) => Err(Invalid::request(
             "lease and ttl are mutually exclusive; give lease for an existing lease, or ttl for a new one",
         )),
-        (Some(ttl), None) => Ok(Attached::For { ttl_ms: leases::ttl_ms(ttl)? }),
-        (None, lease) => Ok(Attached::To(LeaseId::new(lease.unwrap_or_default()))),
+        (Some(ttl), None) => Ok(PutExpiry::Ttl { ttl_ms: leases::ttl_ms(ttl)? }),
+        (None, lease) => Ok(PutExpiry::Lease(LeaseId::new(lease.unwrap_or_default()))),
     }
 }
 
@@ -229,10 +229,10 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
     let held = body::read(body, config.value_bytes_max, config.body_timeout, api.admission()).await?;
     let (key_put, value) = (key.clone(), held.bytes.clone());
     let put = match lease {
-        Attached::To(lease) => TxnOp::Put { key: key_put, value, lease },
-        Attached::For { ttl_ms } => TxnOp::PutFor { key: key_put, value, lease: leases::new_id(), ttl_ms },
+        PutExpiry::Lease(lease) => TxnOp::Put { key: key_put, value, lease },
+        PutExpiry::Ttl { ttl_ms } => TxnOp::PutFor { key: key_put, value, lease: leases::new_id(), ttl_ms },
     };
-    call.note_name(&held.bytes)?;
+    call.note_idempotency_key(&held.bytes)?;
     let guarded = precondition.guard(&key, put)?;
     match guarded_write(api, call, guarded, held.bytes.len()).await? {
         OpReply::Put { key, meta } => {
@@ -277,7 +277,7 @@ pub(super) async fn delete_key(api: &Api, call: &mut Call) -> Result<Response, F
     if let Some(redirect) = call.redirect(api) {
         return Ok(redirect);
     }
-    call.note_name(b"")?;
+    call.note_idempotency_key(b"")?;
     let delete = TxnOp::Delete { selector: crate::types::Selector::Key(key.clone()) };
     let guarded = precondition.guard(&key, delete)?;
     match guarded_write(api, call, guarded, 0).await? {
@@ -328,7 +328,7 @@ pub(super) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Response, 
     if let Some(redirect) = call.redirect(api) {
         return Ok(redirect);
     }
-    call.note_name(b"")?;
+    call.note_idempotency_key(b"")?;
     let txn = state::Txn { success: vec![TxnOp::Delete { selector }], ..state::Txn::default() };
     let reply = call.write(api, txn, 0).await?;
     match only(reply)? {
@@ -355,7 +355,7 @@ fn deleted_response(call: &Call, deleted: u64) -> Result<Response, Failure> {
 }
 
 /// Does a write under its precondition, and gives the answer of the write.
-async fn guarded_write(api: &Api, call: &mut Call, guarded: Guarded, bytes: usize) -> Result<OpReply, Failure> {
+async fn guarded_write(api: &Api, call: &mut Call, guarded: GuardedWrite, bytes: usize) -> Result<OpReply, Failure> {
     let (done_if, had_weak_tag) = (guarded.done_if, guarded.had_weak_tag);
     let reply = call.write(api, guarded.txn, bytes).await?;
     let done = reply.succeeded == done_if;

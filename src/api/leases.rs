@@ -108,7 +108,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
             Invalid::request("lease id 0 is reserved and means no lease; omit `id` to have one generated").into()
         );
     }
-    call.note_name(&held.bytes)?;
+    call.note_idempotency_key(&held.bytes)?;
     let grant = TxnOp::Grant { lease: id.map_or_else(new_id, LeaseId::new), ttl_ms };
     match only(call.write(api, Txn { success: vec![grant], ..Txn::default() }, 0).await?)? {
         OpReply::Granted { lease } => json(StatusCode::CREATED, &LeaseReply { id: lease.get(), ttl_seconds }),
@@ -163,7 +163,7 @@ pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Fa
 pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let lease = id(call, "")?;
-    call.note_name(b"")?;
+    call.note_idempotency_key(b"")?;
     let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
     let revoked = api.service().revoke_lease(request, call.name.clone(), keeps_level).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {

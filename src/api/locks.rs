@@ -80,7 +80,7 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let request: LockRequest = body::order(api, call, body, LOCK_EXAMPLE).await?;
+    let request: LockRequest = body::read_json(api, call, body, LOCK_EXAMPLE).await?;
     take(api, call, LOCKS, request, None).await
 }
 
@@ -127,7 +127,7 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
     let rights = &[Permission::Lock, Permission::Read];
     let watch = Watch { selector, rights, after_revision: None, previous: false, deletes: None, progress };
-    let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
+    let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
     let form = watch::form_of(call.headers());
     let caller = call.caller.clone();
     Ok(watch::response(form, ElectionWatch { api: api.clone(), caller, name, watcher, form, last_sent: None }))
@@ -202,7 +202,7 @@ impl ElectionWatch {
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let request: CampaignRequest = body::order(api, call, body, ELECTION_EXAMPLE).await?;
+    let request: CampaignRequest = body::read_json(api, call, body, ELECTION_EXAMPLE).await?;
     let CampaignRequest { value, ttl_seconds, lease, wait_seconds } = request;
     take(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, Some(value.into())).await
 }
@@ -262,7 +262,8 @@ async fn take(
     // A waiting request does no work, and must not keep out the request that releases the lock.
     call.permit = None;
     let caller = call.caller.clone();
-    let claim = Claim { caller, name, value, lease, ttl, wait: Duration::from_secs(wait), closing: api.closing() };
+    let claim =
+        Claim { caller, name, value, lease, ttl, wait: Duration::from_secs(wait), closing: api.shutdown_token() };
     json(StatusCode::OK, &LockReply::from(api.service().lock(claim).await?))
 }
 

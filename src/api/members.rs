@@ -98,7 +98,7 @@ pub(super) async fn delete_member(api: &Api, call: &mut Call) -> Result<Response
 
 fn options(call: &Call) -> Result<ChangeOptions, Invalid> {
     let query = call.query(&["dry_run", "force"])?;
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
     Ok(ChangeOptions { dry_run: flag("dry_run")?, force: flag("force")? })
 }
@@ -117,7 +117,7 @@ fn id(call: &Call) -> Result<NodeId, Invalid> {
 /// Reads an order as JSON.
 pub(super) async fn read<T: DeserializeOwned>(api: &Api, call: &Call, body: Body, example: &str) -> Result<T, Failure> {
     call.deadline(api)?;
-    let held = body::ordered(api, call, body, BODY_BYTES_MAX).await?;
+    let held = body::read_audited(api, call, body, BODY_BYTES_MAX).await?;
     Ok(body::object(&held.bytes, example)?)
 }
 

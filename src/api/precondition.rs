@@ -42,9 +42,9 @@ pub(super) enum ReadVerdict {
     Failed,
 }
 
-/// A write whose precondition is checked where it is applied.
+/// A write whose precondition is checked when it is applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Guarded {
+pub(super) struct GuardedWrite {
     pub(super) txn: Txn,
     /// The branch that does the write; the other reads the key instead, without its value.
     pub(super) done_if: bool,
@@ -57,8 +57,8 @@ impl Precondition {
         Ok(Self { if_match: tags(headers, &IF_MATCH)?, if_none_match: tags(headers, &IF_NONE_MATCH)? })
     }
 
-    /// For a read of a key that exists, answered in this form.
-    pub(super) fn judge_read(&self, current: Revision, form: Form) -> ReadVerdict {
+    /// Evaluates the precondition for a read of an existing key, in this representation.
+    pub(super) fn evaluate_read(&self, current: Revision, form: Form) -> ReadVerdict {
         let holds = |tag: &Tag| tag.revision == current && !tag.is_weak;
         if self.if_match.as_ref().is_some_and(|tags| !tags.any(holds)) {
             return ReadVerdict::Failed;
@@ -77,7 +77,7 @@ impl Precondition {
 
     /// Puts a write under the precondition. All comparisons of a transaction must hold, so "one of these tags" is
     /// written as "not: none of these tags", with the branches exchanged.
-    pub(super) fn guard(self, key: &Key, operation: TxnOp) -> Result<Guarded, Invalid> {
+    pub(super) fn guard(self, key: &Key, operation: TxnOp) -> Result<GuardedWrite, Invalid> {
         let compare = |target, operator| Compare { key: key.clone(), target, operator };
         let none_of = |tags: Vec<Tag>| -> Vec<Compare> {
             let target = |tag: Tag| compare(CompareTarget::ModRevision(tag.revision), CompareOperator::NotEqual);
@@ -103,7 +103,7 @@ impl Precondition {
             false => vec![TxnOp::Get { selector: Selector::Key(key.clone()), limit: 1, keys_only: true }],
         };
         let (success, failure) = if done_if { (done, failed) } else { (failed, done) };
-        Ok(Guarded { txn: Txn { compares, success, failure }, done_if, had_weak_tag })
+        Ok(GuardedWrite { txn: Txn { compares, success, failure }, done_if, had_weak_tag })
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
             (IF_MATCH, "W/\"7\"", Failed, Failed),
         ] {
             let precondition = parse(name.clone(), &[line]).unwrap();
-            let judged = [Value, Record].map(|form| precondition.judge_read(Revision::new(7), form));
+            let judged = [Value, Record].map(|form| precondition.evaluate_read(Revision::new(7), form));
             assert_eq!(judged, [value, record], "{name}: {line}");
         }
     }

@@ -144,9 +144,9 @@ fn prefix(call: &Call) -> Result<Bytes, Invalid> {
 
 async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Response, Failure> {
     let force = call.query(&["force"])?.flag("force")?.unwrap_or(false);
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
-    let held = body::ordered(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
+    let held = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
     let SetQuotaRequest { limit_bytes } = body::object(&held.bytes, EXAMPLE)?;
     let operation = SetQuota { prefix, limit_bytes, force };
     let quota = api.service().set_quota(Request { caller: call.caller.clone(), deadline, operation }).await?;
@@ -156,6 +156,6 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
 
 async fn remove(api: &Api, call: &Call, prefix: Bytes) -> Result<Response, Failure> {
     call.query(&[])?;
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     json(StatusCode::OK, &QuotaInfo::from(api.service().remove_quota(call.request(api, prefix)?).await?))
 }

@@ -6,12 +6,17 @@ use std::time::Duration;
 
 use axum::response::Response;
 
-use super::call::Finished;
+use super::call::CompletedRequest;
 use super::routes::Route;
 use crate::service::EventThrottle;
 
 /// Logs a request and returns its response.
-pub(super) fn log(throttle: &EventThrottle, route: Option<Route>, mut finished: Finished, took: Duration) -> Response {
+pub(super) fn log(
+    throttle: &EventThrottle,
+    route: Option<Route>,
+    mut finished: CompletedRequest,
+    took: Duration,
+) -> Response {
     let status = finished.response.status().as_u16();
     // A node that is not ready says so once itself; who asks for it every second knows.
     let failed = status >= 500 && route != Some(Route::Readyz);

@@ -126,10 +126,10 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
 pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let query = call.query(&["overwrite", "paused", "dry_run"])?;
     let (overwrites, is_paused) = (query.flag("overwrite")?.unwrap_or(false), query.flag("paused")?.unwrap_or(false));
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
     let name: Name = name(call).parse().map_err(|error| Invalid::request(format!("the name of a sync: {error}")))?;
-    let held = body::ordered(api, call, body, DECLARATION_BYTES_MAX).await?;
+    let held = body::read_audited(api, call, body, DECLARATION_BYTES_MAX).await?;
     let declaration: SyncDeclaration = body::object(&held.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
     if query.flag("dry_run")?.unwrap_or(false)
@@ -162,7 +162,7 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
 ))]
 pub(super) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let if_paused = call.query(&["if_paused"])?.flag("if_paused")?.unwrap_or(false);
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     control(api, call, if if_paused { SyncAction::RemoveIfPaused } else { SyncAction::Promote }).await
 }
 
@@ -198,7 +198,7 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
     let force = call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?.unwrap_or(false);
-    call.refuse_name()?;
+    call.reject_idempotency_key()?;
     let action = match order {
         "pause" => SyncAction::Pause,
         "resume" => SyncAction::Resume,

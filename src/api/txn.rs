@@ -79,7 +79,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
         // Once it is done it can't be refused any more.
         bytes => Some(api.admission().reserve_response(bytes)?),
     };
-    call.note_name(&held.bytes)?;
+    call.note_idempotency_key(&held.bytes)?;
     let reply = call.write(api, txn, held.bytes.len()).await?;
     let Some(expected) = expected else { return json(StatusCode::OK, &TxnReply::from(reply)) };
     let is_large = records_bytes(&reply.responses) > ENCODE_INLINE_BYTES_MAX;

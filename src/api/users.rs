@@ -73,7 +73,7 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let EnableAuthRequest { user, token } = body::order(api, call, body, "{\"user\": \"root\"}").await?;
+    let EnableAuthRequest { user, token } = body::read_json(api, call, body, "{\"user\": \"root\"}").await?;
     let (new, other_administrators) = api.service().enable_auth(call.request(api, EnableAuth { user, token })?).await?;
     secret(StatusCode::CREATED, new, other_administrators)
 }
@@ -108,7 +108,7 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
 ))]
 pub(super) async fn sign_in(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let example = "{\"user\": \"ada\", \"password\": \"...\"}";
-    let SignInRequest { user, password, ttl_seconds } = body::order(api, call, body, example).await?;
+    let SignInRequest { user, password, ttl_seconds } = body::read_json(api, call, body, example).await?;
     let new = api.service().sign_in(call.request(api, SignIn { user, password, ttl_seconds })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }
@@ -162,7 +162,7 @@ pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let SetUserRequest { roles, password } = body::order(api, call, body, "{\"roles\": [\"reader\"]}").await?;
+    let SetUserRequest { roles, password } = body::read_json(api, call, body, "{\"roles\": [\"reader\"]}").await?;
     let name = user_name(call)?;
     let name = name.as_str();
     let user = api.service().set_user(call.request(api, SetUser { name, roles, password })?).await?;
@@ -234,8 +234,8 @@ pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure
 ))]
 pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
-    call.refuse_name()?;
-    let held = body::ordered(api, call, body, ROLE_BYTES_MAX).await?;
+    call.reject_idempotency_key()?;
+    let held = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
     let SetRoleRequest { rights } =
         body::object(&held.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
     let (name, grants) = (name(call, ROLES), rights.into_iter().map(Grant::from).collect());
@@ -290,7 +290,7 @@ pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Fail
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let NewTokenRequest { user, ttl_seconds, note } = body::order(api, call, body, "{\"user\": \"ada\"}").await?;
+    let NewTokenRequest { user, ttl_seconds, note } = body::read_json(api, call, body, "{\"user\": \"ada\"}").await?;
     let new = api.service().create_token(call.request(api, CreateToken { user, ttl_seconds, note })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }

@@ -77,7 +77,7 @@ const RECONNECT_MS: u64 = 1_000;
 pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
     let watch = parse(&call.query(PARAMETERS)?, call.headers(), api.config().idle_timeout)?;
     let form = form_of(call.headers());
-    let watcher = api.service().watch(call.request(api, watch)?, api.closing()).await?;
+    let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
     Ok(response(form, WatchStream { api: api.clone(), watcher, form, is_first: true }))
 }
 

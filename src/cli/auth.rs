@@ -369,7 +369,7 @@ impl TokenCommand {
             Self::Create(CreateToken { user, ttl, note }) => {
                 let ttl_seconds = ttl.map(|ttl| ttl.0.as_secs().max(1));
                 let request = NewTokenRequest { user: user.map(|user| user.to_string()), ttl_seconds, note };
-                print(global, &client.new_token(&request).await?.value)
+                print(global, &client.create_token(&request).await?.value)
             }
             Self::Revoke(RevokeToken { id }) => {
                 let reply = client.revoke_token(&id).await?.value;

@@ -110,7 +110,7 @@ impl Global {
         if self.timeout.0.is_zero() {
             return Err(Failure::usage("--timeout is 0s; it must be greater than zero"));
         }
-        let builder = Client::builder().endpoints(endpoints).timeout(self.timeout.0).repeats_writes(true);
+        let builder = Client::builder().endpoints(endpoints).timeout(self.timeout.0).retry_writes(true);
         Ok(self.secured(builder)?.build()?)
     }
 

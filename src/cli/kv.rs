@@ -11,7 +11,7 @@ use super::Failure;
 use super::connect::{Global, ReadArgs, key, range, standard_input};
 use super::output::{Format, json_text, readable};
 use super::prompt::ask;
-use crate::client::{Client, Lasting, ListOptions, Precondition, WriteOptions};
+use crate::client::{Client, Expiry, ListOptions, Precondition, WriteOptions};
 use crate::config::{Span, wait};
 use crate::types::limits::PAGE_RECORDS_DEFAULT;
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -68,9 +68,9 @@ impl Put {
             (None, false) => Precondition::None,
         };
         let options = WriteOptions { precondition, offsite: self.offsite, timeout: None };
-        let lasting = self.lease.map(|lease| Lasting::With(LeaseId::new(lease)));
-        let reply = match lasting.or(self.ttl.map(|ttl| Lasting::For(ttl.0))) {
-            Some(lasting) => client.put_lasting(&key, value.into(), lasting, options).await?.value,
+        let expiry = self.lease.map(|lease| Expiry::Lease(LeaseId::new(lease)));
+        let reply = match expiry.or(self.ttl.map(|ttl| Expiry::Ttl(ttl.0))) {
+            Some(expiry) => client.put_expiring(&key, value.into(), expiry, options).await?.value,
             None => client.put(&key, value.into(), options).await?.value,
         };
         let mut out = global.out();

@@ -92,7 +92,7 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
     let mut expires_at = None;
     loop {
         let sent_at = clock::now();
-        match client.keep_lease(lease, None).await {
+        match client.keep_lease_alive(lease, None).await {
             Ok(kept) => {
                 let ttl = Duration::from_secs(kept.value.ttl_seconds);
                 expires_at = Some(sent_at + ttl);
@@ -125,7 +125,7 @@ impl LeaseCommand {
             }
             Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client, LeaseId::new(id)).await?,
             Self::Keepalive(Keepalive { id, once: true }) => {
-                let lease = client.keep_lease(LeaseId::new(id), None).await?.value;
+                let lease = client.keep_lease_alive(LeaseId::new(id), None).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => out.line(&format!("lease {id} expires in {}", seconds(lease.ttl_seconds)))?,

@@ -14,7 +14,7 @@ use super::export::Export;
 use super::failure::note;
 use super::fields::{size, time};
 use super::output::{Format, heading};
-use crate::client::SyncOrder;
+use crate::client::SyncAction;
 use crate::config::{BaseUrl, Name, Size, Span};
 use crate::migrate::compare::keep_differing;
 use crate::types::{Sink, WallTime};
@@ -224,13 +224,15 @@ impl SyncCommand {
                 let sync = global.client()?.remove_sync(&name).await?.value;
                 return print(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
             }
-            Self::Pause(Pause { name }) => (name, SyncOrder::Pause, "is paused"),
-            Self::Resume(Resume { name }) => (name, SyncOrder::Resume, "is resumed"),
-            Self::Verify(Verify { name }) => (name, SyncOrder::Verify, "is checking all keys; see 'quorate sync list'"),
+            Self::Pause(Pause { name }) => (name, SyncAction::Pause, "is paused"),
+            Self::Resume(Resume { name }) => (name, SyncAction::Resume, "is resumed"),
+            Self::Verify(Verify { name }) => {
+                (name, SyncAction::Verify, "is checking all keys; see 'quorate sync list'")
+            }
             Self::Switch(switch) => return switch.run(global).await,
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
-        let sync = global.client()?.order_sync(&name, order).await?.value;
+        let sync = global.client()?.control_sync(&name, order).await?.value;
         print(global, &sync, &format!("{name} {done}"))
     }
 }
@@ -238,7 +240,7 @@ impl SyncCommand {
 async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
     // Only the leader knows the source's status, and only until the sync ends.
     let known = known_to_leader(global).await.map(|reply| reply.syncs).unwrap_or_default();
-    let mut sync = global.client()?.order_sync(name, SyncOrder::Promote).await?.value;
+    let mut sync = global.client()?.control_sync(name, SyncAction::Promote).await?.value;
     if sync.trouble.as_deref() == Some(SyncInfo::LEASES_NOT_RECORDED) {
         note(SyncInfo::LEASES_NOT_RECORDED);
     }
@@ -334,7 +336,7 @@ impl Rejoin {
         client.put_sync(&self.name, &declaration, true, true).await?;
         let prefixes = declaration.data.into_iter().map(|part| part.into.into());
         Export::all_of(self.save.clone(), prefixes.collect()).run(global).await?;
-        client.order_sync(&self.name, SyncOrder::Resume).await?;
+        client.control_sync(&self.name, SyncAction::Resume).await?;
         let saved = self.save.display();
         let whole = |failure: Failure| {
             failure.with(&format!(

@@ -27,11 +27,11 @@ pub(super) struct Auditor {
 #[derive(Debug)]
 pub(crate) struct AuditTrail {
     rules: Arc<[Grant]>,
-    seen: Mutex<Observed>,
+    seen: Mutex<ObservedRequest>,
 }
 
 #[derive(Debug, Default)]
-struct Observed {
+struct ObservedRequest {
     caller: Identity,
     keys: Vec<Access>,
 }
@@ -143,8 +143,8 @@ impl Drop for AuditEvent {
 }
 
 impl Service {
-    /// Starts auditing. Accesses to keys are recorded if one of these rules covers them.
-    pub(crate) fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
+    /// Enables auditing. Access to keys is recorded if it matches one of `rules`.
+    pub(crate) fn set_audit_log(&self, log: AuditLog, rules: &[Grant]) {
         let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: EventThrottle::default() }));
     }
 
@@ -201,7 +201,7 @@ impl Service {
         let is_refused = is_denied
             || (400..500).contains(&status)
                 && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_admin_request);
-        let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.left_out()) };
+        let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.suppressed()) };
         let (is_admin_request, mut record) = match audit_event {
             Some(mut audit_event) => (audit_event.is_admin_request, audit_event.take(is_refused)?),
             None => {

@@ -30,8 +30,8 @@ impl EventThrottle {
         self.0.lock().admit(clock::now())
     }
 
-    /// How many were left out that nobody was told of yet, for whoever tells something else.
-    pub(crate) fn left_out(&self) -> u64 {
+    /// The number of suppressed events that have not been reported yet.
+    pub(crate) fn suppressed(&self) -> u64 {
         std::mem::take(&mut self.0.lock().left_out)
     }
 }

@@ -135,7 +135,7 @@ impl Service {
             let authorized = view.authorize_keep_alive(&self.node.applied_users()?, &caller.principal, id);
             authorized.map_err(ReadError::from)?.map_err(WriteError::Rejected)?;
         }
-        Ok(self.node.keep_lease(id, deadline).await?.ttl)
+        Ok(self.node.keep_lease_alive(id, deadline).await?.ttl)
     }
 
     /// The revision that was read, and the time and response of the caller's request with this idempotency key.
@@ -149,7 +149,8 @@ impl Service {
         if key.contains('\n') {
             return Ok((view.revision(), None));
         }
-        let stored = view.answer_for(&self.node.applied_users()?, &caller.principal, &self.own_name(&caller, key));
+        let stored =
+            view.answer_for(&self.node.applied_users()?, &caller.principal, &self.scoped_idempotency_key(&caller, key));
         let stored = stored.map_err(ReadError::from)??;
         // Also records these reads in the audit log.
         for key in stored.iter().flat_map(|(_, reply)| keys_returned(&reply.responses)) {

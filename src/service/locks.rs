@@ -266,7 +266,7 @@ impl Service {
                 deleted = self.wait_until_deleted(own.key.clone(), revision) => deleted?,
                 () = tokio::time::sleep_until(until) => return Err(LockError::Taken(claim.wait)),
                 error = &mut renewing => return Err(error.into()),
-                error = access.lost() => return Err(error.into()),
+                error = access.revoked() => return Err(error.into()),
             }
         }
     }
@@ -274,7 +274,7 @@ impl Service {
     /// Returns once a key may have been deleted after a revision.
     async fn wait_until_deleted(&self, key: Key, after: Revision) -> Result<(), LockError> {
         let spec = WatchSpec { selector: Selector::Key(key), behind: after, previous: false, deletes: Some(true) };
-        let mut watcher = self.node().follow(spec).map_err(ServiceError::Read)?;
+        let mut watcher = self.node().watch(spec).map_err(ServiceError::Read)?;
         match watcher.next().await {
             Ok(_) | Err(WatchError::Compacted { .. }) => Ok(()),
             Err(WatchError::Failed(error)) => Err(ServiceError::Read(error).into()),
@@ -286,7 +286,8 @@ impl Service {
         let Some(ttl) = claim.ttl else { return std::future::pending().await };
         loop {
             tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
-            if let Err(error @ WriteError::Rejected(_)) = self.node().keep_lease(claim.lease, clock::now() + ttl).await
+            if let Err(error @ WriteError::Rejected(_)) =
+                self.node().keep_lease_alive(claim.lease, clock::now() + ttl).await
             {
                 return error;
             }

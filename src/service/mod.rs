@@ -146,9 +146,9 @@ impl Service {
         if let Some(trail) = &caller.trail {
             txn.each_use(&mut |right, keys| trail.note(&[right], keys));
         }
-        let name = name.map(|name| RequestId { key: self.own_name(&caller, &name.key), ..name });
+        let name = name.map(|name| RequestId { key: self.scoped_idempotency_key(&caller, &name.key), ..name });
         if keeps_level && (name.is_some() || txn.is_wide() || txn.names_lease()) {
-            self.node.has_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
+            self.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
         }
         let offsite = offsite || self.node.must_be_offsite(&txn);
         if offsite {
@@ -162,7 +162,7 @@ impl Service {
             return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
         let backlog = || self.node.apply_backlog_percent();
-        let work = self.admission.writes.begin_in_turn(bytes, backlog, deadline).await?;
+        let work = self.admission.writes.begin_queued(bytes, backlog, deadline).await?;
         let outcome = self.node.write(txn, caller.principal, name, deadline).await;
         // How long it takes to find no leader says nothing about how much can be written.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
@@ -175,8 +175,8 @@ impl Service {
         Ok(reply)
     }
 
-    /// What a request is called that a client has named, so that no user meets another's. No header can hold such a name.
-    pub(crate) fn own_name(&self, caller: &Caller, name: &str) -> String {
+    /// An idempotency key qualified with the caller, so that the keys of two users never collide. No header can hold the result.
+    pub(crate) fn scoped_idempotency_key(&self, caller: &Caller, name: &str) -> String {
         match caller.user() {
             Some(user) => format!("{name}\n{user}"),
             None => name.to_owned(),

@@ -120,7 +120,7 @@ impl Watcher {
             biased;
             () = self.closing.cancelled() => return Ok(WatchUpdate::Status(self.end(STOPPING.to_owned()))),
             read = self.changes.next() => Some(read),
-            error = self.access.lost() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
+            error = self.access.revoked() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
             () = tokio::time::sleep_until(self.last + self.pause) => None,
         };
         self.last = clock::now();
@@ -148,7 +148,7 @@ impl Watcher {
         let why = tokio::select! {
             biased;
             () = self.closing.cancelled() => STOPPING.to_owned(),
-            error = self.access.lost() => error.to_string(),
+            error = self.access.revoked() => error.to_string(),
         };
         self.end(why)
     }

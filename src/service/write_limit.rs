@@ -139,9 +139,9 @@ impl WriteLimiter {
         }
     }
 
-    /// As [`Self::begin`], but large work waits for room, behind what was there before: for as long as work may take, in a short
-    /// queue several times that if half of its time is left then, and never beyond `deadline`.
-    pub(crate) async fn begin_in_turn(
+    /// As [`Self::begin`], but a large write waits for capacity in arrival order. It waits for the latency target, or several
+    /// times that if the queue is short and half of its time would remain, and never beyond `deadline`.
+    pub(crate) async fn begin_queued(
         &self,
         bytes: usize,
         backlog: impl Fn() -> usize,
@@ -344,7 +344,7 @@ mod tests {
         let client = async || {
             for _ in 0..50 {
                 let deadline = clock::now() + Duration::from_secs(10);
-                let work = limiter.begin_in_turn(MIB, || 0, deadline).await.expect("it fits the disk");
+                let work = limiter.begin_queued(MIB, || 0, deadline).await.expect("it fits the disk");
                 let _busy = disk.lock().await;
                 // 40 MiB a second.
                 tokio::time::sleep(Duration::from_millis(25)).await;
@@ -361,25 +361,25 @@ mod tests {
         let stuck = limiter.begin(4 * MIB, 0).unwrap();
         let began = clock::now();
         let deadline = began + Duration::from_secs(10);
-        assert!(limiter.begin_in_turn(1, || 0, deadline).await.is_err());
+        assert!(limiter.begin_queued(1, || 0, deadline).await.is_err());
         assert_eq!(clock::now(), began);
         let refused_after =
-            async || limiter.begin_in_turn(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
+            async || limiter.begin_queued(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
         let waited = futures::future::join_all((0..9).map(|_| refused_after())).await;
         assert_eq!(waited[..8], [Some(5 * TARGET); 8]);
         assert_eq!(waited[8], Some(TARGET));
         let soon = clock::now() + TARGET / 5;
-        assert!(limiter.begin_in_turn(MIB, || 0, soon).await.is_err());
+        assert!(limiter.begin_queued(MIB, || 0, soon).await.is_err());
         assert_eq!(clock::now(), soon);
         drop(stuck);
-        assert!(limiter.begin_in_turn(MIB, || 0, deadline).await.is_ok());
+        assert!(limiter.begin_queued(MIB, || 0, deadline).await.is_ok());
         // The disk is far behind, and catches up meanwhile.
         let behind = AtomicUsize::new(BACKLOG_FULL);
         let catches_up = async {
             tokio::time::sleep(TARGET / 2).await;
             behind.store(0, Relaxed);
         };
-        let (work, ()) = tokio::join!(limiter.begin_in_turn(MIB, || behind.load(Relaxed), deadline), catches_up);
+        let (work, ()) = tokio::join!(limiter.begin_queued(MIB, || behind.load(Relaxed), deadline), catches_up);
         assert!(work.is_ok());
     }
 

@@ -12,7 +12,7 @@
 
 use super::runner::{COMMAND_TIMEOUT, Interrupt, SyncRunner};
 use super::source::Source;
-use crate::client::{Error, SyncOrder};
+use crate::client::{Error, SyncAction};
 use crate::clock;
 use crate::host;
 use crate::node::Node;
@@ -145,7 +145,7 @@ impl SyncRunner {
             // Read after the fence, so that it covers the last write.
             let last = self.verify_source(&source, parts, &at).await?;
             self.replicate(&source, parts, at, Some(last), true).await?;
-            source.client.order_sync(&reverse.name, SyncOrder::Resume).await?;
+            source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
         self.complete_switch().await
     }

@@ -20,8 +20,12 @@ pub use self::{DesiredRole as Wish, InternalRevision as Turn};
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
-pub use member::{DesiredRole, Member, MemberV1};
+#[doc(hidden)]
+pub use member::MemberV1;
+pub use member::{DesiredRole, Member};
+#[doc(hidden)]
 pub use prefixes::prefixes_of;
+#[doc(hidden)]
 pub use redact::{redact_url, redact_url_and_path, redact_urls};
 pub use sink::{Brokers, Sink, SinkKind};
 pub use user_name::{USER_NAME_BYTES_MAX, UserName};

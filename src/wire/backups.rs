@@ -198,6 +198,7 @@ pub struct StoreInfo {
 impl BackupChangeReply {
     /// What a node tells.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {
         let store = changed.tried.map(|tried| StoreInfo {
             made: tried.made,
@@ -279,6 +280,7 @@ pub struct AlarmInfo {
 impl AlarmInfo {
     /// An alarm of a node.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(id: NodeId, node: &str, alarm: &node::Alarm) -> Self {
         Self {
             name: alarm.name.clone(),

@@ -214,6 +214,7 @@ impl SyncDeclaration {
     ///
     /// # Errors
     /// The declaration is invalid.
+    #[doc(hidden)]
     pub fn add(&self, name: &Name, is_paused: bool, overwrites: bool) -> Result<MirrorChange, Invalid> {
         let (declaration, prefixes) = self.encode()?;
         Ok(MirrorChange::Add { name: name.to_string(), declaration, prefixes, is_paused, overwrites })
@@ -223,6 +224,7 @@ impl SyncDeclaration {
     ///
     /// # Errors
     /// The declaration is invalid.
+    #[doc(hidden)]
     pub fn replace(&self, name: &Name) -> Result<MirrorChange, Invalid> {
         let (declaration, prefixes) = self.encode()?;
         Ok(MirrorChange::Declare { name: name.to_string(), declaration, prefixes })

@@ -269,7 +269,7 @@ async fn start_and_check(server: &Server, restored: &Restored, hash: u128) -> Re
     let served_at = clock::now();
     let mut builder =
         Client::builder().endpoints([format!("http://{}", server.client_addr())]).timeout(REQUEST_TIMEOUT);
-    if server.node().asks_for_users() {
+    if server.node().is_auth_enabled_locally() {
         builder = builder.token(sign_in(server).await.map_err(here)?);
     }
     let client = builder.build()?;

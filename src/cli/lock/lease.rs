@@ -57,7 +57,7 @@ impl LockLease {
         if clock::now() > granted_at + ttl / RENEWALS_PER_TTL {
             // The grant waited, for example for an election, so little of the TTL is known to be left.
             granted_at = clock::now();
-            client.keep_lease(id, None).await?;
+            client.keep_lease_alive(id, None).await?;
         }
         let deadlines = Sender::new(Deadlines::of_renewal(granted_at, ttl));
         Ok(Self { client, id, ttl, granted_at, deadlines, held_check: OnceCell::new() })
@@ -113,7 +113,7 @@ impl LockLease {
     async fn renew(&self, deadline: Instant) -> Result<Instant, String> {
         loop {
             let sent_at = clock::now();
-            match self.client.keep_lease(self.id, Some(deadline.saturating_duration_since(sent_at))).await {
+            match self.client.keep_lease_alive(self.id, Some(deadline.saturating_duration_since(sent_at))).await {
                 Ok(_) => return Ok(sent_at),
                 Err(Error::Refused(problem)) if !problem.retryable => return Err(problem.detail),
                 Err(_) => tokio::time::sleep((self.ttl / 20).min(Duration::from_secs(1))).await,

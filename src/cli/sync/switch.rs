@@ -6,7 +6,7 @@ use super::{POLL_INTERVAL, known_to_leader, print};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::failure::note;
-use crate::client::{self, Client, SyncOrder};
+use crate::client::{self, Client, SyncAction};
 use crate::clock;
 use crate::config::Name;
 use crate::state::Level;
@@ -35,7 +35,7 @@ impl Switch {
         let (client, name) = (global.client()?, &self.name);
         let started = match self.force {
             true => client.force_switch(name).await?,
-            false => client.order_sync(name, SyncOrder::Switch).await?,
+            false => client.control_sync(name, SyncAction::Switch).await?,
         };
         let (mut last, began) = (started.value, clock::now());
         while began.elapsed() < WAIT_MAX {

@@ -55,7 +55,7 @@ impl Service {
             part += 1;
             // Each part has a name of its own, which no header can hold, so that a retry reports the same count.
             let name = name.as_ref().map(|name| RequestId {
-                key: self.own_name(&caller, &format!("{}\n{part}", name.key)),
+                key: self.scoped_idempotency_key(&caller, &format!("{}\n{part}", name.key)),
                 fingerprint: name.fingerprint,
             });
             match Box::pin(self.revoke_part(&caller, lease, name, deadline)).await {

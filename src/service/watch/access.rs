@@ -49,7 +49,7 @@ impl StreamAccess {
     }
 
     /// Returns the reason once the caller is no longer authorized. Cancel-safe.
-    pub(in crate::service) async fn lost(&mut self) -> ServiceError {
+    pub(in crate::service) async fn revoked(&mut self) -> ServiceError {
         loop {
             if let Err(error) = self.check() {
                 return error;

@@ -321,8 +321,8 @@ mod tests {
     fn the_bytes_of_format_one_stay_readable() {
         let answers = answers();
         let written = answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec()));
-        let stored = golden::check("transfer-messages-v1", written.chain([("request", encode(&request()).to_vec())]));
-        assert_eq!(decode::<TransferRequest>(&stored["request"]), Some(request()));
+        let stored = golden::check("transfer-messages-v1", written.chain([("order", encode(&request()).to_vec())]));
+        assert_eq!(decode::<TransferRequest>(&stored["order"]), Some(request()));
         for (name, answer) in answers {
             assert_eq!(decode::<Answer>(&stored[name]), Some(answer), "{name}");
         }

@@ -256,7 +256,7 @@ impl Etcd {
                     return Err(Error::Usage(format!("{}: {status}: {reason}", redact_url(&self.url))));
                 }
                 Err(RequestError::Refused(status, reason)) => {
-                    last = format!("{}: {status}: {reason}", redact_url(&self.url))
+                    last = format!("{}: {status}: {reason}", redact_url(&self.url));
                 }
                 Err(RequestError::Lost(reason)) => last = format!("{}: {reason}", redact_url(&self.url)),
             }

@@ -103,7 +103,7 @@ impl Importer<'_> {
                 for ((key, _), comparison) in batch.iter().zip(compare_batch(client, batch).await?) {
                     match comparison {
                         Comparison::Different(_) => {
-                            conflicts.push(ItemError::of_key(key.as_ref(), "it has another value"))
+                            conflicts.push(ItemError::of_key(key.as_ref(), "it has another value"));
                         }
                         Comparison::Same => counts.same += 1,
                         Comparison::Absent => counts.written += 1,

@@ -273,7 +273,7 @@ impl Txn {
             let key = &compare.key.as_bytes()[..];
             match &compare.target {
                 CompareTarget::Every { end, .. } => {
-                    check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?
+                    check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?;
                 }
                 _ => check(Permission::Read, KeySpan::one(key), claim_lease(key))?,
             }

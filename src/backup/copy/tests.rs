@@ -115,7 +115,8 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let mut archive = archive;
     // Copying byte for byte does not look into objects. Parts of the usual size would be more than a store takes.
-    let content: Vec<u8> = (0..PART_BYTES * 4 + 5).map(|_| rand::random()).collect();
+    let mut content = vec![0_u8; PART_BYTES * 4 + 5];
+    rand::fill(&mut content[..]);
     let name = layout::Layout::new(CLUSTER).full(200, 1, false);
     archive.repository.create(&name, content.clone().into()).await.unwrap();
     let large = Object {

@@ -62,7 +62,8 @@ async fn a_snapshot_of_many_parts_comes_back() {
     let (path, meta) = sample.snapshot();
     let large = path.with_extension("large");
     // Transfer does not look into the file. Random bytes don't get smaller.
-    let content: Vec<u8> = (0..PART_BYTES * 5 / 2).map(|_| rand::random()).collect();
+    let mut content = vec![0_u8; PART_BYTES * 5 / 2];
+    rand::fill(&mut content[..]);
     fs::write(&large, &content).unwrap();
     for (identities, recipients) in keys() {
         let (repository, faults) = Faults::repository();
@@ -91,7 +92,9 @@ async fn what_is_too_large_for_the_usual_parts_has_fewer_and_equal_ones() {
     let sample = Sample::new(4, 10);
     let (path, meta) = sample.snapshot();
     let large = path.with_extension("large");
-    fs::write(&large, (0..PART_BYTES * 9 / 2).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
+    let mut content = vec![0_u8; PART_BYTES * 9 / 2];
+    rand::fill(&mut content[..]);
+    fs::write(&large, content).unwrap();
     let ((repository, _), keys) = (Faults::repository(), Recipients::default());
     let mut parts = Vec::new();
     let store = store_snapshot(&repository, &large, &meta, &keys, |bytes| {

@@ -606,6 +606,14 @@ fn headers(source: &Source) -> Vec<Finding> {
     Vec::new()
 }
 
+/// Without the default harness, a function marked `#[test]` is dropped silently.
+fn unregistered_tests(source: &Source) -> Vec<Finding> {
+    let is_test = |line: &str| ["#[test]", "#[tokio::test"].iter().any(|start| line.trim_start().starts_with(start));
+    let lines = source.text.lines().zip(1..).filter(|_| source.path.starts_with("tests/cluster_process/"));
+    let what = "this test never runs: mark it `#[apply(concurrent_test!)]`";
+    lines.filter(|(line, _)| is_test(line)).map(|(_, number)| source.finding(number, what)).collect()
+}
+
 /// Nothing half-done, and no panic that a caller could have been told about instead.
 fn leftovers(source: &Source) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
@@ -740,6 +748,11 @@ fn files_and_functions_are_short_and_tests_are_named_for_a_behaviour() {
 #[test]
 fn every_file_opens_with_what_it_is() {
     assert_clean(sources().iter().flat_map(headers));
+}
+
+#[test]
+fn every_process_test_is_registered_with_its_harness() {
+    assert_clean(sources().iter().flat_map(unregistered_tests));
 }
 
 #[test]
@@ -879,6 +892,13 @@ mod violations {
             "//! The log.\n//!\n//! Guarantees: an entry that was flushed is there after a crash.",
             &[],
         );
+    }
+
+    #[test]
+    fn an_unregistered_process_test_is_found() {
+        let code = "#[tokio::test]\nasync fn f() {}\n#[apply(concurrent_test!)]\nasync fn g() {}\n#[test]\nfn h() {}";
+        check(unregistered_tests, "tests/cluster_process/a.rs", code, &[1, 5]);
+        check(unregistered_tests, "tests/coordination/a.rs", code, &[]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ fn quorate(endpoint: &str, token: &str, arguments: &[&str]) -> Output {
     command.args(arguments).args(["--endpoint", endpoint]).env("QUORATE_TOKEN", token).output().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let sign = issuer(&dir.path().join("jwks.json"));
@@ -112,7 +112,7 @@ async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members
     assert_eq!((verify(&[]).status.code(), verify(&["--holds", &hash]).status.code()), (Some(0), Some(4)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn users_are_asked_for_under_load_and_all_members_refuse_the_same_writes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let token = format!("quorate_0123456789abcdef_{}", "A".repeat(43));

@@ -59,7 +59,7 @@ async fn reaches(node: &Member, name: &str, value: f64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_lost_quorum_is_an_alarm_and_a_figure_until_it_is_back() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     cluster.ready().await;
@@ -90,7 +90,7 @@ async fn a_lost_quorum_is_an_alarm_and_a_figure_until_it_is_back() {
     reaches(left, "quorate_raft_has_leader", 1.0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_follower_that_has_lost_its_leader_knows_none() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     cluster.ready().await;

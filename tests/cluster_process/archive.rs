@@ -217,7 +217,7 @@ async fn put_offsite(node: &Member, key: &str, timeout: &str) -> (u16, String) {
 /// Who tells of damage to an archive or a log. Others may warn of the machine.
 const TELL_OF_DAMAGE: [&str; 4] = ["quorate::backup", "quorate::node::archiving", "chunked_wal", "raft_log"];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_first_start_warns_of_a_misspelled_variable_and_of_no_damage() {
     // What is logged by default.
     let env = vec![("RUST_LOG".into(), String::new()), ("QUORATE_DATADIR".into(), "data".into())];
@@ -234,7 +234,7 @@ async fn a_first_start_warns_of_a_misspelled_variable_and_of_no_damage() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn everything_acknowledged_is_in_the_encrypted_archive_and_small_objects_become_few() {
     let (private, public) = Identities::generate();
     let more = format!("recipients = ['{public}']\nmerge_interval = '2s'\nflush_interval = '200ms'");
@@ -251,7 +251,7 @@ async fn everything_acknowledged_is_in_the_encrypted_archive_and_small_objects_b
     assert!((chain.segments().len() as u64) < manifests / 2, "{} objects", chain.segments().len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn killing_whoever_archives_under_load_leaves_no_gap() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let mut load = Load::start(&archived.cluster.endpoints(), 4);
@@ -270,7 +270,7 @@ async fn killing_whoever_archives_under_load_leaves_no_gap() {
     archived.check(&told, &Identities::default()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_archive_goes_on_after_all_nodes_were_killed() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
     // Killed before that, two nodes may begin the archive at once, each with a snapshot of its own.
@@ -287,7 +287,7 @@ async fn an_archive_goes_on_after_all_nodes_were_killed() {
     assert_eq!(archived.catalogue().await.fulls().len(), 1, "nothing had to be bridged");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_write_that_asks_for_it_is_answered_only_once_it_is_off_site() {
     let archived = Archived::start("flush_interval = '1h'", &[]).await;
     archived.until("a node archives", |info| info.active.is_some() && info.full.is_some()).await;
@@ -311,7 +311,7 @@ async fn a_write_that_asks_for_it_is_answered_only_once_it_is_off_site() {
     assert_eq!(wrong.status(), 400);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn without_the_store_writes_go_on_an_alarm_stands_and_the_truth_is_told() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
     archived.until("it is well", |info| info.active.is_some() && info.troubles.is_empty() && info.full.is_some()).await;
@@ -342,7 +342,7 @@ async fn without_the_store_writes_go_on_an_alarm_stands_and_the_truth_is_told() 
     archived.check(&told, &Identities::default()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_archive_that_is_emptied_is_an_alarm_and_counts_for_nothing_until_it_is_begun_anew() {
     let archived = Archived::start("flush_interval = '1h'", &[]).await;
     archived.until("it is well", |info| info.active.is_some() && info.full.is_some()).await;
@@ -372,7 +372,7 @@ async fn an_archive_that_is_emptied_is_an_alarm_and_counts_for_nothing_until_it_
     assert!(told.contains(&"backup_lost".to_owned()), "it stands though a new archive was begun: {told:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_log_removed_before_it_was_archived_is_bridged_and_told() {
     let archived = Archived::start("flush_interval = '100ms'", &["--snapshot-log-bytes", "64KiB"]).await;
     archived.until("it is well", |info| info.active.is_some() && info.full.is_some()).await;
@@ -410,7 +410,7 @@ fn quorate(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, serde_json::V
     (output.status.code(), json, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_new_archive_has_one_snapshot_and_is_verified_and_drilled_by_name() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let cluster = &archived.cluster;
@@ -430,7 +430,7 @@ async fn a_new_archive_has_one_snapshot_and_is_verified_and_drilled_by_name() {
     assert!(code == Some(2) && errors.contains("known targets: main"), "{errors}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_resumes() {
     use quorate::client::{Client, ListOptions, WriteOptions};
     use quorate::types::KeyRange;

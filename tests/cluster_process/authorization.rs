@@ -153,7 +153,7 @@ async fn all_end_with(pending: Vec<Pending>, status: u16) {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_pending_request_is_authorized_when_its_body_arrives() {
     for is_old in [true, false] {
         let cluster = single(is_old, &[]).await;
@@ -187,7 +187,7 @@ async fn a_pending_request_is_authorized_when_its_body_arrives() {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_pending_request_fails_once_its_password_is_changed_or_its_jwt_has_expired() {
     let dir = tempfile::tempdir().unwrap();
     let keys = dir.path().join("jwks.json");
@@ -223,7 +223,7 @@ async fn a_pending_request_fails_once_its_password_is_changed_or_its_jwt_has_exp
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_node_that_has_not_joined_refuses_all_but_probes_and_monitoring() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
@@ -259,7 +259,7 @@ async fn serves_no_stranger_from_its_start(node: &mut Member, is_alone: bool) {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn no_member_serves_a_stranger_after_a_kill_right_after_authentication_was_enabled() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
@@ -283,7 +283,7 @@ async fn no_member_serves_a_stranger_after_a_kill_right_after_authentication_was
     serves_no_stranger_from_its_start(&mut cluster.nodes[absent], false).await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_member_that_restarts_without_a_quorum_serves_stale_reads_if_authentication_was_never_enabled() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     done(&cluster.nodes[0], "", "PUT /v1/kv/a", json!("v")).await;

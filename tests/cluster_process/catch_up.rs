@@ -88,7 +88,7 @@ async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
     (leader, behind)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_transfer_that_is_cut_at_any_byte_sends_less_than_one_part_again() {
     without_elections(None, a_transfer_is_cut).await;
 }
@@ -133,7 +133,7 @@ async fn a_transfer_is_cut() -> Result<(), String> {
 
 /// Whoever leads next has files of its own. With the same leader and the same file the transfer goes on where it was;
 /// otherwise what had come was in vain, and both sides can tell how much that is.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_member() {
     let mut cluster = Cluster::start(&Settings::flags(&FLAGS)).await;
     let (leader, behind) = one_behind(&mut cluster).await;
@@ -164,7 +164,7 @@ async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_me
 }
 
 /// A transfer that was given up, because the member has caught up by the log: nobody goes on with it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn what_is_left_of_a_transfer_goes_once_the_member_follows_the_log() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let (leader, behind) = (cluster.leader().await, cluster.follower().await);
@@ -183,7 +183,7 @@ async fn what_is_left_of_a_transfer_goes_once_the_member_follows_the_log() {
 }
 
 /// A person is called for a line at level ERROR.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn taking_in_a_snapshot_and_stopping_are_no_errors() {
     let mut settings = Settings::flags(&FLAGS[..2]);
     // What is logged by default.

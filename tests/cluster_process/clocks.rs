@@ -36,7 +36,7 @@ async fn until<T: serde::de::DeserializeOwned + std::fmt::Debug>(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_whose_clock_runs_ahead_is_told_and_stamps_by_those_of_the_others() {
     let mut cluster = Cluster::prepare(&Settings::flags(&[])).await;
     let disks = Disk::under(&mut cluster);

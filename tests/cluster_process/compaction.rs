@@ -30,7 +30,7 @@ async fn begins_at(cluster: &Cluster, oldest: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn history_that_was_given_up_is_gone_everywhere_and_for_good() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     for version in 1..=VERSIONS {
@@ -69,7 +69,7 @@ async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, value
     assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_compaction_on_command_ends_the_pages_and_streams_below_it_on_every_node() {
     let cluster = Cluster::start(&Settings::default()).await;
     // More than the sockets hold for a client that does not read.
@@ -100,7 +100,7 @@ fn resident_mib(node: &Member) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1_024
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn memory_does_not_grow_with_ten_times_the_history() {
     /// Revisions of 86 kB that fill the write buffer once.
     const USUAL: u64 = 200;

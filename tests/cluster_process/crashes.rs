@@ -21,7 +21,7 @@ pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(3);
 /// the promise against less.
 pub(crate) const RESUME_SLACK: Duration = Duration::from_secs(5);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -44,7 +44,7 @@ async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
     assert!(longest <= RESUME_WITHIN + RESUME_SLACK, "writes resumed after {longest:?}, not {RESUME_WITHIN:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut told = crate::load::Told::default();
@@ -59,7 +59,7 @@ async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_that_is_told_to_end_does_so_cleanly_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -96,7 +96,7 @@ const REST: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// A leader that slept through an election must not answer reads from what it knew (etcd issue 20418).
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_was_paused_serves_no_stale_linearizable_read() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let register = Register::start(&cluster.endpoints());

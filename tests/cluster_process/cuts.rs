@@ -62,7 +62,7 @@ async fn get(cluster: &Cluster, at: usize) -> String {
     answer.text().await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_is_cut_off_serves_no_stale_read_and_follows_when_healed() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let mut told = Told::default();
@@ -110,7 +110,7 @@ async fn write_at_the_cut(cluster: &Cluster, at: usize, told: &mut Told) {
 
 /// The hardest cut: the leader's heartbeats still arrive, so that its followers see no reason to elect, but no answer
 /// comes back to it (openraft issue 2080).
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_hears_nobody_gives_way() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let mut told = Told::default();
@@ -133,7 +133,7 @@ async fn a_leader_that_hears_nobody_gives_way() {
 }
 
 /// With pre-vote, a follower that comes back does not disturb the leader it could not hear.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_follower_that_is_cut_off_comes_back_without_an_election() {
     without_elections(None, a_follower_is_cut_off).await;
 }
@@ -158,7 +158,7 @@ async fn a_follower_is_cut_off() -> Result<(), String> {
 
 /// The leader's entries still arrive at the follower, but no proof of how fresh it is: what was proven before a read waited
 /// for its revision says nothing about what it found behind the wait.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_bounded_read_that_waited_for_a_revision_proves_its_age_behind_the_wait() {
     let (cluster, links) = Links::start(&Settings::default()).await;
     let leader = cluster.leader().await;

@@ -20,7 +20,7 @@ async fn ended_by_its_disk(node: &mut Member) {
     assert!(!said.contains("panicked"), "{said}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_failed_sync_of_the_log_ends_the_process() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let disks = Disk::under(&mut cluster);
@@ -62,7 +62,7 @@ async fn a_failed_sync_of_the_log_ends_the_process() {
 /// A disk without room, as far as a process without rights can have one: no file may grow beyond a megabyte or two.
 const FULL_DISK: &str = "trap '' XFSZ; ulimit -f 2048";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_failed_write_of_the_log_ends_the_process() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let at = cluster.follower().await;
@@ -101,7 +101,7 @@ async fn a_failed_write_of_the_log_ends_the_process() {
 /// Enough for the program to begin, too few for the hundred files of a state.
 const FEW_FILES: &str = "ulimit -n 60";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_start_with_too_few_file_handles_is_refused_and_leaves_the_state_as_it_is() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     cluster.ready().await;

@@ -98,7 +98,7 @@ fn assert_proven(disks: &[Disk], writes: &[Acknowledged]) {
     assert_eq!(count, 0, "of {} acknowledged writes, these were not on two disks; the last is {example}", writes.len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn each_acknowledged_write_was_synced_by_a_quorum_between_request_and_answer() {
     let (cluster, disks) = start().await;
     let (client, endpoints) = (client(), cluster.endpoints());
@@ -136,7 +136,7 @@ async fn load(endpoints: &[String], until: Instant) -> Vec<Acknowledged> {
     clients.join_all().await.into_iter().flatten().collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn under_load_no_round_is_acknowledged_without_syncs_of_its_own() {
     // A log of many small files, whose names must survive, too.
     let (cluster, disks) = start_with(&["--snapshot-log-bytes", "512KiB"]).await;
@@ -160,7 +160,7 @@ async fn under_load_no_round_is_acknowledged_without_syncs_of_its_own() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
     let (cluster, disks) = start().await;
     let (client, leader) = (client(), cluster.leader().await);
@@ -205,7 +205,7 @@ async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
 }
 
 /// What shows that the proof can fail: disks that say they have synced and have not.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn syncs_that_are_only_said_to_be_done_are_noticed() {
     let (cluster, disks) = start().await;
     let (client, leader) = (client(), cluster.leader().await);
@@ -228,7 +228,7 @@ async fn syncs_that_are_only_said_to_be_done_are_noticed() {
     assert_proven(&disks, &write().await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_vote_counts_for_nobody_before_it_is_on_the_disk() {
     let (mut cluster, disks) = start().await;
     let old = cluster.leader().await;

@@ -85,7 +85,7 @@ async fn assert_secrets(node: &Member) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_value() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     order(&cluster.nodes[0], "PUT", "/v1/quotas/s/", r#"{"limit_bytes":100000}"#).await;
@@ -136,7 +136,7 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing() {
     let mut cluster = Cluster::prepare(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let file = cluster.dir.path().join("key");
@@ -184,7 +184,7 @@ async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing(
     told.check(&cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_archive() {
     let mut archived = Archived::start("", &[FLAG, &source(1)]).await;
     put_secrets(&archived.cluster.nodes[0]).await;
@@ -219,7 +219,7 @@ async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_arc
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_encrypted_directory_of_the_first_format_opens_whole() {
     let addresses = [address()];
     let mut cluster = Cluster::prepare_behind(&Settings::flags(&[FLAG, &source(1)]), &addresses, &addresses).await;

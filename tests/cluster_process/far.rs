@@ -99,7 +99,7 @@ fn allowed(round_trips: u32, fsync: Duration) -> Duration {
     if trial_seconds().is_some() { promised } else { promised + BUSY_SLACK }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_put_takes_one_round_trip_and_a_read_at_a_follower_as_well() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -140,7 +140,7 @@ async fn a_put_takes_one_round_trip_and_a_read_at_a_follower_as_well() {
 }
 
 /// The same holds when many write at once: nobody waits for the end of another's round trip.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn many_writers_do_not_wait_for_each_others_round_trips() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
     let leader = cluster.leader().await;
@@ -166,7 +166,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
     assert!(medians[medians.len() / 2] <= allowed(1, fsync), "{medians:?}; fsync {fsync:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_far_cluster_elects_nobody_without_need() {
     without_elections(trial_seconds().map(|_| 1), idle_loaded_and_lossy).await;
 }
@@ -203,7 +203,7 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
 /// Three election timeouts of 1.6 s each.
 const FAR_RESUME_WITHIN: Duration = Duration::from_millis(4_800);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_far_cluster_survives_a_leader_that_is_killed_or_hears_nobody() {
     let (mut cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let mut registers = Registers::start(&cluster.endpoints());

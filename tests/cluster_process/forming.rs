@@ -34,7 +34,7 @@ async fn refused(node: &mut Member, expected: &str) {
     assert!(said.starts_with("quorate: ") && said.contains(expected), "{said}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_forms_in_any_order_and_only_once() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     for at in [2, 0, 1] {
@@ -61,7 +61,7 @@ async fn a_cluster_forms_in_any_order_and_only_once() {
 }
 
 /// A crash at any point of the forming is continued at the next start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_forming_that_is_killed_again_and_again_ends_in_one_cluster() {
     for _ in 0..3 {
         let mut cluster = Cluster::prepare(&Settings::default()).await;
@@ -78,7 +78,7 @@ async fn a_forming_that_is_killed_again_and_again_ends_in_one_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_with_another_list_is_refused() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let right = cluster.nodes[2].initial_cluster.clone().unwrap();
@@ -99,7 +99,7 @@ async fn a_node_with_another_list_is_refused() {
     cluster.converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let ids = cluster_ids(&cluster).await;
@@ -136,7 +136,7 @@ async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
 }
 
 /// The same list, empty directories, other ports to listen on, while the cluster of that list runs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_second_cluster_is_never_formed_beside_the_first() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let ids = cluster_ids(&cluster).await;

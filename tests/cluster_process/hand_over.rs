@@ -7,7 +7,7 @@ use crate::load::{Load, Told};
 use crate::process::{Cluster, PATIENCE, Settings, http, without_elections};
 
 /// Nobody tries again here: each write has one answer, and it must be that it was done.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_is_told_to_end_costs_no_failed_write_at_the_others() {
     without_elections(None, leaders_are_told_to_end).await;
 }
@@ -49,7 +49,7 @@ async fn leaders_are_told_to_end() -> Result<(), String> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_leadership_moves_on_request_under_load_and_no_write_fails() {
     without_elections(None, leaderships_move).await;
 }

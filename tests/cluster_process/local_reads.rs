@@ -68,7 +68,7 @@ async fn refused(answer: Response, code: &str) {
     assert!(status == 503 && body.contains(code), "{status} {body}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_learner_far_away_serves_stale_and_bounded_reads_at_once() {
     let (cluster, _links, learner) = with_a_learner().await;
     let node = &cluster.nodes[learner];
@@ -94,7 +94,7 @@ async fn a_learner_far_away_serves_stale_and_bounded_reads_at_once() {
     assert!(asked_at.elapsed() >= RTT, "nobody was asked for a bound of 1 ms: {:?}", asked_at.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_learner_without_a_way_to_the_leader_answers_within_the_bound_and_refuses_beyond() {
     let (cluster, links, learner) = with_a_learner().await;
     let (node, other) = (&cluster.nodes[learner], &cluster.nodes[(learner + 1) % 4]);

@@ -45,7 +45,7 @@ async fn check(cluster: &Cluster, written: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn values_that_stand_once_outlast_kills_the_log_a_deleted_state_and_damage() {
     let (mut cluster, mut written) = (Cluster::start(&Settings::flags(&SMALL)).await, 0);
     let mut is_spoilt = false;

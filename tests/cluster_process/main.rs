@@ -1,9 +1,14 @@
-//! Real processes: the binary as it is shipped, three nodes on loopback, five at times, killed, stopped, cut off and damaged.
+//! Clusters of real processes on loopback, with members killed, paused, cut off and corrupted.
 //!
-//! Each test starts processes of its own, on ports and in directories of its own, and judges by what clients were told:
-//! what was acknowledged is there on every node, what was refused is not, all nodes agree by the hash of their state, and where
-//! clients noted down all they saw, it is what a single copy would have answered.
-//! Leaves out: one process with several nodes (`node_cluster`) and the HTTP contract (`http_contract`).
+//! Each test has its own processes, ports and directories, and checks what clients were told: acknowledged writes are
+//! on every node, rejected ones are on none, state hashes agree, and recorded histories are linearizable.
+
+#[macro_use]
+extern crate macro_rules_attribute;
+
+#[macro_use]
+#[path = "../support/harness.rs"]
+mod harness;
 
 mod access;
 mod alarms;
@@ -49,3 +54,13 @@ mod targets;
 mod tls;
 mod trace;
 mod zones;
+
+/// Modules whose tests check a time limit, or run five members under load.
+const HEAVY: &[&str] = &["crashes", "cuts", "far", "local_reads", "open_files", "partitions", "syncs", "zones"];
+
+fn main() -> std::process::ExitCode {
+    harness::run(|name| match name.split_once("::") {
+        Some((module, _)) if HEAVY.contains(&module) => harness::SLOTS / 2,
+        _ => 1,
+    })
+}

@@ -54,7 +54,7 @@ pub(crate) async fn order(at: &Member, method: &str, path: &str, body: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_come_and_go_under_load_and_nothing_is_lost() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -100,7 +100,7 @@ async fn members_come_and_go_under_load_and_nothing_is_lost() {
     told.check(&cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_whose_disk_is_gone_is_replaced_by_another_in_one_change() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -206,7 +206,7 @@ impl Scene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_that_change_under_load_leave_a_history_of_a_single_copy() {
     let mut scene = Scene::start().await;
     scene.join("n4", &[]).await;
@@ -233,7 +233,7 @@ async fn members_that_change_under_load_leave_a_history_of_a_single_copy() {
 }
 
 /// Whatever becomes of a change whose leader is killed: it is made or not made, and one history explains what clients saw.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn changes_whose_leader_is_killed_leave_a_history_of_a_single_copy() {
     let mut scene = Scene::start().await;
     for vote in [false, true, false] {
@@ -259,7 +259,7 @@ async fn changes_whose_leader_is_killed_leave_a_history_of_a_single_copy() {
 }
 
 /// The judge is only worth something if what is recorded can fail before it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_stale_read_in_a_recorded_history_is_found() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let follower = cluster.follower().await;
@@ -276,7 +276,7 @@ async fn a_stale_read_in_a_recorded_history_is_found() {
     assert_eq!(violation.kind, ViolationKind::StaleRead, "{violation}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_history_taken_at_full_speed_is_that_of_one_copy() {
     let (cluster, _links) = Links::start(&Settings::default()).await;
     let mut registers = Registers::at_full_speed(&cluster.endpoints());

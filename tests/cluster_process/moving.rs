@@ -50,7 +50,7 @@ async fn all_known(cluster: &mut Cluster) {
     cluster.converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_that_is_started_elsewhere_is_known_there_soon() {
     let mut cluster = started().await;
     // A follower; then the leader, without a list, as it is not needed any more.
@@ -66,7 +66,7 @@ async fn a_member_that_is_started_elsewhere_is_known_there_soon() {
 }
 
 /// No two of them find each other where they were.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
     let mut cluster = started().await;
     cluster.nodes.iter_mut().for_each(Member::kill);
@@ -81,7 +81,7 @@ async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
     all_known(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn two_members_can_take_each_others_address() {
     take_each_others_address(started().await).await;
 }
@@ -111,7 +111,7 @@ async fn says(node: &Member, what: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_copy_of_a_directory_does_not_take_the_address_of_the_member() {
     let mut cluster = started().await;
     let at = cluster.follower().await;
@@ -129,7 +129,7 @@ async fn a_copy_of_a_directory_does_not_take_the_address_of_the_member() {
 }
 
 /// What was set last counts: by the operator, or in the node's own settings.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn what_an_operator_has_set_stands_until_the_nodes_own_settings_change() {
     let mut cluster = started().await;
     let at = cluster.follower().await;
@@ -154,7 +154,7 @@ async fn what_an_operator_has_set_stands_until_the_nodes_own_settings_change() {
 }
 
 /// One that has no memory of its last start, as after an upgrade, does not move by itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_that_no_leader_reaches_names_the_command_that_mends_it() {
     let mut cluster = started().await;
     let at = cluster.follower().await;

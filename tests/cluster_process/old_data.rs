@@ -82,12 +82,12 @@ async fn check_directory(without: &[&str]) {
     assert_eq!(written.headers()["etag"], "\"12\"", "without {without:?}");
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_directory_of_the_first_version_opens_whole() {
     check_directory(&[]).await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn snapshot_and_log_of_the_first_version_give_its_state() {
     check_directory(&["state"]).await;
     check_directory(&["state", "snapshots"]).await;
@@ -111,7 +111,7 @@ async fn restored(from: &dyn Fn(&Path) -> String) -> Vec<(Value, Value)> {
     listed.as_array().unwrap().iter().map(|item| (item[0].clone(), item[1].clone())).collect()
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn an_archive_and_a_snapshot_of_the_first_version_are_restored() {
     let values = |items: Value| -> Vec<_> {
         items.as_array().unwrap().iter().map(|item| (item[0].clone(), item[1].clone())).collect()

@@ -130,7 +130,7 @@ fn includes(found: &Value, expected: &Value) -> bool {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_directory_of_each_level_opens_whole_and_goes_to_the_newest_level() {
     for level in 2..=8 {
         let (mut fixture, answers) = Fixture::single(&format!("level-{level}")).await;
@@ -140,7 +140,7 @@ async fn a_directory_of_each_level_opens_whole_and_goes_to_the_newest_level() {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_log_that_passes_through_all_levels_replays_to_the_same_state() {
     let (mut fixture, answers) = Fixture::single("level-8").await;
     fs::remove_dir_all(fixture.cluster.nodes[0].dir.join("state")).unwrap();
@@ -148,13 +148,13 @@ async fn a_log_that_passes_through_all_levels_replays_to_the_same_state() {
     fixture.check(&answers).await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_member_that_the_key_of_a_mirror_has_crashed_starts_again() {
     let (mut fixture, answers) = Fixture::single("crashed").await;
     fixture.check_upgrade(answers).await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn an_encrypted_cluster_with_every_feature_opens_whole_and_goes_to_the_newest_level() {
     let mut fixture = Fixture::unpack("cluster", &[]).await;
     let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
@@ -184,7 +184,7 @@ async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
     fixture.check_rules().await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn an_archive_with_every_feature_is_restored() {
     let flags = |dir: &Path| {
         vec![format!("--from=file://{}/archive", dir.display()), format!("--identity={}/key.txt", dir.display())]
@@ -192,7 +192,7 @@ async fn an_archive_with_every_feature_is_restored() {
     check_restored(flags).await;
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn a_snapshot_file_with_every_feature_is_restored() {
     check_restored(|dir| vec![format!("--from={}/saved.snapshot", dir.display())]).await;
 }

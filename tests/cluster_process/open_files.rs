@@ -37,7 +37,7 @@ fn log_files(node: &Member) -> BTreeSet<std::path::PathBuf> {
     files(&node.dir.join("log")).into_iter().collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn idle_clients_never_take_the_files_that_the_store_needs() {
     quorate::host::files::raise_limit();
     let mut settings = Settings::flags(&["--snapshot-log-bytes", "512KiB"]);

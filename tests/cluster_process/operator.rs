@@ -57,7 +57,7 @@ fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o777
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_lost_admin_token_is_replaced_through_a_data_directory_and_its_key() {
     let mut cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &source(1)])).await;
     for byte in [1, 2] {
@@ -93,7 +93,7 @@ async fn a_lost_admin_token_is_replaced_through_a_data_directory_and_its_key() {
     assert_fails(quorate(&cluster.nodes[follower], "", &recover), 2, "no node is running");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     // The command runs while the node starts, and its parent is the node.
     let key =
@@ -134,7 +134,7 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     assert!(node.terminate().await.success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn sighup_does_not_end_a_development_cluster() {
     let mut cluster = alone(&[]).await;
     let first = std::iter::repeat_with(|| (port(), port())).find(|(first, next)| first + 1 == *next).unwrap().0;
@@ -149,7 +149,7 @@ async fn sighup_does_not_end_a_development_cluster() {
     assert!(node.terminate().await.success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn files_with_data_are_private_whatever_the_umask() {
     let mut cluster = alone(&[]).await;
     let (dir, node) = (cluster.dir.path(), &mut cluster.nodes[0]);
@@ -176,7 +176,7 @@ async fn files_with_data_are_private_whatever_the_umask() {
     assert_eq!(mode(&node.dir.join("log")), 0o700);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_encrypted_snapshot_is_verified_and_restored_with_the_key_of_the_configuration() {
     let mut cluster = alone(&["--encryption-key-from", &source(1)]).await;
     let (dir, node) = (cluster.dir.path(), &mut cluster.nodes[0]);
@@ -216,7 +216,7 @@ async fn an_encrypted_snapshot_is_verified_and_restored_with_the_key_of_the_conf
     assert_eq!(quorate(node, "", "snapshot verify copy/last --config node.toml").unwrap_err().0, 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_drill_passes_with_a_feed_users_leases_and_a_full_quota() {
     let mut cluster = alone(&[]).await;
     let (archive, node) = (cluster.dir.path().join("archive"), &mut cluster.nodes[0]);

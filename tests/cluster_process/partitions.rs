@@ -67,7 +67,7 @@ impl Scene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn killed_leaders_leave_a_history_of_a_single_copy() {
     let mut scene = Scene::start(3).await;
     for _ in 0..2 {
@@ -83,7 +83,7 @@ async fn killed_leaders_leave_a_history_of_a_single_copy() {
 }
 
 /// The leader's heartbeats and entries still arrive, but it hears nothing; and the other way round.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn one_way_links_leave_a_history_of_a_single_copy() {
     let mut scene = Scene::start(3).await;
     for (what, deaf) in [("a leader that hears nobody", true), ("a leader that nobody hears", false)] {
@@ -98,7 +98,7 @@ async fn one_way_links_leave_a_history_of_a_single_copy() {
 
 /// Two halves that see each other only through one node: whoever leads keeps a quorum, and those that hear of it only
 /// through another must not disturb it. Then the leader is lost as well.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_bridge_between_two_halves_leaves_a_history_of_a_single_copy() {
     let mut scene = Scene::start(5).await;
     let (leader, others) = scene.leader().await;
@@ -118,7 +118,7 @@ async fn a_bridge_between_two_halves_leaves_a_history_of_a_single_copy() {
     scene.judge().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_in_the_minority_leaves_a_history_of_a_single_copy() {
     let mut scene = Scene::start(5).await;
     for _ in 0..2 {

@@ -13,7 +13,6 @@ use std::time::Duration;
 use quorate::api::model::{NodeRole, StatusReply};
 use quorate::tls::ClientTls;
 use tempfile::TempDir;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 /// How long anything may take before a test fails.
@@ -30,9 +29,6 @@ const PORTS: std::ops::Range<u16> = 21_000..22_000;
 
 /// What the nodes log, unless `CLUSTER_PROCESS_LOG` says otherwise.
 const LOG: &str = "quorate=info,warn,openraft=error,quorate::api=error";
-
-/// Clusters at a time: each is three processes under load, and some tests hold times against a limit.
-static TURNS: Semaphore = Semaphore::const_new(2);
 
 /// What a node is started with.
 #[derive(Clone, Debug, Default)]
@@ -280,7 +276,6 @@ pub(crate) fn address() -> String {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Member>,
     pub(crate) dir: TempDir,
-    _turn: SemaphorePermit<'static>,
 }
 
 impl Cluster {
@@ -293,7 +288,6 @@ impl Cluster {
 
     /// As [`Self::prepare`], with the addresses where the nodes listen for each other and those they are told of.
     pub(crate) async fn prepare_behind(settings: &Settings, listen: &[String], advertised: &[String]) -> Self {
-        let turn = TURNS.acquire().await.unwrap();
         let dir = tempfile::tempdir().unwrap();
         let name = |at: usize| format!("n{}", at + 1);
         let list: Vec<_> = advertised.iter().enumerate().map(|(at, peer)| format!("{}={peer}", name(at))).collect();
@@ -310,7 +304,7 @@ impl Cluster {
                 child: None,
             })
             .collect();
-        Self { nodes, dir, _turn: turn }
+        Self { nodes, dir }
     }
 
     /// Three nodes that serve.

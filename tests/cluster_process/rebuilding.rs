@@ -34,7 +34,7 @@ async fn snapshots(cluster: &Cluster, at: usize, more: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -95,7 +95,7 @@ const DAMAGES: [Damage; 5] = [
     ("every second file gone", |state| files(state).iter().step_by(2).for_each(|file| fs::remove_file(file).unwrap())),
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_state_that_is_deleted_or_damaged_is_rebuilt() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let mut told = Told::default();
@@ -132,7 +132,7 @@ fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_damaged_snapshot_is_passed_over() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut told = Told::default();
@@ -169,7 +169,7 @@ async fn a_damaged_snapshot_is_passed_over() {
 }
 
 /// With neither a state, nor a snapshot, nor the beginning of the log, there is nothing to start from.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_that_can_not_be_rebuilt_says_so() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let load = Load::start(&cluster.endpoints(), WRITERS);
@@ -202,7 +202,7 @@ fn holds_log(file: &Path) -> bool {
         && fs::metadata(file).is_ok_and(|metadata| metadata.len() > 0)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -250,7 +250,7 @@ async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
 }
 
 /// A leader that finds its snapshot damaged when it must send it makes a new one; it does not end for it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_with_damaged_snapshots_still_brings_a_follower_up() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);

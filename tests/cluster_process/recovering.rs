@@ -73,7 +73,7 @@ async fn lost() -> (Cluster, Told, Told) {
     (cluster, kept, lost)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
     let (mut cluster, kept, lost) = lost().await;
 
@@ -146,7 +146,7 @@ async fn old_data_stays_out(cluster: &mut Cluster, term: u64) {
 }
 
 /// Whatever the moment, the node is the old one or the command goes on where it was.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     let (mut cluster, kept, _) = lost().await;
     let survivor = &cluster.nodes[2];
@@ -175,7 +175,7 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
 }
 
 /// Drives that lied about what they had written: all logs end before what was acknowledged, each somewhere else.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_most() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let told = written(&cluster.nodes.iter().collect::<Vec<_>>(), 400).await;
@@ -225,7 +225,7 @@ async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_m
     kept.check(&cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_saved_snapshot_becomes_a_cluster_in_a_new_directory() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let all: Vec<&Member> = cluster.nodes.iter().collect();

@@ -16,7 +16,7 @@ async fn refused(node: &mut Member, code: i32, expected: &str) {
     assert!(!said.contains("panicked"), "{said}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_start_that_can_not_be_is_one_clear_line() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     // While it runs.
@@ -71,7 +71,7 @@ async fn a_start_that_can_not_be_is_one_clear_line() {
     cluster.converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_empty_directory_needs_a_list() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
@@ -85,7 +85,7 @@ async fn an_empty_directory_needs_a_list() {
     refused(node, 2, "can't create").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_snapshot_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut other = cluster.nodes[0].beside("other");

@@ -165,7 +165,7 @@ pub(crate) async fn value(node: &Member, entry: u64, which: &str) -> Option<Stri
     if answer.status() == 404 { None } else { Some(answer.text().await.unwrap()) }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn all_disks_are_gone_and_the_archive_and_its_key_bring_the_cluster_back() {
     let mut left = lost().await;
     let mut first = left.first("restored");
@@ -204,7 +204,7 @@ async fn all_disks_are_gone_and_the_archive_and_its_key_bring_the_cluster_back()
     assert_eq!(value(&left.cluster.nodes[2], ENTRIES, "first").await, Some(format!("archived/{ENTRIES}/first")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn any_point_can_be_restored_and_what_lies_behind_it_is_not_there() {
     let left = lost().await;
     let begin = left.meta.position.unwrap().index.get();
@@ -244,7 +244,7 @@ fn humantime(time: WallTime) -> String {
 }
 
 /// Whatever the moment: the command goes on where it was, and until then no node starts there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
     let left = lost().await;
     let mut node = left.first("restored");
@@ -280,7 +280,7 @@ async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
     assert!(value(&node, ENTRIES, "second").await.is_some());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_saved_snapshot_file_is_restored_by_the_same_command() {
     let left = lost().await;
     let mut node = left.first("restored");
@@ -295,9 +295,8 @@ async fn a_saved_snapshot_file_is_restored_by_the_same_command() {
     assert_eq!(value(&node, 1, "first").await, None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
-    let _alone = crate::syncs::TWO_CLUSTERS.lock().await;
     let left = lost().await;
     let running = Cluster::start(&Settings::default()).await;
     let into = running.nodes[1].url("");
@@ -333,7 +332,7 @@ async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
     assert!(value(&running.nodes[1], 3, "second").await.is_some());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_drill_restores_starts_and_reads_and_leaves_nothing_behind() {
     let left = lost().await;
     let scratch = left.cluster.dir.path().join("scratch");
@@ -355,7 +354,7 @@ async fn a_drill_restores_starts_and_reads_and_leaves_nothing_behind() {
     assert_eq!((&proof["reached"]["index"], &proof["figures"]["keys"]), (&told["index"], &told["keys"]), "{shown}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
     let left = lost().await;
     let key = left.key.to_str().unwrap();
@@ -414,7 +413,7 @@ async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
     assert!(copy.restore(&node, &[]).is_ok());
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn an_archive_that_is_damaged_does_not_hide_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
@@ -446,7 +445,7 @@ async fn an_archive_that_is_damaged_does_not_hide_the_others() {
     }
 }
 
-#[tokio::test]
+#[apply(concurrent_test!)]
 async fn an_archive_of_a_newer_program_is_told_as_such_and_nothing_is_made() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());

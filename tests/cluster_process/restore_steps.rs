@@ -74,7 +74,7 @@ async fn serves(left: &Left, mut node: Member) {
     node.kill();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_restore_that_is_killed_behind_any_step_is_never_started_and_goes_on() {
     let left = lost().await;
     let (node, disk) = place(&left, "whole");
@@ -104,7 +104,7 @@ async fn a_restore_that_is_killed_behind_any_step_is_never_started_and_goes_on()
     assert!(killed >= 15, "only {killed} were killed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_restore_that_finds_the_disk_full_says_so_and_goes_on_when_there_is_room() {
     let left = lost().await;
     let (node, disk) = place(&left, "whole");
@@ -201,7 +201,7 @@ impl Drop for Drill {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_drill_that_a_node_has_started_stands_back_behind_it() {
     let left = lost().await;
     let (mut slow, mut quick) = (Drill::by_node(&left, "slow", 1), Drill::by_node(&left, "quick", 1 << 30));
@@ -225,7 +225,7 @@ async fn a_drill_that_a_node_has_started_stands_back_behind_it() {
     assert!(slow.child.try_wait().unwrap().is_none(), "it has not kept to its share of the line");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_drill_that_is_interrupted_leaves_nothing_behind() {
     let left = lost().await;
     // What the folder holds when the signal comes: nothing yet, what was fetched, and what was built or is served.

@@ -44,7 +44,7 @@ pub(crate) async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberIn
     members.into_iter().find(|member| member.name == name).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_that_lost_what_it_had_comes_back_by_itself_in_its_own_place() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut told = Told::default();
@@ -90,7 +90,7 @@ async fn damaged_folders(node: &Member) -> usize {
     line.parse().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn without_a_quorum_a_damaged_member_keeps_what_it_has_and_says_why() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -129,7 +129,7 @@ async fn without_a_quorum_a_damaged_member_keeps_what_it_has_and_says_why() {
 }
 
 /// Wherever a crash comes, the next start goes on.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_that_is_killed_again_and_again_while_it_comes_back_does_so_in_the_end() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -174,7 +174,7 @@ async fn began_anew(cluster: &mut Cluster, at: usize) -> bool {
 }
 
 /// Whoever has the old data after all, and starts with it, is the old member again, and nobody else is left in its place.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_disk_that_turns_up_again_before_the_new_member_votes_is_the_old_member() {
     for _ in 0..TRIES {
         let mut cluster = Cluster::start(&Settings::default()).await;

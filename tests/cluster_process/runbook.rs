@@ -136,7 +136,7 @@ fn backup(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     let key = tempfile::tempdir().unwrap();
     let key = key.path().join("key.txt");

@@ -19,7 +19,7 @@ async fn alone(flags: &[&str]) -> Cluster {
     Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn only_who_has_the_setup_secret_makes_the_first_administrator_and_then_it_opens_nothing() {
     let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
     let mut cluster = alone(&["--setup-secret-file", file.path().to_str().unwrap()]).await;
@@ -45,7 +45,7 @@ async fn only_who_has_the_setup_secret_makes_the_first_administrator_and_then_it
     assert!(!node.said().contains(&secret));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
     let mut cluster = alone(&["--advertise-client-url", "http://n1.invalid:7480"]).await;
     cluster.start_all().await;
@@ -57,7 +57,7 @@ async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_that_can_not_know_of_users_yet_keeps_its_audit_log_to_itself() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
@@ -66,7 +66,7 @@ async fn a_node_that_can_not_know_of_users_yet_keeps_its_audit_log_to_itself() {
     assert_eq!(node.http().get(node.url("/v1/audit")).send().await.unwrap().status(), 503);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_new_directory_is_private_without_a_key_and_one_that_is_there_keeps_its_mode() {
     let mut cluster = Cluster::prepare(&Settings { prelude: Some("umask 022".into()), ..Settings::default() }).await;
     std::fs::create_dir(&cluster.nodes[0].dir).unwrap();

@@ -63,7 +63,7 @@ async fn fill(cluster: &Cluster, at: usize, enough: impl Fn() -> bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_log_is_removed_only_behind_a_snapshot_that_stays() {
     let mut cluster = Cluster::prepare(&Settings::flags(&SNAPSHOTS)).await;
     let disks = Disk::under(&mut cluster);
@@ -87,7 +87,7 @@ async fn the_log_is_removed_only_behind_a_snapshot_that_stays() {
     assert!(trace.events.iter().filter(is_snapshot).any(received), "{}", cluster.nodes[away].said());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_disk_without_room_for_a_snapshot_ends_no_node() {
     let mut cluster = Cluster::prepare(&Settings::flags(&SNAPSHOTS)).await;
     let disks = Disk::under(&mut cluster);

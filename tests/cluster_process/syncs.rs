@@ -21,9 +21,6 @@ const KEYS: u64 = 5;
 /// How long writers go on behind each fault.
 const MEANWHILE: Duration = Duration::from_secs(2);
 
-/// Held by each test that runs two clusters. Only two clusters run at a time, so two such tests would wait for each other forever.
-pub(crate) static TWO_CLUSTERS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 fn client(cluster: &Cluster) -> Client {
     Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).repeats_writes(true).build().unwrap()
 }
@@ -81,9 +78,8 @@ async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_are_lost() {
-    let _alone = TWO_CLUSTERS.lock().await;
     let (mut source, links) = Links::start(&Settings::default()).await;
     let mut copy = Cluster::start(&Settings::default()).await;
     let (there, here) = (client(&source), client(&copy));
@@ -146,9 +142,8 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
     copy.converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_mirror_leaves_a_member_of_its_source_that_is_cut_off() {
-    let _alone = TWO_CLUSTERS.lock().await;
     let (source, links) = Links::start(&Settings::default()).await;
     let copy = Cluster::start(&Settings::default()).await;
     let here = client(&copy);
@@ -168,7 +163,7 @@ async fn a_mirror_leaves_a_member_of_its_source_that_is_cut_off() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     let cluster = Cluster::start(&Settings::default()).await;
     let (client, options) = (client(&cluster), WriteOptions::default());

@@ -94,7 +94,7 @@ async fn written_and_archived(cluster: &Cluster) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_place_that_is_declared_through_one_node_is_archived_to_by_all_and_after_each_start() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let (store, follower) = (folder(&cluster, "store"), cluster.follower().await);
@@ -140,7 +140,7 @@ async fn a_place_that_is_declared_through_one_node_is_archived_to_by_all_and_aft
     load.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_node_archives_to_the_same_one() {
     let cluster = Cluster::start(&Settings::default()).await;
     let store = folder(&cluster, "store");
@@ -165,7 +165,7 @@ async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_no
 }
 
 /// A node whose disk is lost gets the declaration with the snapshot.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_that_comes_later_hears_of_declared_places_from_the_snapshot() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let store = folder(&cluster, "store");
@@ -189,7 +189,7 @@ async fn a_member_that_comes_later_hears_of_declared_places_from_the_snapshot() 
     assert_eq!((info.origin, info.declared), (BackupOrigin::Api, Some(block)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let (configured, store) = (folder(&cluster, "configured"), folder(&cluster, "store"));
@@ -287,7 +287,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
     assert_eq!(status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_told_otherwise() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let store = folder(&cluster, "store");
@@ -338,7 +338,7 @@ async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_to
     assert_eq!(names(&store).len(), before.len() + 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_node_that_archives_makes_drills_and_leaves_nothing_behind() {
     // The harder case: the drill's process has not got the key of the directory that it works in.
     let cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::encryption::source(1)])).await;

@@ -90,7 +90,7 @@ async fn restart_each(cluster: &mut Cluster, load: &mut Registers, settings: imp
     load.acknowledged(50).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_is_moved_to_tls_while_it_serves() {
     let (site, mut cluster) = (Site::new(), Cluster::start(&Settings::default()).await);
     cluster.nodes.iter().for_each(|node| site.issue(&node.name, 10));
@@ -115,7 +115,7 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
     assert!(answer.text().await.unwrap().contains("use https:// instead of http://"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_client_is_the_user_that_its_certificate_names() {
     let site = Site::new();
     let mut cluster = Cluster::prepare(&Settings::default()).await;
@@ -149,7 +149,7 @@ async fn a_client_is_the_user_that_its_certificate_names() {
     assert!(without.get(format!("{url}/healthz")).send().await.is_err(), "without a certificate there is no answer");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_with_certificates_can_take_each_others_address_and_keep_their_names() {
     let site = Site::new();
     let cluster = site.cluster().await;
@@ -168,7 +168,7 @@ async fn expiry(node: &Member) -> String {
     metrics.lines().find(|line| line.starts_with("quorate_certificate_expires")).unwrap().to_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn certificates_change_under_load_without_a_failed_request() {
     let site = Site::new();
     let cluster = site.cluster().await;
@@ -186,7 +186,7 @@ async fn certificates_change_under_load_without_a_failed_request() {
     cluster.converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_with_a_certificate_of_somebody_else_is_refused_and_the_term_stays() {
     let site = Site::new();
     let mut cluster = site.cluster().await;
@@ -239,7 +239,7 @@ async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::R
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_another_cluster_move_no_term() {
     let site = Site::new();
     let mut cluster = site.cluster().await;
@@ -268,7 +268,7 @@ async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_anoth
     until("a member is believed", async || cluster.converged().await.term >= LATE_TERM).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_heard() {
     for came_later in [false, true] {
         let site = Site::new();
@@ -308,7 +308,7 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have() {
     let site = Site::new();
     let cluster = site.cluster().await;
@@ -321,7 +321,7 @@ async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_handshake_that_stalls_is_ended_on_both_ports() {
     let site = Site::new();
     let cluster = site.cluster().await;

@@ -151,8 +151,8 @@ fn event(line: &str) -> Event {
     }
 }
 
-#[test]
-fn only_what_posix_keeps_is_taken_to_survive() {
+#[apply(concurrent_test!)]
+async fn only_what_posix_keeps_is_taken_to_survive() {
     let survives = |lines: &[&str]| {
         let text: String = lines.iter().map(|line| line.replace(' ', "\t") + "\n").collect();
         Trace::parse(Path::new("/d/n1"), &text).survives(7, 10, 100).is_ok()

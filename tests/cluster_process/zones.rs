@@ -47,7 +47,7 @@ async fn write_until(cluster: &Cluster, leader: usize, grows: bool) {
 }
 
 /// With such timers appends go ahead of answers, through pipes, and near members as here don't keep them waiting.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_compress_for_another_data_centre_as_soon_as_it_is_named() {
     let cluster = Cluster::start(&Settings::flags(&["--rtt", "20ms"])).await;
     let leader = cluster.leader().await;

@@ -154,7 +154,7 @@ fn transactions_beyond_a_limit_are_refused_with_their_code() {
             Code::InvalidKey,
             "success[0]: txn.failure[0]: the key is empty",
         ),
-        (nested(17), Code::BadRequest, "more than 16 deep"),
+        (nested(17), Code::BadRequest, "more than 16 levels deep"),
         (get(json!({"key": "a", "limit": 0})), Code::BadRequest, "`limit` is 0"),
         (get(json!({"key": "a", "limit": 10_001})), Code::BadRequest, "`limit` is 10001"),
     ];

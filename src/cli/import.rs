@@ -23,6 +23,7 @@ use crate::migrate::formats::{Header, Parsed, ReadOptions, TableOptions, excerpt
 use crate::migrate::import::{Existing, Importer, Phase};
 use crate::migrate::{folder, input};
 use crate::tls::ClientTls;
+use crate::types::redact_url;
 
 /// Import keys and values from a file, a folder or etcd
 ///
@@ -158,7 +159,7 @@ impl Import {
         fields::print(
             global,
             vec![
-                ("file", json!(name)),
+                ("file", json!(if source.is_some() { redact_url(&name) } else { name })),
                 ("dry_run", json!(self.dry_run)),
                 ("written", json!(counts.written)),
                 ("replaced", json!(counts.replaced)),

@@ -70,7 +70,9 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
         _ => react(request),
     });
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(["import", &etcd.url, "--follow", "--prefix", "old/", "--endpoint", &node.url, "--output", "json"]);
+    // Credentials for a proxy in front of etcd.
+    let url = etcd.url.replace("://", "://ada:secret@");
+    command.args(["import", &url, "--follow", "--prefix", "old/", "--endpoint", &node.url, "--output", "json"]);
     let mut following = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut errors = BufReader::new(following.stderr.take().unwrap());
     let http = Http::new(&node.url);
@@ -99,6 +101,7 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
     assert!(said.contains("keys with leases were skipped (1)"), "{said}");
     assert!(said.contains("the key 'old/z' got a lease in etcd"), "{said}");
     assert_eq!(lines[1]["deleted_for_lease"], 1);
+    assert_eq!(lines[0]["file"], etcd.url.replace("://", "://***@"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,8 +11,12 @@ use bytes::Bytes;
 
 use super::key_paths::KeyPaths;
 use super::tree::{LineIndex, Node, TreeError, Value};
-use super::{Format, ItemError, Parsed, excerpt};
+use super::{Format, ItemError, Parsed, excerpt, first_few};
 use crate::types::limits::KEY_BYTES_MAX;
+
+/// The fields of a record that are imported, and the metadata that Quorate writes next to them.
+const RECORD_FIELDS: [&str; 8] =
+    ["key", "key_base64", "value", "value_base64", "create_revision", "mod_revision", "version", "lease"];
 
 /// Where the keys and values are in a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,14 +63,30 @@ fn listing<'a, 'b>(node: &'a Node<'b>) -> Option<&'a [Node<'b>]> {
     node.field("items")?.items().filter(|_| node.field("revision").is_some() && node.field("count").is_some())
 }
 
+/// Whether a record looks like an entry of etcdctl's `kvs`. Quorate writes `"lease":0`, which etcd omits.
+fn is_etcd_entry(node: &Node<'_>) -> bool {
+    let key = node.field("key").and_then(Node::text).and_then(|key| STANDARD.decode(key).ok());
+    has_any(node, &["mod_revision"])
+        && node.field("lease").and_then(Node::text) != Some("0")
+        && key.is_some_and(|key| is_readable(&key))
+}
+
 fn detect_layout(root: &Node<'_>, syntax: Format, expects_records: bool) -> Result<Layout, String> {
+    if root.items().map_or_else(|| is_etcd_entry(root), |items| !items.is_empty() && items.iter().all(is_etcd_entry)) {
+        return Err(
+            "can't detect whether the keys and values are base64, as in etcdctl's kvs; import the whole output \
+                    of 'etcdctl get -w json' to decode them, or use --format jsonl to import them as they are"
+                .to_owned(),
+        );
+    }
     if let Some(items) = root.items() {
         return detect_array_layout(items, syntax);
     }
     let is_record = has_any(root, &["key", "key_base64"]) && has_any(root, &["value", "value_base64"]);
     // etcd omits `kvs` if there are no keys.
     let is_alone = |header: &Node<'_>| header.field("revision").is_some() && root.entries().map(<[_]>::len) == Some(1);
-    let is_etcdctl = root.field("header").is_some_and(|header| root.field("kvs").is_some() || is_alone(header));
+    let has_entries = root.field("kvs").and_then(Node::items).is_some();
+    let is_etcdctl = root.field("header").is_some_and(|header| has_entries || is_alone(header));
     Ok(if (is_record && syntax == Format::Json) || listing(root).is_some() {
         Layout::Records
     } else if is_manifest(root) {
@@ -132,12 +152,11 @@ pub(super) fn read<'a>(
             let is_stream = syntax == Format::Json && roots.peek().is_some() && has_any(&root, &["key", "name"]);
             layout = detect_layout(&root, syntax, fallback_to_records || is_stream)?;
         }
-        let items = root.items().unwrap_or(std::slice::from_ref(&root));
         match layout {
-            Layout::Records => listing(&root).unwrap_or(items).iter().for_each(|item| _ = reader.record(item)),
+            Layout::Records => reader.records(&root),
             Layout::Consul => _ = reader.consul(&root),
             Layout::Etcdctl => reader.etcdctl(&root),
-            Layout::Manifests => manifests.extend_from_slice(items),
+            Layout::Manifests => manifests.extend_from_slice(root.items().unwrap_or(std::slice::from_ref(&root))),
             Layout::KeyPaths | Layout::Detect { .. } => {
                 if syntax != Format::Toml && matches!(kind(&root), Some("ConfigMap" | "Secret")) {
                     reader.warn(&root, "this is a Kubernetes manifest; --format configmap imports only its data");
@@ -168,16 +187,30 @@ struct Reader {
     warnings: Vec<(&'static str, usize)>,
     consul_flags: usize,
     etcd_leases: usize,
+    /// The names of the records' other fields, as messages quote them.
+    ignored_fields: BTreeSet<String>,
+    /// How many keys the listings say they matched, and how many they contain. Pages repeat the first number.
+    matched_keys: usize,
+    listed_keys: usize,
 }
 
 impl Reader {
     fn new(text: &str) -> Self {
-        let (lines, parsed) = (LineIndex::new(text), Parsed::default());
-        Self { lines, parsed, errors: Vec::new(), warnings: Vec::new(), consul_flags: 0, etcd_leases: 0 }
+        Self {
+            lines: LineIndex::new(text),
+            parsed: Parsed::default(),
+            errors: Vec::new(),
+            warnings: Vec::new(),
+            consul_flags: 0,
+            etcd_leases: 0,
+            ignored_fields: BTreeSet::new(),
+            matched_keys: 0,
+            listed_keys: 0,
+        }
     }
 
     fn finish(self, description: String) -> Parsed {
-        let Self { lines, mut parsed, mut errors, mut warnings, consul_flags, etcd_leases } = self;
+        let Self { lines, mut parsed, mut errors, mut warnings, consul_flags, etcd_leases, .. } = self;
         errors.sort_by_key(|error| error.at);
         for error in errors {
             let (line, column) = lines.position(error.at);
@@ -190,6 +223,16 @@ impl Reader {
         }
         if consul_flags > 0 {
             parsed.warnings.push(format!("keys with flags ({consul_flags}) are imported without their flags"));
+        }
+        if !self.ignored_fields.is_empty() {
+            let names = first_few(&Vec::from_iter(self.ignored_fields), ", ");
+            parsed.warnings.push(format!("fields that are not imported: {names}"));
+        }
+        if self.listed_keys < self.matched_keys {
+            parsed.warnings.push(format!(
+                "the listing has only {} of {} keys; use 'quorate export' to get all",
+                self.listed_keys, self.matched_keys
+            ));
         }
         parsed.warn_of_leases(etcd_leases);
         Parsed { description, ..parsed }
@@ -223,6 +266,17 @@ impl Reader {
         }
     }
 
+    fn records(&mut self, root: &Node<'_>) {
+        let listed = listing(root);
+        if let Some(items) = listed {
+            let count = root.field("count").and_then(Node::text).and_then(|count| count.parse().ok());
+            self.matched_keys = self.matched_keys.max(count.unwrap_or(0));
+            self.listed_keys += items.len();
+        }
+        let records = listed.or(root.items()).unwrap_or(std::slice::from_ref(root));
+        records.iter().for_each(|record| _ = self.record(record));
+    }
+
     fn record(&mut self, record: &Node<'_>) -> Option<()> {
         let Some(entries) = record.entries() else {
             return self.error(record, "expected an object with the fields key and value");
@@ -243,6 +297,11 @@ impl Reader {
         };
         let key = field("key", "key_base64", record.field("name"))?;
         let value = field("value", "value_base64", None)?;
+        let alias = (!has_any(record, &["key", "key_base64"])).then_some("name");
+        let is_known =
+            |name: &str| RECORD_FIELDS.into_iter().chain(alias).any(|known| name.eq_ignore_ascii_case(known));
+        let ignored = entries.iter().filter(|(name, _)| !is_known(name));
+        self.ignored_fields.extend(ignored.map(|(name, _)| format!("'{}'", excerpt(name.as_bytes()))));
         if is_set(record, "lease") {
             self.warn(record, "the key had a lease, and is imported without one, so it will not expire");
         }

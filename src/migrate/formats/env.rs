@@ -101,13 +101,21 @@ impl<'a> Reader<'a> {
             return Err(self.error(line, format!("'{}' is not a valid name", excerpt(name))));
         }
         let number = self.number;
-        let value = match value.trim_start().chars().next() {
-            Some(quote @ ('"' | '\'' | '`')) => self.quoted(value.trim_start(), quote)?,
+        let start = value.trim_start();
+        let value = match start.chars().next() {
+            Some(quote @ ('"' | '\'')) => self.quoted(start, quote)?,
+            Some('`') if self.is_backtick_closed(&start[1..]) => self.quoted(start, '`')?,
             _ => self.unquoted(value)?,
         };
         self.variables.insert(name, self.parsed.pairs.len());
         self.parsed.push(name.to_owned(), value, number);
         Ok(())
+    }
+
+    /// Whether the next backtick ends a value. If not, Node's dotenv keeps the first one, as all other readers do.
+    fn is_backtick_closed(&self, rest: &'a str) -> bool {
+        let mut lines = std::iter::once(rest).chain(self.lines.clone());
+        lines.find_map(|line| line.split_once('`')).is_some_and(|(_, after)| is_end(after))
     }
 
     fn unquoted(&mut self, text: &'a str) -> Result<String, ItemError> {
@@ -148,10 +156,10 @@ impl<'a> Reader<'a> {
             rest = match (special, quote) {
                 _ if special == quote && is_end(after) => return Ok(value),
                 _ if special == quote => {
+                    // The text is not quoted, because it is often part of a password.
                     let reason = format!(
-                        "unexpected {} after the closing quote; put the whole value of line {first_line} in one pair \
-                         of quotes, and write \\\" for a quote inside it",
-                        excerpt(after.trim())
+                        "unexpected text after the closing quote; put the whole value of line {first_line} in one pair \
+                         of quotes, and write \\\" for a quote inside it"
                     );
                     return Err(self.error(after.trim_start(), reason));
                 }

@@ -16,12 +16,14 @@ fn first_column(line: &str) -> usize {
 
 /// Decodes ISO 8859-1, the format's own encoding. `None` if the bytes show that they are in another one.
 pub(super) fn decode_latin1(bytes: &[u8]) -> Option<String> {
-    let text: String = bytes.iter().copied().map(char::from).collect();
     // These are control characters in ISO 8859-1, but letters and signs in Windows code pages and in UTF-8.
-    let is_foreign = |line: &str| line.contains(|character| ('\u{80}'..='\u{9f}').contains(&character));
-    let has_foreign =
-        text.split(['\n', '\r']).any(|line| !trim_start(line).starts_with(['#', '!']) && is_foreign(line));
-    (!has_foreign && !bytes.starts_with("\u{feff}".as_bytes())).then_some(text)
+    let has_controls = |line: &[u8]| line.iter().any(|byte| (0x80..=0x9f).contains(byte));
+    // Text in ISO 8859-1 is hardly ever valid UTF-8, so such a line means that the file mixes both.
+    let is_utf8 = |line: &[u8]| !line.is_ascii() && str::from_utf8(line).is_ok();
+    let is_comment = |line: &[u8]| matches!(line.trim_ascii_start(), [b'#' | b'!', ..]);
+    let mut lines = bytes.split(|byte| b"\n\r".contains(byte));
+    let has_foreign = lines.any(|line| !is_comment(line) && (has_controls(line) || is_utf8(line)));
+    (!has_foreign && !bytes.starts_with("\u{feff}".as_bytes())).then(|| bytes.iter().copied().map(char::from).collect())
 }
 
 /// Reads text whose lines end with LF.

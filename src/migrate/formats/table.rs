@@ -230,11 +230,21 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
     parsed.warn_at(&repeated, "skipped as a repeated header");
     parsed
         .warn_at(&binary_keys, "the key decodes to binary data; with the encoding base64, the key must be base64 too");
+    if columns.encoding.is_none() {
+        warn_of_spaced_keys(&mut parsed);
+    }
     if let Some(first) = parsed.pairs.first().filter(|_| header.is_none() && options.header.is_none()) {
         let (line, key) = (first.line, excerpt(&first.key));
         parsed.warn_at(&[line], &format!("read as data with the key '{key}'; if it is a header, use --header {line}"));
     }
     Ok(parsed)
+}
+
+/// A spreadsheet does not show such spaces, and the key would not be found under the name that it shows.
+fn warn_of_spaced_keys(parsed: &mut Parsed) {
+    let is_spaced = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| key.trim() != key);
+    let lines: Vec<usize> = parsed.pairs.iter().filter(|pair| is_spaced(&pair.key)).map(|pair| pair.line).collect();
+    parsed.warn_at(&lines, "the key begins or ends with whitespace, which is kept");
 }
 
 fn check_header(header: &Row<'_>, columns: &Columns, parsed: &mut Parsed) {
@@ -269,6 +279,8 @@ fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemErro
     };
     let encoding = columns.encoding.and_then(|column| row.cells.get(column)).map_or("", |cell| cell.trim());
     if encoding.is_empty() {
+        // Concatenated files have a byte order mark in the middle. In an export, it is part of the key.
+        let key = if columns.encoding.is_none() { key.trim_start_matches('\u{feff}') } else { key };
         return Ok((key.as_bytes().to_vec(), value.as_bytes().to_vec()));
     }
     if !encoding.eq_ignore_ascii_case("base64") {

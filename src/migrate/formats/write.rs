@@ -184,16 +184,14 @@ fn quote(text: &str) -> String {
 
 /// Whether a spreadsheet neither runs the cell as a formula nor drops its leading zeros.
 fn is_safe_in_spreadsheet(cell: &str) -> bool {
-    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let unsigned = cell.strip_prefix('-').unwrap_or(cell);
-    if is_digits(unsigned) {
-        return unsigned.len() == 1 || !unsigned.starts_with('0');
+    let unsigned = cell.strip_prefix('-').unwrap_or(cell).trim_matches(' ');
+    if unsigned.starts_with(|first: char| first.is_ascii_digit()) && unsigned.parse::<f64>().is_ok() {
+        return !matches!(unsigned.as_bytes(), [b'0', b'0'..=b'9', ..]);
     }
-    let is_number = unsigned.starts_with(|first: char| first.is_ascii_digit()) && unsigned.parse::<f64>().is_ok();
     // Depending on its locale, a spreadsheet also starts a new cell at a semicolon or a tab.
     let is_formula = |piece: &str| {
         let piece = piece.trim_start_matches(|character: char| character.is_whitespace() || "\"\0".contains(character));
         piece.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
     };
-    is_number || !cell.split([';', '\t']).any(is_formula)
+    !cell.split([';', '\t']).any(is_formula)
 }

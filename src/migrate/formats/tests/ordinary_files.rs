@@ -268,7 +268,9 @@ fn exports_of_earlier_versions_are_read_unchanged() {
 
 #[test]
 fn an_exported_table_has_no_formulas_and_keeps_plain_numbers() {
-    for value in ["=1+1", "+1", "-1+2", "@SUM(A1)", " =1", "\t=1", "\r=1", "a;=1", "＝1", "007", "-inf"] {
+    for value in [
+        "=1+1", "+1", "-1+2", "@SUM(A1)", " =1", "\t=1", "\r=1", "a;=1", "＝1", "007", "-inf", " 007", "01.02", "-00.5",
+    ] {
         let text = exported(Format::Csv, "k", value);
         assert!(text.starts_with("key,value,encoding\naw==,") && text.ends_with(",base64\n"), "{text}");
         assert_reads("a.csv", text, &[&format!("k={value}")], "");
@@ -346,4 +348,53 @@ fn errors_name_what_copying_from_a_web_page_or_a_script_leaves_behind() {
 fn a_table_inside_a_value_does_not_decide_the_format() {
     let text = "kind: ConfigMap\ndata:\n  t.csv: |\n    key,value\n    a,1\n";
     assert_reads("-", text, &["t.csv=key,value\na,1\n"], "");
+}
+
+#[test]
+fn other_fields_of_a_record_are_reported() {
+    assert_reads("a.json", r#"{"key":"a","value":"1","port":80}"#, &["a=1"], "fields that are not imported: 'port'");
+    let records = r#"[{"name":"x","key":"a","value":"MQ","encoding":"base64"}]"#;
+    assert_reads("a.json", records, &["a=MQ"], "not imported: 'encoding', 'name'");
+}
+
+#[test]
+fn a_partial_listing_is_reported() {
+    let page =
+        |key: &str| format!("{{\"revision\":1,\"count\":2,\"items\":[{{\"key\":\"{key}\",\"value\":\"1\"}}]}}\n");
+    assert_reads("-", page("a"), &["a=1"], "only 1 of 2 keys");
+    assert_reads("-", page("a") + &page("b"), &["a=1", "b=1"], "");
+}
+
+#[test]
+fn entries_cut_out_of_an_etcdctl_listing_are_not_taken_for_plain_text() {
+    let entry = r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}"#;
+    for text in [format!("[{entry}]"), format!("{entry}\n{entry}\n")] {
+        assert_rejects("-", &text, "import the whole output of 'etcdctl get -w json'");
+        assert_eq!(listed(&parse_with("-", text, with_format(Format::Jsonl)).unwrap())[0], "YQ===MQ==");
+    }
+    assert_reads("-", r#"{"key":"YQ==","value":"1","mod_revision":2,"lease":0}"#, &["YQ===1"], "");
+    assert_reads("a.json", r#"{"header":"h","kvs":"k"}"#, &["header=h", "kvs=k"], "");
+}
+
+#[test]
+fn invisible_characters_around_the_key_of_a_row_are_dropped_or_reported() {
+    assert_reads("joined.csv", "a,1\n\u{feff}b,2\n", &["a=1", "b=2"], "--header 1");
+    assert_reads("a.csv", "key,value\na ,1\nb\u{a0},2\n", &["a =1", "b\u{a0}=2"], "lines 2, 3: the key begins or ends");
+}
+
+#[test]
+fn a_backtick_that_encloses_no_value_is_kept() {
+    assert_reads(".env", "A=`x\nB=a`b\nC=`x`y\nD=`z\n", &["A=`x", "B=a`b", "C=`x`y", "D=`z"], "");
+    assert_reads(".env", "A=`x\ny` # two lines\n", &["A=x\ny"], "no command is run");
+}
+
+#[test]
+fn an_error_in_an_env_file_does_not_quote_the_value() {
+    let error = parse(".env", "PASSWORD='it's-secret'\n").unwrap_err();
+    assert!(error.starts_with("line 1: column 14: ") && !error.contains("secret"), "{error}");
+}
+
+#[test]
+fn properties_that_mix_utf8_and_latin1_are_rejected() {
+    assert_rejects("a.properties", b"#Gr\xf6\xdfe\ncity=Z\xc3\xbcrich\n", "not in UTF-8");
 }

@@ -47,12 +47,12 @@ impl CredentialSource {
     }
 
     fn secret(&self) -> Result<String, Error> {
-        match self {
-            Self::Token(token) => Ok(token.clone()),
-            Self::TokenFile(path) | Self::PasswordFile(_, path) => {
-                secret::read(path).map_err(|error| Error::Usage(format!("{}: {error}", path.display())))
-            }
-        }
+        let (path, secret) = match self {
+            Self::Token(token) => return Ok(token.clone()),
+            Self::TokenFile(path) => (path, secret::read(path)),
+            Self::PasswordFile(_, path) => (path, secret::read_password(path)),
+        };
+        secret.map_err(|error| Error::Usage(format!("{}: {error}", path.display())))
     }
 
     fn header(&self, secret: &str) -> Result<HeaderValue, Error> {

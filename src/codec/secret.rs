@@ -1,7 +1,7 @@
 //! Reads a file that holds one secret: a token, a password or a signing secret.
 //!
 //! A byte order mark, surrounding whitespace and one pair of quotes are not part of the secret, as in environment
-//! variables. An error never quotes the content.
+//! variables. A user's password may have quotes and spaces. An error never quotes the content.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -30,12 +30,21 @@ pub(crate) fn read(path: &Path) -> Result<String, SecretError> {
 
 /// The secret with its quotes, if it has any. Earlier versions used this form, so their peers may still expect it.
 pub(crate) fn read_with_quotes(path: &Path) -> Result<String, SecretError> {
+    Ok(read_text(path)?.trim().to_owned())
+}
+
+/// A user's password: the first line, unchanged. That is how a password is set from standard input.
+pub(crate) fn read_password(path: &Path) -> Result<String, SecretError> {
+    Ok(read_text(path)?.lines().next().unwrap_or_default().trim_end_matches('\r').to_owned())
+}
+
+fn read_text(path: &Path) -> Result<String, SecretError> {
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(SecretError::TooLarge);
     }
-    Ok(text::read(&bytes)?.trim().to_owned())
+    Ok(text::read(&bytes)?.into_owned())
 }
 
 /// A value without surrounding whitespace, byte order marks and one pair of quotes.

@@ -233,6 +233,21 @@ impl Loaded {
     }
 }
 
+/// The header (0) or the claims (1) of a token, unverified; null if they are malformed.
+fn json_part(token: &str, index: usize) -> Value {
+    let bytes = token.split('.').nth(index).and_then(|part| BASE64.decode(part).ok());
+    bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+}
+
+/// The rejection of a header that the library can't parse. That includes a valid one with an algorithm such as ES512.
+fn header_rejection(token: &str) -> JwtRejection {
+    let header = json_part(token, 0);
+    if header["alg"].as_str().is_some_and(|name| name != "none" && name.parse::<Algorithm>().is_err()) {
+        return JwtCheck::Key.failed(format!("'alg' is {}, which is not supported", quoted(&header["alg"])));
+    }
+    JwtCheck::Format.failed("the header can't be parsed")
+}
+
 impl JwtSettings {
     fn user_name(&self, claims: &Value) -> Option<String> {
         let name = claims::find(claims, &self.claim)?.as_str()?;
@@ -264,9 +279,7 @@ impl JwtSettings {
             },
             _ => return JwtCheck::Format.failed("the claims or the signature can't be parsed"),
         };
-        let payload = token.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
-        let claims: Value = payload.and_then(|payload| serde_json::from_slice(&payload).ok()).unwrap_or_default();
-        self.rejection(check, &claims)
+        self.rejection(check, &json_part(token, 1))
     }
 
     /// The rejection of a token whose signature is valid.
@@ -308,7 +321,7 @@ impl JwtKeys {
     pub(super) fn check(&self, token: &str) -> Result<VerifiedJwt, JwtRejection> {
         let Shared { settings, loaded } = &*self.0;
         // The parser's error could quote the token.
-        let header = decode_header(token).map_err(|_| JwtCheck::Format.failed("the header can't be parsed"))?;
+        let header = decode_header(token).map_err(|_| header_rejection(token))?;
         let mut rules = Validation::new(header.alg);
         rules.set_issuer(&[&settings.issuer]);
         rules.set_audience(&[&settings.audience]);

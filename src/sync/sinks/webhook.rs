@@ -3,6 +3,7 @@
 //! Any status other than 2xx is a failure. 410 ends the delivery, and `Retry-After` delays the next attempt. Redirects
 //! are not followed, and response bodies are never shown.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use super::signing::Signer;
 use super::{DeliveryError, EVENT_BYTES_MAX, EVENT_TYPE, send_by_key};
 use crate::client::http_client;
 use crate::clock;
+use crate::host;
 use crate::sync::event::Event;
 use crate::sync::files::SyncFiles;
 use crate::types::WallTime;
@@ -34,7 +36,9 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 pub(in crate::sync) struct Webhook {
     http: reqwest::Client,
     url: String,
-    authorization: Option<String>,
+    token: Option<String>,
+    /// Where the token is read again, if there is one.
+    token_source: Option<Arc<(SyncFiles, SyncDeclaration)>>,
     signer: Option<Signer>,
     batch: Option<usize>,
 }
@@ -43,12 +47,28 @@ impl Webhook {
     pub(super) fn new(url: &str, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<Self, String> {
         let http = http_client(files.tls(declaration)?, url.starts_with("https:"), HeaderMap::new())
             .map_err(|error| error.to_string())?;
-        let authorization = files.sink_token(declaration)?.map(|token| format!("Bearer {token}"));
+        let token = files.sink_token(declaration)?;
+        let token_source = token.is_some().then(|| Arc::new((files.clone(), declaration.clone())));
         let batch = declaration.batch.map(|events| events as usize);
-        Ok(Self { http, url: url.to_owned(), authorization, signer: files.signer(declaration)?, batch })
+        Ok(Self { http, url: url.to_owned(), token, token_source, signer: files.signer(declaration)?, batch })
     }
 
-    pub(super) async fn send(&self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
+    /// Takes a renewed token before the previous one expires. The previous one stays while the file is missing or empty.
+    async fn reread_token(&mut self) {
+        let Some(source) = self.token_source.clone() else { return };
+        if let Ok(Ok(Some(token))) = host::blocking(move || source.0.sink_token(&source.1)).await
+            && !token.is_empty()
+        {
+            self.token = Some(token);
+        }
+    }
+
+    pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
+        self.reread_token().await;
+        self.post_all(events).await
+    }
+
+    async fn post_all(&self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
         for event in events.iter_mut() {
             event.fit(EVENT_BYTES_MAX);
         }
@@ -78,8 +98,8 @@ impl Webhook {
         if let Some(signer) = &self.signer {
             request = request.header("webhook-signature", signer.sign(id, seconds, &body));
         }
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         let response = request.body(body).send().await.map_err(|error| {
             // The URL may contain a secret.

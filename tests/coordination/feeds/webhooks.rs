@@ -58,6 +58,27 @@ async fn a_feed_is_paused_by_410_and_misses_nothing_when_it_is_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewed_token_is_sent_before_the_receiver_rejects_the_old_one() {
+    let node = support::single_node().await;
+    let (http, receiver, file) = (Http::new(&node.url), receiver(), node.data.join("sync-files/token"));
+    std::fs::create_dir(node.data.join("sync-files")).unwrap();
+    std::fs::write(&file, "first").unwrap();
+    let mut declared = changes_to(&receiver.url);
+    declared["token_file"] = json!("token");
+    add(&http, "/v1/syncs/hook", declared).await;
+    for token in ["first", "second"] {
+        std::fs::write(file.with_extension("new"), token).unwrap();
+        std::fs::rename(file.with_extension("new"), &file).unwrap();
+        let bearer = format!("Bearer {token}");
+        until("the token is sent", async || {
+            http.put("k/1", "a").await;
+            receiver.requests().iter().any(|request| request.header("authorization") == Some(&bearer)).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dataref_works_for_as_long_as_its_value_is_current() {
     let node = support::single_node().await;
     newest_level(&node).await;

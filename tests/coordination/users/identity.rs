@@ -98,6 +98,31 @@ async fn subjects_of_providers_are_users_with_every_kind_of_credential() {
 }
 
 #[tokio::test]
+async fn a_password_file_keeps_the_quotes_and_spaces_of_its_password() {
+    let (node, root) = node_with_jwt().await;
+    let (root, file) = (client(&node, &root), tempfile::NamedTempFile::new().unwrap());
+    for password in ["'correct horse'", " correct horse "] {
+        let request = SetUserRequest { password: Some(password.into()), ..with_role("app") };
+        root.put_user(&name("ada"), &request).await.unwrap();
+        std::fs::write(&file, format!("\u{feff}{password}\r\n\r\n")).unwrap();
+        let ada = builder(&node).password_file(name("ada"), file.path()).build().unwrap();
+        assert_eq!(put(&ada, "app/1").await, Ok(()), "{password}");
+    }
+}
+
+#[tokio::test]
+async fn an_unsupported_algorithm_is_not_reported_as_a_malformed_jwt() {
+    let (node, _) = node_with_jwt().await;
+    let token = jwt(&json!({ "sub": "root@corp.example" }));
+    for algorithm in ["ES512", "ES256K"] {
+        let header = URL_SAFE_NO_PAD.encode(json!({ "alg": algorithm }).to_string());
+        let bearer = format!("Bearer {header}.{}", token.split_once('.').unwrap().1);
+        let (status, problem) = ask(&Http::new(&node.url), &bearer, "GET", "/v1/kv/a", Value::Null).await;
+        assert!(status == 401 && problem["detail"].as_str().unwrap().contains("unknown key or algorithm"), "{problem}");
+    }
+}
+
+#[tokio::test]
 async fn a_provider_name_is_rejected_until_the_operator_raises_the_format_level() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);

@@ -443,7 +443,7 @@ def wait_for_member(lab, others, what, holds):
 
 
 ROWS = [
-    Row("D4", "one file of one stopped node: bit flip, 4 KiB of zeros, cut, earlier copy, swapped, removed", one_node, (12, 25), (1000, 5400), "damages"),
-    Row("D5", "the same on all nodes, another file on each", all_nodes, (6, 25), (200, 3600), "clusters damaged"),
+    Row("D4", "one file of one stopped node: bit flip, 4 KiB of zeros, cut, earlier copy, swapped, removed", one_node, (12, 25), (1000, 5400), "corruptions"),
+    Row("D5", "the same on all nodes, another file on each", all_nodes, (6, 25), (200, 3600), "clusters corrupted"),
     Row("D7", "a wiped disk under the same name", wiped, (2, 20), (50, 1800), "wiped disks"),
 ]

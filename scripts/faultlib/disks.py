@@ -276,5 +276,5 @@ def put_p99(bench, lab):
 ROWS = [
     Row("D2", "EIO or ENOSPC at the n-th write, sync, creation, rename, length or read; once and for ever; under load and at a start", failing_calls, (8, 20), (200, 3600), "points reached"),
     Row("D3", "disk full (one, all), quota, read-only", full_disks, (3, 25), (30, 1800), "full disks"),
-    Row("D6", "a disk whose syncs take 30 ms more, of follower and leader", slow_disks, (2, 15), (10, 600), "slow disks"),
+    Row("D6", "fsyncs take 30 ms longer, on a follower and on the leader", slow_disks, (2, 15), (10, 600), "slow disks"),
 ]

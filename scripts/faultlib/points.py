@@ -106,5 +106,5 @@ def back(lab, name, others, course, done):
 
 
 ROWS = [
-    Row("P3", "killed, or a thread that stands still 0.2–10 s, before or behind the n-th call to the disk: by part, call and course", points, (12, 40), (600, 7200), "points reached"),
+    Row("P3", "node killed, or one thread paused for 0.2–10 s, before or after the n-th disk call: per directory, call and scenario", points, (12, 40), (600, 7200), "points reached"),
 ]

@@ -285,5 +285,5 @@ def refuses_for_its_log(lab):
 
 ROWS = [
     Row("D1", "power cut of one node or all: FS_IOC_SHUTDOWN on loop-mounted ext4 and xfs", cuts, (8, 25), (500, 7200), "power cuts"),
-    Row("K2", "control: D1 with syncs that are not done; must be found", control, (1, 30), (3, 300), "controls found"),
+    Row("K2", "control: D1 with fsyncs skipped; the data loss must be detected", control, (1, 30), (3, 300), "controls found"),
 ]

@@ -113,6 +113,6 @@ def install(bench, lab):
 
 
 ROWS = [
-    Row("L2", "five times the clients that it takes", overload, (1, 30), (1, 600), "runs"),
+    Row("L2", "five times as many clients as a node admits", overload, (1, 30), (1, 600), "runs"),
     Row("L4", "many keys: start, rebuild, snapshot to an empty node", many_keys, (1, 30), (1, 1800), "rounds"),
 ]

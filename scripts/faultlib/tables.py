@@ -12,7 +12,7 @@ from faultlib import Result, middle
 
 FORMAT = "quorate-faults-1"
 SECTION = "faults"
-HEAD = ["row", "what is broken", "how often", "operations judged", "away s", "result", "build"]
+HEAD = ["row", "fault", "count", "operations checked", "unavailable s", "result", "build"]
 
 
 def about(options):

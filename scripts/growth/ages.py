@@ -53,7 +53,7 @@ def restart(bench):
             rows.append([*row, report.figure(max(most for _, _, most in starts.values()))])
     head = ["keys", "snapshots", "log MiB", "state MiB", "snapshots MiB", *(f"{name}: s" for name, *_ in RESTARTS), "peak MiB"]
     about = f"{VALUE_BYTES}-byte values; seconds from the start until `/readyz` answers 200, on nodes at rest; sizes are one node's"
-    notes = "`*`: the node led, and its time has an election in it, as that of all nodes has. *Never*: what was deleted is rebuilt from the log alone."
+    notes = "`*`: the node was the leader, so the time includes an election. So does a restart of all nodes. *Never*: the deleted state is rebuilt from the log alone."
     panels = []
     for title in ("as by default", "never"):
         of_title = [one for one in found if one["snapshots"] == title]
@@ -114,7 +114,7 @@ def history_section(bench, windows, elections, stopped):
     writes = sum(one["ops"] for one in windows)
     kept = share >= SAG_SHARE_MIN and not elections
     about = (
-        f"{writes:,} puts of {VALUE_BYTES} bytes to {HISTORY_KEYS:,} keys, in windows of {window:g} s one behind the other; the first minute "
+        f"{writes:,} puts of {VALUE_BYTES} bytes to {HISTORY_KEYS:,} keys, in consecutive windows of {window:g} s; the first minute "
         "against the last; nothing is compacted"
     )
     notes = (

@@ -61,7 +61,7 @@ def keys(bench: Bench) -> Section:
     series = [line("after the loads", counts, [now for now, _ in memory], plot.BLUE), line("most so far", counts, [most for _, most in memory], plot.GREY, dashed=True)]
     resident = {"title": "Resident memory of the largest node", "y_label": "MiB", "series": series}
     figure = sweep_figure("growth-keys.svg", "By number of keys", counts, [count_name(count) for count in counts], "keys", by_kind, [resident], rate_log=False)
-    head = ["keys", "value cache MiB", f"of the gets on {EMPTY_KEYS:,}", "gets/s", "p50 ms", "p99 ms", "puts/s", "p50 ms", "p99 ms", "RSS MiB", "at most", "disk MiB a node"]
+    head = ["keys", "value cache MiB", f"gets/s relative to {EMPTY_KEYS:,} keys", "gets/s", "p50 ms", "p99 ms", "puts/s", "p50 ms", "p99 ms", "RSS MiB", "peak RSS MiB", "disk MiB per node"]
     about = (
         f"{CLIENTS} clients, {VALUE_BYTES}-byte values; for each size of the cache one cluster that is filled further each time; gets are medians of "
         f"{TURNS} turns with a cluster of {EMPTY_KEYS:,} keys. RSS is that of the largest node"

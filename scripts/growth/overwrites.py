@@ -230,7 +230,7 @@ def overwrites(bench: Bench) -> Section:
     )
     about = (
         f"{options.overwrites:,} overwrites of {KEYS:,} keys of {VALUE_BYTES} bytes ({live / MIB:.1f} MiB), {FILL_KEYS} in a transaction; history of "
-        f"{options.overwrites_keep:g} s is kept, by `quorate compact` and by etcd's auto-compaction; then all is given up, under puts in windows of "
+        f"{options.overwrites_keep:g} s is kept, by `quorate compact` and by etcd's auto-compaction; then all history is compacted, under puts in windows of "
         f"{WINDOW_SECONDS:g} s; the largest of three nodes; {told}"
     )
     # etcd goes through all of them.

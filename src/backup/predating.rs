@@ -13,7 +13,17 @@ use super::repository::{ObjectInfo, Repository, StoreError};
 /// How long before the start of an archive an abandoned first snapshot can have been uploaded.
 const FIRST_UPLOAD_WINDOW: Duration = Duration::from_secs(60 * 60);
 
-/// The names of the unlisted objects that were stored before the archive began. Without an archive, all of them.
+/// The unlisted objects that were stored before the archive began, by name.
+#[derive(Default)]
+pub(super) struct Predating {
+    /// The objects of an earlier archive. Without an archive, all objects.
+    pub(super) lost: BTreeSet<String>,
+    /// Orphans that look like abandoned first snapshots, but could be the only snapshot of an earlier archive. They are
+    /// kept as long as this archive's first snapshot, so that they never go sooner than retention would allow.
+    pub(super) retained: BTreeSet<String>,
+}
+
+/// Classifies the unlisted objects that were stored before the archive began.
 ///
 /// Two kinds of older object are orphans of this archive instead:
 /// - objects that it once listed, and that pruning dropped;
@@ -23,7 +33,7 @@ pub(super) async fn objects(
     repository: &Repository,
     catalogue: &Catalogue,
     listed: &BTreeMap<String, ObjectInfo>,
-) -> Result<BTreeSet<String>, StoreError> {
+) -> Result<Predating, StoreError> {
     let began = catalogue.began(repository).await?;
     let unlisted = listed.values().filter(|object| catalogue.object(&object.name).is_none());
     let mut older: Vec<_> = unlisted.filter(|object| began.is_none_or(|began| object.stored_at < began)).collect();
@@ -36,8 +46,13 @@ pub(super) async fn objects(
         let earlier_by = began.map(|began| Duration::from_millis(began.get() - object.stored_at.get()));
         object.name.starts_with(&snapshots) && earlier_by.is_some_and(|by| by < FIRST_UPLOAD_WINDOW)
     };
-    if older.iter().all(is_first_upload) {
-        return Ok(BTreeSet::new());
+    let names: BTreeSet<String> = older.iter().map(|object| object.name.clone()).collect();
+    if !older.iter().all(is_first_upload) {
+        return Ok(Predating { lost: names, ..Predating::default() });
     }
-    Ok(older.into_iter().map(|object| object.name.clone()).collect())
+    let is_first_snapshot = |object: &ObjectInfo| {
+        object.name.starts_with(&snapshots) && Some(object.stored_at) <= began && !names.contains(&object.name)
+    };
+    let retained = if listed.values().any(is_first_snapshot) { names } else { BTreeSet::new() };
+    Ok(Predating { retained, ..Predating::default() })
 }

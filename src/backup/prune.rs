@@ -65,7 +65,7 @@ pub struct PruneSummary {
     pub plan: RetentionPlan,
     /// What was deleted.
     pub deleted: Vec<ObjectInfo>,
-    /// Unlisted objects that are still in their grace period.
+    /// Unlisted objects that are still in their grace period, or wait for the archive's first snapshot to be deleted.
     pub waiting: Vec<ObjectInfo>,
     /// Objects that predate the archive, and were kept.
     pub lost: Vec<ObjectInfo>,
@@ -153,8 +153,9 @@ pub async fn run(
             continue;
         }
         let lately = dropped.contains(&name) || gone.contains(name.as_str()) || replaced.holds(&name);
-        let free = is_older(object.stored_at, spared, now) && !lately;
-        if !how.lost && !lately && predating.contains(&name) {
+        let is_retained = !how.lost && predating.retained.contains(&name);
+        let free = is_older(object.stored_at, spared, now) && !lately && !is_retained;
+        if !how.lost && !lately && predating.lost.contains(&name) {
             pruned.lost.push(object);
         } else if free {
             pruned.deleted.push(object);

@@ -127,6 +127,28 @@ async fn what_is_left_of_an_archive_whose_manifests_are_gone_stays_until_it_is_a
 }
 
 #[tokio::test]
+async fn the_only_snapshot_of_a_lost_archive_is_kept_as_long_as_the_first_of_the_new_one() {
+    let (repository, _) = Faults::repository();
+    let (mut archive, mut sample) = (Archive::new(repository.clone(), Recipients::default()).await, Sample::new(1, 30));
+    let (path, meta) = sample.snapshot();
+    let only = transfer::store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    sample.archive_full(&mut archive).await;
+    let pruned = run(&repository, CLUSTER, how(&ALL), in_days(2)).await.unwrap();
+    assert_eq!(pruned.deleted, []);
+    assert_eq!(pruned.waiting.iter().map(|object| &object.name).collect::<Vec<_>>(), [&only.name]);
+
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    sample.grow(10);
+    let newest = sample.archive_full(&mut archive).await;
+    // The first snapshot is dropped, then deleted after its grace period, and then the orphan follows.
+    for days in [2, 4, 6] {
+        run(&repository, CLUSTER, how(&ONLY_NEWEST), in_days(days)).await.unwrap();
+    }
+    assert_eq!(names(&repository).await, [newest]);
+}
+
+#[tokio::test]
 async fn what_was_stored_before_the_archive_began_and_belonged_to_it_is_no_lost_archive() {
     let (repository, _) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository.clone(), Recipients::default()).await, Sample::new(1, 30));

@@ -287,7 +287,7 @@ pub async fn verify(
     report.runs = runs(&catalogue);
     let listed = listed(repository, cluster).await?;
     let predating = predating::objects(repository, &catalogue, &listed).await?;
-    chain::existence(&catalogue, &listed, &predating, &mut report);
+    chain::existence(&catalogue, &listed, &predating.lost, &mut report);
     chain::clock(repository, &catalogue, &mut report).await?;
     if scope.level >= Level::Chain {
         chain::consistency(&catalogue, &mut report);

@@ -279,7 +279,7 @@ impl Server {
         }
         if let Some(rotation) = rotation {
             server.metrics.register(|registry| rotation.register(registry));
-            host::spawn(&server.clients, rotation.follow(stop_clients.clone()));
+            host::spawn(&server.clients, rotation.run(stop_clients.clone()));
         }
         if let Some(keys) = jwt {
             host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));

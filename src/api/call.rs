@@ -22,7 +22,7 @@ use super::query::{Query, shown};
 use crate::clock::Instant;
 use crate::node::{Consistency, WriteError};
 use crate::service::{Caller, Freshness, Permit, Request, ServiceError, TIMEOUT_MAX, Write};
-use crate::state::{Keys, OpReply, RequestId, Right, StateView, Txn, TxnReply};
+use crate::state::{KeySpan, OpReply, Permission, RequestId, StateView, Txn, TxnReply};
 use crate::types::Revision;
 use crate::wire::{Invalid, LeaderHint, Problem, ProblemBody};
 
@@ -356,9 +356,9 @@ impl Call {
         &mut self,
         api: &Api,
         freshness: Freshness,
-        keys: Option<Keys<'_>>,
+        keys: Option<KeySpan<'_>>,
     ) -> Result<StateView, Failure> {
-        let wanted = keys.map(|keys| (&[Right::Read][..], keys));
+        let wanted = keys.map(|keys| (&[Permission::Read][..], keys));
         let read = api.service().read(self.request(api, freshness)?, wanted).await?;
         self.note_read(freshness, read.view.revision(), read.staleness);
         Ok(read.view)

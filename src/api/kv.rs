@@ -23,7 +23,7 @@ use super::path::key_of;
 use super::precondition::{GuardedWrite, Precondition, ReadVerdict};
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::query::Query;
-use crate::state::{self, Keys, OpReply, RecordMeta, TxnOp};
+use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::wire::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
@@ -94,7 +94,7 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let record = if dataref.is_some() {
         Box::pin(dataref::read(api, call, &key, freshness)).await?
     } else {
-        let view = call.read(api, freshness, Some(Keys::one(key.as_ref()))).await?;
+        let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
         view.get(&key).map_err(crate::node::ReadError::from)?
     };
     let record = record.ok_or(HttpError::KeyNotFound)?;

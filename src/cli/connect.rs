@@ -14,7 +14,7 @@ use crate::config::{Span, wait};
 use crate::host::files;
 use crate::tls::ClientTls;
 use crate::types::{Key, KeyRange, Revision, UserName};
-use crate::workload::Access;
+use crate::workload;
 
 /// The most bytes that are read from standard input or a file.
 const INPUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -155,7 +155,7 @@ impl Global {
     }
 
     /// The TLS settings and the token of a load generator.
-    pub(super) fn access(&self) -> Result<Access, Failure> {
+    pub(super) fn access(&self) -> Result<workload::Credentials, Failure> {
         let token = self.credentials()?.map(|credentials| match credentials {
             Credentials::Token(token) => Ok(token.to_owned()),
             Credentials::TokenFile(path) => {
@@ -165,7 +165,7 @@ impl Global {
                 Err(Failure::usage("this command needs a token, not --login; get one with 'quorate auth sign-in'"))
             }
         });
-        Ok(Access { tls: self.tls()?, token: token.transpose()? })
+        Ok(workload::Credentials { tls: self.tls()?, token: token.transpose()? })
     }
 
     fn secured(&self, mut builder: Builder) -> Result<Builder, Failure> {

@@ -28,7 +28,7 @@ use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, Restorable, RestoreDirectory, Restored};
+use crate::node::{NewCluster, Restorable, RestoreDirectory, RestoredCluster};
 use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
@@ -387,7 +387,7 @@ fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
 }
 
 /// The point that was reached.
-fn reached(restored: &Restored) -> [Field; 7] {
+fn reached(restored: &RestoredCluster) -> [Field; 7] {
     let reached = &restored.reached;
     [
         ("index", json!(reached.position.index.get())),

@@ -6,7 +6,7 @@ use super::Failure;
 use super::connect::{Global, file_or_standard_input};
 use super::output::{Format, Output, readable};
 use crate::client::WriteOptions;
-use crate::wire::{FoundReply, GetReply, PutReply, Record, TxnOpReply, TxnRequest};
+use crate::wire::{GetReply, PutReply, QueryReply, Record, TxnOpReply, TxnRequest};
 
 /// Run a transaction
 ///
@@ -59,7 +59,7 @@ fn show(out: &mut Output, responses: &[TxnOpReply], indent: &str) -> Result<(), 
         match response {
             TxnOpReply::Put(reply) => out.line(&put(reply))?,
             TxnOpReply::Delete(deleted) => out.line(&format!("{indent}deleted {}", deleted.deleted))?,
-            TxnOpReply::Get(GetReply { count, items }) | TxnOpReply::Found(FoundReply { count, items, .. }) => {
+            TxnOpReply::Get(GetReply { count, items }) | TxnOpReply::Found(QueryReply { count, items, .. }) => {
                 out.line(&format!("{indent}got {count}"))?;
                 records(out, items)?;
             }

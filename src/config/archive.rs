@@ -8,8 +8,8 @@ use super::error::{ConfigError, invalid};
 use super::settings::Settings;
 use crate::backup::address::normal;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::Stores;
-use crate::node::{ArchiveConfig, Declare, OffsiteRule};
+use crate::backup::target::StoreProvider;
+use crate::node::{ArchiveConfig, DeclarationParser, OffsiteRule};
 
 /// The maximum number of backup targets.
 const BACKUPS_MAX: usize = 16;
@@ -34,8 +34,8 @@ pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError>
     }
     let allow = declared::allowed(settings.backup_declare_allow.as_deref().unwrap_or_default());
     let allow = allow.map_err(|error| ConfigError::Invalid(format!("backup_declare_allow: {error}")))?;
-    let declare = Declare { allow, ..DECLARE };
-    Ok(ArchiveConfig { offsite: offsite(settings, &targets)?, places: targets, declare, stores: Stores::ByUrl })
+    let declare = DeclarationParser { allow, ..DECLARE };
+    Ok(ArchiveConfig { offsite: offsite(settings, &targets)?, places: targets, declare, stores: StoreProvider::ByUrl })
 }
 
 fn offsite(settings: &Settings, targets: &[TargetSettings]) -> Result<OffsiteRule, ConfigError> {

@@ -15,9 +15,9 @@ use serde::{Deserialize, Deserializer};
 use super::error::ConfigError;
 use super::paths;
 use super::values::{Name, Rate, Size, Span};
-use crate::backup::care::Care;
 use crate::backup::credentials::Credentials;
-use crate::backup::retention::Keep;
+use crate::backup::maintenance::MaintenanceSettings;
+use crate::backup::retention::RetentionPolicy;
 use crate::backup::schedule::Schedule;
 use crate::backup::seal::Recipients;
 use crate::backup::settings::TargetSettings;
@@ -185,9 +185,9 @@ pub struct KeepSettings {
 }
 
 impl KeepSettings {
-    fn keep(&self) -> Keep {
-        let default = Keep::default();
-        Keep {
+    fn keep(&self) -> RetentionPolicy {
+        let default = RetentionPolicy::default();
+        RetentionPolicy {
             window: self.window.map_or(default.window, |span| span.0),
             hourly: self.hourly.unwrap_or(default.hourly),
             daily: self.daily.unwrap_or(default.daily),
@@ -199,7 +199,7 @@ impl KeepSettings {
 }
 
 /// The maintenance of an archive: verification and pruning.
-fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<Care, String> {
+fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<MaintenanceSettings, String> {
     let schedule = |key: &str, given: Option<&String>, default: &str| -> Result<Schedule, String> {
         let text = given.map_or(default, String::as_str);
         text.parse().map_err(|error| format!("{key}: {error}"))
@@ -220,7 +220,7 @@ fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<Care, String> 
     if block.prune.is_some() && block.keep.is_none() {
         return Err("prune is set, but there is no retention policy; add a [backup.keep] table".to_owned());
     }
-    Ok(Care {
+    Ok(MaintenanceSettings {
         verify: schedule("verify", block.verify.as_ref(), VERIFY_DEFAULT)?,
         level,
         identity_file: block.identity_file.clone(),

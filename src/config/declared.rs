@@ -9,7 +9,7 @@ use super::paths;
 use super::settings::without_values;
 use crate::backup::credentials::Credentials;
 use crate::backup::settings::TargetSettings;
-use crate::node::Declare;
+use crate::node::DeclarationParser;
 use crate::types::redact_urls;
 
 /// Options of stores that hold no secret, and name neither a host nor a file, without the name of the cloud in front.
@@ -60,7 +60,7 @@ const OPTIONS_BY_NODE: [&str; 12] = [
 ];
 
 /// Reads what is declared to a cluster, for [`ArchiveConfig`](crate::node::ArchiveConfig); refers to nothing of the node.
-pub const DECLARE: Declare = Declare { read: parse_declaration, allow: Vec::new() };
+pub const DECLARE: DeclarationParser = DeclarationParser { read: parse_declaration, allow: Vec::new() };
 
 /// What a declaration means, as a block of the file would. Credentials are not looked up: they may differ from node to node,
 /// and be there later. `allow` is what [`allowed`] gave.

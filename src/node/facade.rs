@@ -114,7 +114,7 @@ impl Node {
     /// Proposes a transaction and waits for its outcome until `deadline`.
     ///
     /// A retry with the same idempotency key (`request`) is not applied again. The format level is raised if the
-    /// transaction needs that ([`Txn::is_wide`], leases, idempotency keys).
+    /// transaction needs that ([`Txn::is_extended`], leases, idempotency keys).
     ///
     /// # Errors
     /// [`WriteError`], including the errors of [`Self::raise_level`]. The outcome is unknown only with

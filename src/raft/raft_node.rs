@@ -40,7 +40,7 @@ use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::state::{Command, Level, Mirrors, Outcome, Quotas, StateReader, Targets, Users};
 use crate::transport::PeerHandler;
-use crate::types::{LogPosition, Member, NodeId, Term, Turn};
+use crate::types::{InternalRevision, LogPosition, Member, NodeId, Term};
 
 /// The interval at which a requested snapshot is polled for.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
@@ -176,7 +176,7 @@ impl RaftNode {
 
     /// Notifies of changes to internal records, such as leases.
     #[must_use]
-    pub fn internal_revisions(&self) -> latest_value::Receiver<Turn> {
+    pub fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
         self.0.state.internal_revisions()
     }
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind, Service};
-use crate::audit::{Access, AuditLog, Record};
-use crate::state::{Grant, Keys, Right, Users};
+use crate::audit::{AuditLog, KeyAccess, Record};
+use crate::state::{Grant, KeySpan, Permission, Users};
 
 /// Accesses beyond this number are recorded as one access to all keys.
 const ACCESSES_MAX: usize = 64;
@@ -33,7 +33,7 @@ pub(crate) struct AuditTrail {
 #[derive(Debug, Default)]
 struct ObservedRequest {
     caller: Identity,
-    keys: Vec<Access>,
+    keys: Vec<KeyAccess>,
 }
 
 /// The user that a request claims to be from.
@@ -62,7 +62,7 @@ pub(crate) struct PendingAuditWrite {
 impl PendingAuditWrite {
     /// Returns once the request may be answered.
     pub(crate) async fn finish(self) {
-        self.log.tell(self.record, self.must_fsync).await;
+        self.log.append(self.record, self.must_fsync).await;
     }
 }
 
@@ -81,15 +81,15 @@ pub(crate) struct RequestOutcome {
 
 impl AuditTrail {
     /// Notes an access that needs one of these permissions, if a rule covers it.
-    pub(super) fn note(&self, rights: &[Right], keys: Keys<'_>) {
-        let is_recorded = |right: &&Right| self.rules.iter().any(|rule| rule.meets(**right, keys));
+    pub(super) fn note(&self, rights: &[Permission], keys: KeySpan<'_>) {
+        let is_recorded = |right: &&Permission| self.rules.iter().any(|rule| rule.meets(**right, keys));
         let Some(right) = rights.iter().find(is_recorded) else { return };
-        let access = |keys: Keys<'_>| match (keys.single(), keys.bounds()) {
-            (Some(key), _) => Access::key(right.name(), key),
-            (None, (start, end)) => Access::range(right.name(), start, end),
+        let access = |keys: KeySpan<'_>| match (keys.single(), keys.bounds()) {
+            (Some(key), _) => KeyAccess::key(right.name(), key),
+            (None, (start, end)) => KeyAccess::range(right.name(), start, end),
         };
         let seen = &mut self.seen.lock().keys;
-        let access = access(if seen.len() < ACCESSES_MAX { keys } else { Keys::ALL });
+        let access = access(if seen.len() < ACCESSES_MAX { keys } else { KeySpan::ALL });
         if !seen.contains(&access) {
             seen.push(access);
         }
@@ -137,7 +137,7 @@ impl Drop for AuditEvent {
         // Anonymous clients can start any number of requests.
         let admitted = if record.user.is_some() { Some(0) } else { self.auditor.refusals.admit() };
         if let Some(left_out) = admitted {
-            self.auditor.log.note(Record { left_out, ..record });
+            self.auditor.log.try_append(Record { left_out, ..record });
         }
     }
 }
@@ -243,23 +243,23 @@ mod tests {
         drop(begin("PUT /v1/quotas", true));
         drop(begin("GET /v1/kv/a", false));
         log.end().await;
-        let (page, _) = log.page(log.behind(1).await.unwrap()).await.unwrap();
+        let (page, _) = log.page(log.position_after(1).await.unwrap()).await.unwrap();
         let told = String::from_utf8(page.into()).unwrap();
         assert!(told.lines().count() == 2 && told.contains("PUT /v1/quotas") && !told.contains("status"), "{told}");
     }
 
     #[test]
     fn of_keys_only_what_a_rule_names_is_noted_and_never_too_much() {
-        let rule = Grant { right: Right::Write, prefix: Bytes::from_static(b"a/") };
+        let rule = Grant { right: Permission::Write, prefix: Bytes::from_static(b"a/") };
         let trail = AuditTrail { rules: [rule].into(), seen: Mutex::default() };
-        trail.note(&[Right::Read], Keys::one(b"a/1"));
-        trail.note(&[Right::Write], Keys::one(b"b/1"));
+        trail.note(&[Permission::Read], KeySpan::one(b"a/1"));
+        trail.note(&[Permission::Write], KeySpan::one(b"b/1"));
         assert_eq!(trail.seen.lock().keys, []);
         for number in 0..1_000 {
-            trail.note(&[Right::Read, Right::Write], Keys::one(format!("a/{}", number / 2).as_bytes()));
+            trail.note(&[Permission::Read, Permission::Write], KeySpan::one(format!("a/{}", number / 2).as_bytes()));
         }
         let seen = &trail.seen.lock().keys;
-        assert_eq!((seen.len(), &seen[0]), (ACCESSES_MAX + 1, &Access::key("write", b"a/0")));
-        assert_eq!(seen.last(), Some(&Access::range("write", b"", None)));
+        assert_eq!((seen.len(), &seen[0]), (ACCESSES_MAX + 1, &KeyAccess::key("write", b"a/0")));
+        assert_eq!(seen.last(), Some(&KeyAccess::range("write", b"", None)));
     }
 }

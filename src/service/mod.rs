@@ -51,7 +51,7 @@ use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{BackupError, Consistency, MemberError, Node, ReadError, ReadView, TransferError, WriteError};
 use crate::rate_limit::KeyedRateLimiter;
-use crate::state::{Denial, Keys, Level, RequestId, Right, TxnReply};
+use crate::state::{Denial, KeySpan, Level, Permission, RequestId, TxnReply};
 
 /// Why the service did not give what was asked for.
 #[derive(Debug, thiserror::Error)]
@@ -144,10 +144,10 @@ impl Service {
         let Request { caller, deadline, operation } = request;
         let Write { txn, bytes, offsite, name, keeps_level } = operation;
         if let Some(trail) = &caller.trail {
-            txn.each_use(&mut |right, keys| trail.note(&[right], keys));
+            txn.for_each_access(&mut |right, keys| trail.note(&[right], keys));
         }
         let name = name.map(|name| RequestId { key: self.scoped_idempotency_key(&caller, &name.key), ..name });
-        if keeps_level && (name.is_some() || txn.is_wide() || txn.names_lease()) {
+        if keeps_level && (name.is_some() || txn.is_extended() || txn.uses_lease()) {
             self.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
         }
         let offsite = offsite || self.node.must_be_offsite(&txn);
@@ -188,7 +188,7 @@ impl Service {
     pub(crate) async fn read(
         &self,
         request: Request<Freshness>,
-        wanted: Option<(&[Right], Keys<'_>)>,
+        wanted: Option<(&[Permission], KeySpan<'_>)>,
     ) -> Result<ReadView, ServiceError> {
         let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
         match request.operation {

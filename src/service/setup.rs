@@ -57,7 +57,7 @@ impl Service {
 
     /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
     pub(super) fn check_setup_secret(&self, caller: &Caller) -> Result<(), ServiceError> {
-        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.are_asked();
+        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.auth_enabled();
         if is_required && !matches!(caller.principal.credential(), Some(Credential::SetupSecret)) {
             return Err(ServiceError::SetupSecretRequired);
         }

@@ -93,7 +93,7 @@ impl Service {
         let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
         let changes = self
             .node
-            .follow(WatchSpec { selector, behind: after_revision, previous, deletes })
+            .watch(WatchSpec { selector, behind: after_revision, previous, deletes })
             .map_err(ServiceError::Read)?;
         Ok(Watcher {
             node: self.node.clone(),

@@ -267,7 +267,7 @@ mod tests {
         Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
     };
     use crate::test_support::golden;
-    use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, Term, Turn};
+    use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision, Selector, Term};
 
     fn key(text: &'static str) -> Key {
         Key::new(text).unwrap()
@@ -473,7 +473,7 @@ mod tests {
 
     fn expiry() -> Command {
         let leases = vec![LeaseId::new(1), LeaseId::new(300)];
-        let operation = Operation::Expire { leases, term: Term::new(2), turn: Turn::new(3) };
+        let operation = Operation::Expire { leases, term: Term::new(2), turn: InternalRevision::new(3) };
         Command { principal: Principal::System, operation, ..wide_commands().remove(0) }
     }
 

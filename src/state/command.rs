@@ -17,7 +17,7 @@ use super::rejection::Rejection;
 use super::txn_limits;
 use super::users::UserChange;
 use crate::codec::shared;
-use crate::types::{Key, LeaseId, Revision, Selector, Term, Turn, WallTime};
+use crate::types::{InternalRevision, Key, LeaseId, Revision, Selector, Term, WallTime};
 
 /// One client command, as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub enum Operation {
         /// The term in which the leader saw them expire. A later leader has restarted their TTLs.
         term: Term,
         /// The internal revision at which they had expired. A lease that was renewed since then stays.
-        turn: Turn,
+        turn: InternalRevision,
     },
     /// Changes users, roles and tokens. Needs batch format 5.
     Users(UserChange),

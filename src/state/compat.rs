@@ -5,7 +5,7 @@ use super::{
     Targets, Token, Txn, TxnReply, VersionedRecord, ViewError,
 };
 use crate::storage::Error;
-use crate::types::{Revision, Turn, WallTime};
+use crate::types::{InternalRevision, Revision, WallTime};
 
 impl Checkpointer {
     #[doc(hidden)]
@@ -45,7 +45,7 @@ impl StateMachine {
 impl StateReader {
     #[doc(hidden)]
     #[must_use]
-    pub fn turn(&self) -> Turn {
+    pub fn turn(&self) -> InternalRevision {
         self.internal_revision()
     }
 
@@ -63,7 +63,7 @@ impl StateReader {
 impl StateView {
     #[doc(hidden)]
     #[must_use]
-    pub fn turn(&self) -> Turn {
+    pub fn turn(&self) -> InternalRevision {
         self.internal_revision()
     }
 

@@ -22,7 +22,7 @@ use super::schema::{Applied, stored_key};
 use super::store::RecordSpace;
 use crate::storage::{Error, Order};
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{InvalidRange, KeyRange, LeaseId, Revision, Turn};
+use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId, Revision};
 
 /// The key prefix of internal records in the engine.
 pub(super) const SECTION: &[u8] = &[0, 0];
@@ -133,7 +133,7 @@ impl InternalChanges {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InternalMark {
     /// The internal revision of the last change.
-    pub turn: Turn,
+    pub turn: InternalRevision,
     /// The internal records that compaction has removed.
     pub(super) removed: RemovedRecords,
 }
@@ -145,8 +145,12 @@ impl InternalMark {
     }
 }
 
-fn revision_of(turn: Turn) -> Revision {
-    if turn == Turn::ZERO { Revision::ZERO } else { Revision::new(REVISION_OFFSET.saturating_add(turn.get())) }
+fn revision_of(turn: InternalRevision) -> Revision {
+    if turn == InternalRevision::ZERO {
+        Revision::ZERO
+    } else {
+        Revision::new(REVISION_OFFSET.saturating_add(turn.get()))
+    }
 }
 
 impl VersionedRecord {
@@ -176,14 +180,19 @@ pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: Intern
 }
 
 /// The value of a record at an internal revision.
-pub(super) fn get(space: &RecordSpace, key: impl RecordKey, at: Turn) -> Result<Option<Bytes>, Error> {
+pub(super) fn get(space: &RecordSpace, key: impl RecordKey, at: InternalRevision) -> Result<Option<Bytes>, Error> {
     let key = key.into_bytes();
     let live = space.find(&key, revision_of(at))?;
     live.map(|live| space.value(&key, live)).transpose()
 }
 
 /// Whether a record was written after the internal revision `after`, up to and including `to`.
-pub(super) fn changed_after(space: &RecordSpace, key: InternalKey<'_>, after: Turn, to: Turn) -> Result<bool, Error> {
+pub(super) fn changed_after(
+    space: &RecordSpace,
+    key: InternalKey<'_>,
+    after: InternalRevision,
+    to: InternalRevision,
+) -> Result<bool, Error> {
     let live = space.find(&key.encode(), revision_of(to))?;
     Ok(live.is_some_and(|live| live.meta.mod_revision > revision_of(after)))
 }
@@ -192,7 +201,7 @@ pub(super) fn changed_after(space: &RecordSpace, key: InternalKey<'_>, after: Tu
 pub(super) fn get_as<T: DeserializeOwned>(
     space: &RecordSpace,
     key: impl RecordKey,
-    at: Turn,
+    at: InternalRevision,
 ) -> Result<Option<T>, Error> {
     get(space, key, at)?.map(|value| decode(&value)).transpose()
 }
@@ -203,7 +212,7 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Error> {
 }
 
 /// All backup targets at an internal revision.
-pub(super) fn targets(space: &RecordSpace, at: Turn) -> Result<Targets, Error> {
+pub(super) fn targets(space: &RecordSpace, at: InternalRevision) -> Result<Targets, Error> {
     let mut declared = Vec::new();
     for (key, declaration) in page(space, &[TARGET], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());
@@ -217,7 +226,7 @@ pub(super) fn page(
     space: &RecordSpace,
     prefix: &[u8],
     after: Option<InternalKey<'_>>,
-    at: Turn,
+    at: InternalRevision,
     limit: usize,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
     let damaged = |error: InvalidRange| Error::Damaged(error.to_string());
@@ -239,6 +248,11 @@ pub(super) fn page(
 
 /// The changes to records of one kind after `after`, up to and including `to`. The newest change of each record is
 /// always included.
-pub(super) fn changes(space: &RecordSpace, kind: u8, after: Turn, to: Turn) -> Result<Vec<VersionedRecord>, Error> {
+pub(super) fn changes(
+    space: &RecordSpace,
+    kind: u8,
+    after: InternalRevision,
+    to: InternalRevision,
+) -> Result<Vec<VersionedRecord>, Error> {
     ChangeScan::new(space, revision_of(after.next()), revision_of(to)).only(kind).collect()
 }

@@ -21,7 +21,7 @@ use super::txn::{TxnAbort, TxnContext, TxnEffects};
 use super::users::LeaseLookup;
 use super::view::StateView;
 use crate::storage::Error;
-use crate::types::{Key, LeaseId, Revision, Turn};
+use crate::types::{InternalRevision, Key, LeaseId, Revision};
 
 /// The most keys of a lease that one command deletes. A lease with more keys stays until the next command. Tests use a
 /// small limit.
@@ -67,7 +67,7 @@ impl Lease {
 }
 
 /// Reads a lease at an internal revision.
-fn stored(internal: &RecordSpace, lease: LeaseId, at: Turn) -> Result<Option<Lease>, Error> {
+fn stored(internal: &RecordSpace, lease: LeaseId, at: InternalRevision) -> Result<Option<Lease>, Error> {
     internal::get(internal, InternalKey::Lease(lease), at)?.map(|value| Lease::decode(&value)).transpose()
 }
 
@@ -75,7 +75,7 @@ fn stored(internal: &RecordSpace, lease: LeaseId, at: Turn) -> Result<Option<Lea
 pub(super) struct LeaseState<'a> {
     pub(super) store: &'a Store,
     pub(super) revision: Revision,
-    pub(super) internal_revision: Turn,
+    pub(super) internal_revision: InternalRevision,
 }
 
 impl LeaseState<'_> {
@@ -104,7 +104,7 @@ impl LeaseLookup for LeaseState<'_> {
 /// Collects a transaction's changes to leases while it is executed.
 pub(super) struct LeaseChanges<'a> {
     internal: &'a RecordSpace,
-    internal_revision: Turn,
+    internal_revision: InternalRevision,
     /// False below [`Level::LEASES`], where a lease id is only a number.
     has_leases: bool,
     /// The owner of the leases that the transaction grants.
@@ -241,7 +241,13 @@ fn attached(lease: LeaseId, key: &[u8]) -> InternalKey<'static> {
 }
 
 /// Up to `limit` keys that are attached to a lease at an internal revision.
-fn keys_of(space: &RecordSpace, id: LeaseId, lease: &Lease, at: Turn, limit: usize) -> Result<Vec<Bytes>, Error> {
+fn keys_of(
+    space: &RecordSpace,
+    id: LeaseId,
+    lease: &Lease,
+    at: InternalRevision,
+    limit: usize,
+) -> Result<Vec<Bytes>, Error> {
     if let Some(key) = &lease.key {
         return Ok(vec![key.as_bytes().clone()]);
     }
@@ -282,7 +288,7 @@ impl TxnContext<'_> {
         Ok((deleted, more))
     }
 
-    fn expire(mut self, leases: &[LeaseId], found_at: Turn) -> Result<TxnEffects, TxnAbort> {
+    fn expire(mut self, leases: &[LeaseId], found_at: InternalRevision) -> Result<TxnEffects, TxnAbort> {
         for lease in leases {
             if self.changes.len() >= EXPIRED_KEYS {
                 break;
@@ -306,7 +312,7 @@ pub(super) fn expire(
     store: &Store,
     applied: &Applied,
     leases: &[LeaseId],
-    found_at: Turn,
+    found_at: InternalRevision,
 ) -> Result<Result<TxnEffects, Rejection>, Error> {
     TxnAbort::split(TxnContext::new(store, applied).expire(leases, found_at))
 }
@@ -353,7 +359,11 @@ impl StateView {
 
 /// The leases that were granted, renewed or ended after `after`, up to and including `to`. The newest state of each is
 /// always included.
-pub(super) fn changes(store: &Store, after: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
+pub(super) fn changes(
+    store: &Store,
+    after: InternalRevision,
+    to: InternalRevision,
+) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
     let changed = internal::changes(&store.internal, internal::LEASE, after, to)?;
     let lease = |change| match change {
         Change::Put { value, .. } => Lease::decode(&value).map(Some),

@@ -15,7 +15,7 @@ use super::schema::Applied;
 use super::store::Store;
 use super::view::{StateView, ViewError};
 use crate::storage::Error;
-use crate::types::{LeaseId, Revision, Turn};
+use crate::types::{InternalRevision, LeaseId, Revision};
 
 /// Reads the state while it is written. Cheap to clone.
 #[derive(Clone)]
@@ -159,12 +159,12 @@ impl StateReader {
 
     /// The published internal revision.
     #[must_use]
-    pub fn internal_revision(&self) -> Turn {
+    pub fn internal_revision(&self) -> InternalRevision {
         self.store.published.load().internal.turn
     }
 
     /// Whether [`Self::lease_changes`] after an internal revision may take long. Does not read the disk.
-    pub(crate) fn has_many_internal_changes(&self, after: Turn) -> bool {
+    pub(crate) fn has_many_internal_changes(&self, after: InternalRevision) -> bool {
         let mark = InternalMark { turn: after, ..InternalMark::default() };
         self.store.internal.layers().count_after(mark.revision()).is_none_or(|count| count > INLINE_COST_MAX)
     }
@@ -174,7 +174,11 @@ impl StateReader {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn lease_changes(&self, after: Turn, to: Turn) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
+    pub fn lease_changes(
+        &self,
+        after: InternalRevision,
+        to: InternalRevision,
+    ) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
         let _read_epoch = self.store.read_epoch();
         leases::changes(&self.store, after, to)
     }

@@ -22,7 +22,7 @@ use super::schema::Applied;
 use super::store::RecordSpace;
 use crate::storage::Error;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{Turn, WallTime};
+use crate::types::{InternalRevision, WallTime};
 
 /// How long a response is kept at least, in milliseconds.
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1_000;
@@ -110,7 +110,7 @@ impl ResponseShare {
 /// The changes that one command makes to the index of responses.
 struct IndexUpdate<'a> {
     space: &'a RecordSpace,
-    internal_revision: Turn,
+    internal_revision: InternalRevision,
     numbers: ResponseIndex,
     /// The user whose share the new response uses; empty without a user. `None` at levels without shares.
     owner: Option<&'a str>,

@@ -253,7 +253,7 @@ mod tests {
     use super::super::backup_targets::TargetChange;
     use super::super::quotas::QuotaChange;
     use super::*;
-    use crate::types::{LogIndex, NodeId, Term, Turn, WallTime};
+    use crate::types::{InternalRevision, LogIndex, NodeId, Term, WallTime};
 
     fn marker() -> Applied {
         Applied {
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn from_level_three_on_the_marker_has_turn_and_quotas_behind_the_rest_and_no_declared_places() {
         let mut raised = marker();
-        (raised.level, raised.internal.turn) = (Level::QUOTAS, Turn::new(300));
+        (raised.level, raised.internal.turn) = (Level::QUOTAS, InternalRevision::new(300));
         let prefix = Bytes::from_static(b"p");
         raised.change_quotas(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }).unwrap();
         let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), raised.encode());

@@ -28,7 +28,7 @@ use super::schema::Applied;
 use super::store::RecordSpace;
 use super::txn::TxnAbort;
 use crate::storage::Error;
-use crate::types::{LeaseId, Name, Turn, UserName, WallTime};
+use crate::types::{InternalRevision, LeaseId, Name, UserName, WallTime};
 
 /// The role with every permission. It always exists and can't be changed.
 pub const ADMIN_ROLE: &str = "admin";
@@ -526,11 +526,11 @@ pub(super) fn apply(
 }
 
 /// Loads all users, roles and tokens at an internal revision.
-pub(super) fn load(space: &RecordSpace, at: Turn) -> Result<Users, Error> {
+pub(super) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Users, Error> {
     fn all<T: serde::de::DeserializeOwned>(
         space: &RecordSpace,
         kind: u8,
-        at: Turn,
+        at: InternalRevision,
     ) -> Result<BTreeMap<String, T>, Error> {
         let found = internal::page(space, &[kind], None, at, usize::MAX)?;
         let named = |(key, value): (Bytes, Bytes)| {

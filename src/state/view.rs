@@ -16,7 +16,7 @@ use super::scan::LiveScan;
 use super::schema::stored_key;
 use super::store::{LiveValue, Store};
 use crate::storage::{Error, Order};
-use crate::types::{Key, KeyRange, LeaseId, Revision, Turn};
+use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision};
 
 /// A long scan checks for cancellation after this many keys.
 const KEYS_PER_CANCEL_CHECK: usize = 256;
@@ -47,7 +47,7 @@ pub enum ViewError {
 pub struct StateView {
     pub(super) store: Arc<Store>,
     revision: Revision,
-    pub(super) internal_revision: Turn,
+    pub(super) internal_revision: InternalRevision,
     _read_epoch: Arc<ReadEpoch>,
 }
 
@@ -108,7 +108,7 @@ impl StateView {
         store: Arc<Store>,
         read_epoch: Arc<ReadEpoch>,
         revision: Revision,
-        internal_revision: Turn,
+        internal_revision: InternalRevision,
     ) -> Self {
         Self { store, revision, internal_revision, _read_epoch: read_epoch }
     }
@@ -121,7 +121,7 @@ impl StateView {
 
     /// The internal revision it is pinned at.
     #[must_use]
-    pub fn internal_revision(&self) -> Turn {
+    pub fn internal_revision(&self) -> InternalRevision {
         self.internal_revision
     }
 

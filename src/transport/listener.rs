@@ -23,7 +23,7 @@ use super::frames::FramedConnection;
 use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
-use crate::host::files::Guest;
+use crate::host::files::ConnectionKind;
 use crate::net::{self, ConnectionSlots, Limiter};
 use crate::tls::NodeTls;
 
@@ -92,7 +92,7 @@ pub fn serve_with(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
-    let slots = ConnectionSlots::new(Guest::Member, limits.connections_max, limits.connections_per_ip_max);
+    let slots = ConnectionSlots::new(ConnectionKind::Member, limits.connections_max, limits.connections_per_ip_max);
     let memory_limiter = Limiter::with_gauge(limits.request_bytes_max, (), metrics.frame_bytes.clone());
     let shared = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
     let connections = tracker.clone();

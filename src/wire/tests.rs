@@ -69,7 +69,7 @@ fn what_came_later_is_understood_and_written_as_it_was() {
         target: Box::new(state::CompareTarget::Version(0)),
     };
     assert_eq!((txn.compares[0].key.as_bytes(), &txn.compares[0].target), (&Bytes::from("a/"), &expected));
-    assert!(txn.is_wide());
+    assert!(txn.is_extended());
     assert_eq!(serde_json::to_value(parse(body.clone()).unwrap()).unwrap(), body);
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::bytestring::{self, PREFIX};
-use crate::state::{Grant, Right};
+use crate::state::{Grant, Permission};
 
 /// Whether authentication is enabled, and who the caller is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -142,19 +142,19 @@ pub enum RightName {
     Admin,
 }
 
-impl From<Right> for RightName {
-    fn from(right: Right) -> Self {
+impl From<Permission> for RightName {
+    fn from(right: Permission) -> Self {
         match right {
-            Right::Read => Self::Read,
-            Right::Write => Self::Write,
-            Right::Watch => Self::Watch,
-            Right::Lock => Self::Lock,
-            Right::Admin => Self::Admin,
+            Permission::Read => Self::Read,
+            Permission::Write => Self::Write,
+            Permission::Watch => Self::Watch,
+            Permission::Lock => Self::Lock,
+            Permission::Admin => Self::Admin,
         }
     }
 }
 
-impl From<RightName> for Right {
+impl From<RightName> for Permission {
     fn from(right: RightName) -> Self {
         match right {
             RightName::Read => Self::Read,

@@ -32,7 +32,7 @@ use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
     ArchiveConfig, BuildMemory, DrillSettings, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable,
-    RestoreDirectory, Restored,
+    RestoreDirectory, RestoredCluster,
 };
 use crate::raft::{Engines, LogConfig, RaftConfig, Recovered, RevisionBump, Timers};
 use crate::server::{Server, ServerConfig};
@@ -252,7 +252,7 @@ fn mismatch(what: &str) -> Failure {
 }
 
 /// Starts the restored node and checks its state. Returns when it became ready, and how many keys were read.
-async fn start_and_check(server: &Server, restored: &Restored, hash: u128) -> Result<(Instant, usize), Failure> {
+async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128) -> Result<(Instant, usize), Failure> {
     // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
     let here = |what: String| {
         Failure::unavailable(format!("the restored cluster {what}; the cause may be this machine, not the archive"))

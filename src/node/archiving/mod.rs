@@ -228,7 +228,7 @@ impl Archiving {
         archiving.adopt();
         if !archiving.list().iter().any(|target| target.settings.log) {
             // Where the log is archived it is kept as a whole until it is known how far it was.
-            archiving.0.raft.keep_log_behind(None);
+            archiving.0.raft.retain_log_after(None);
         }
         let collector = ArchiveCollector(archiving.clone());
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
@@ -302,7 +302,7 @@ impl Archiving {
     fn own_status(&self) -> PeerStatus {
         // What it tells to be applied shows in the targets that it tells.
         self.adopt();
-        let purged = self.0.raft.log_begins_behind();
+        let purged = self.0.raft.log_starts_after();
         let applied = self.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
         let targets = self
             .list()
@@ -355,7 +355,7 @@ impl Archiving {
         let targets = self.list();
         let needs =
             targets.iter().map(|target| LogNeed { log: target.settings.log, done: self.log_archived_until(target) });
-        raft.keep_log_behind(selection::hold(needs));
+        raft.retain_log_after(selection::hold(needs));
         // They are the same but where the list has just changed, and then this is done again at once.
         let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
         for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {

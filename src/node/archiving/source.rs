@@ -25,7 +25,7 @@ impl LogSource for RaftSource {
     }
 
     fn log_begins_behind(&self) -> Option<LogPosition> {
-        self.0.log_begins_behind()
+        self.0.log_starts_after()
     }
 
     fn written_bytes(&self) -> u64 {

@@ -23,7 +23,7 @@ use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
 use crate::backup::target::{Options, StoreProvider};
-use crate::raft::{RaftNode, stand_back};
+use crate::raft::{RaftNode, lower_thread_priority};
 use crate::types::ClusterId;
 use crate::{host, latest_value};
 
@@ -125,7 +125,7 @@ impl TargetThread {
             return Some(end);
         }
         let thread = std::thread::Builder::new().name("archiver".into()).spawn(move || {
-            stand_back();
+            lower_thread_priority();
             // Dropped at the end of the thread, whatever ends it.
             let _ended = ended;
             self.on_thread(&Arc::new(source), &stop);

@@ -6,7 +6,7 @@ use super::quarantine;
 use crate::host;
 use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
-use crate::types::Wish;
+use crate::types::DesiredRole;
 
 /// Frees the disk space of quarantined state. Runs at every start, because a crash may have interrupted it. Nothing waits for it,
 /// because the state may be large.
@@ -28,7 +28,8 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
     let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), tasks.stopping().clone());
     tasks.spawn(async move {
         let mut changes = raft.changes();
-        let is_member = || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == Wish::Stay);
+        let is_member =
+            || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == DesiredRole::Stay);
         while !is_member() {
             if stopping.run_until_cancelled(changes.changed()).await.is_none() {
                 return;

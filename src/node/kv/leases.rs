@@ -31,7 +31,7 @@ use crate::raft::{Leader, RaftNode};
 use crate::state::{Lease, Level, Operation, Rejection};
 use crate::storage;
 use crate::transport::{CallError, Channel, Transport};
-use crate::types::{ClusterId, LeaseId, NodeId, Term, Turn};
+use crate::types::{ClusterId, InternalRevision, LeaseId, NodeId, Term};
 
 /// The first byte of these messages.
 pub(in crate::node) const LEASE: u8 = 0xF5;
@@ -102,7 +102,7 @@ struct LeaseTimer {
 struct ExpiredLeases {
     leases: Vec<LeaseId>,
     term: Term,
-    turn: Turn,
+    turn: InternalRevision,
 }
 
 /// What the leader knows of the leases.
@@ -111,7 +111,7 @@ struct LeaseTable {
     /// In which term this node counts.
     term: Option<Term>,
     /// Up to which turn it has read of them.
-    turn: Turn,
+    turn: InternalRevision,
     running: HashMap<LeaseId, LeaseTimer>,
     /// Those whose end is not proposed, by when it is due.
     due: BTreeSet<(Instant, LeaseId)>,
@@ -119,7 +119,7 @@ struct LeaseTable {
 
 impl LeaseTable {
     /// Begins to count: all leases have all of their time.
-    fn begin(&mut self, term: Term, turn: Turn, leases: Vec<(LeaseId, Lease)>, now: Instant) {
+    fn begin(&mut self, term: Term, turn: InternalRevision, leases: Vec<(LeaseId, Lease)>, now: Instant) {
         *self = Self { term: Some(term), turn, ..Self::default() };
         for (id, lease) in leases {
             self.set(id, &lease, now);
@@ -430,7 +430,7 @@ mod tests {
     #[test]
     fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
         let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
+        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
         assert_eq!(table.take_due(start + 9 * SECOND), []);
         assert!(table.ask(id(1), true, start + 9 * SECOND).is_some());
         // What was asked earlier takes nothing away.
@@ -448,7 +448,7 @@ mod tests {
     #[test]
     fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
         let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
         assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
         table.set(id(1), &lease(10), start + 10 * SECOND);
         table.retry_expiry(id(1), start + 11 * SECOND);
@@ -459,7 +459,7 @@ mod tests {
     #[test]
     fn time_in_which_the_leader_stood_still_does_not_count() {
         let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), Turn::ZERO, vec![(id(1), lease(10))], start);
+        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
         table.delay(5 * SECOND);
         assert_eq!(table.take_due(start + 14 * SECOND), []);
         assert_eq!(table.take_due(start + 15 * SECOND), [id(1)]);

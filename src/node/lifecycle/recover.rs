@@ -13,7 +13,7 @@ use crate::node::datadir::directory::{Directory, DirectoryError, Identity, write
 use crate::node::datadir::swap::{self, Swap};
 use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey};
 use crate::state::Level;
-use crate::types::{ClusterId, LogPosition, Member, NodeId, Wish};
+use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
 /// The id of a member that is made from a snapshot file: that of the first member of any cluster. Later members get ids
 /// that follow from the index of a log entry, so they can't meet it.
@@ -281,7 +281,7 @@ impl Survivor {
         }
         let client_url = founding.client_url.clone().unwrap_or_else(|| known.client_url.clone());
         // What was to become of it in the old cluster is over.
-        let member = Member { name, peer_addr, client_url, wish: Wish::Stay, ..known };
+        let member = Member { name, peer_addr, client_url, wish: DesiredRole::Stay, ..known };
         Ok(InitialMember { cluster: another_cluster(self.survey.cluster), id, member })
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::plan::{Change, Plan, Refusal};
 use crate::node::cluster::leader_transfer::LAG_ENTRIES_MAX;
 use crate::raft::Roster;
-use crate::types::{LogPosition, Member, NodeId, Wish};
+use crate::types::{DesiredRole, LogPosition, Member, NodeId};
 
 /// The default of [`MemberPolicy::voters_min`].
 pub const VOTERS_MIN_DEFAULT: usize = 3;
@@ -100,7 +100,7 @@ pub(super) fn next_step(roster: &Roster, facts: &LeaderView, policy: &MemberPoli
 
 /// A member without a vote that is to leave goes once it has heard so, or can't.
 fn take_out(roster: &Roster, facts: &LeaderView) -> Option<Step> {
-    let leaves = |(id, member): &(&NodeId, &Member)| member.wish == Wish::Leave && !roster.voters.contains(id);
+    let leaves = |(id, member): &(&NodeId, &Member)| member.wish == DesiredRole::Leave && !roster.voters.contains(id);
     let may_go = |(id, _): &(&NodeId, &Member)| {
         let seen = facts.seen(**id);
         let heard = seen.reachable && seen.matched >= roster.position;
@@ -117,7 +117,7 @@ fn take_out(roster: &Roster, facts: &LeaderView) -> Option<Step> {
 /// goes.
 fn give_way(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     let is_idle = |(id, member): &(&NodeId, &Member)| {
-        let Wish::Vote { replaces: Some(old) } = member.wish else { return false };
+        let DesiredRole::Vote { replaces: Some(old) } = member.wish else { return false };
         let is_itself = |was: &Member| was.name == member.name;
         let seen = facts.seen(**id);
         roster.members.get(&old).is_some_and(is_itself)
@@ -135,21 +135,21 @@ fn give_way(roster: &Roster, facts: &LeaderView) -> Option<Step> {
 /// A learner that is to vote does once it has caught up; the one whose place it takes leaves in the same change.
 fn promote(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     let ready = roster.members.iter().filter(|(id, member)| {
-        matches!(member.wish, Wish::Vote { .. }) && !roster.voters.contains(id) && facts.is_up_to_date(**id)
+        matches!(member.wish, DesiredRole::Vote { .. }) && !roster.voters.contains(id) && facts.is_up_to_date(**id)
     });
     for (id, member) in ready {
-        let Wish::Vote { replaces } = member.wish else { continue };
+        let DesiredRole::Vote { replaces } = member.wish else { continue };
         // The leader can't take its own vote; it hands over first (`reconciler`).
         if replaces == Some(facts.me) {
             continue;
         }
         let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
         voters.insert(*id);
-        members.insert(*id, Member { wish: Wish::Stay, ..member.clone() });
+        members.insert(*id, Member { wish: DesiredRole::Stay, ..member.clone() });
         let mut why = format!("{} (member {id}) has caught up and votes", member.name);
         if let Some((old, leaving)) = replaces.and_then(|old| roster.members.get_key_value(&old)) {
             voters.remove(old);
-            members.insert(*old, Member { wish: Wish::Leave, ..leaving.clone() });
+            members.insert(*old, Member { wish: DesiredRole::Leave, ..leaving.clone() });
             why = format!("{why} in place of {} (member {old})", leaving.name);
         }
         if is_quorum(&voters, &facts.reachable()) {
@@ -161,14 +161,14 @@ fn promote(roster: &Roster, facts: &LeaderView) -> Option<Step> {
 
 /// The leader whose place a member that has caught up shall take.
 pub(super) fn replaces_leader(roster: &Roster, facts: &LeaderView) -> bool {
-    let wish = Wish::Vote { replaces: Some(facts.me) };
+    let wish = DesiredRole::Vote { replaces: Some(facts.me) };
     roster.is_settled() && roster.members.iter().any(|(id, member)| member.wish == wish && facts.is_up_to_date(*id))
 }
 
 /// One member that has been silent for too long leaves, if enough others stay.
 fn clean_up(roster: &Roster, facts: &LeaderView, policy: &MemberPolicy) -> Option<Step> {
     let limit = policy.remove_silent_after?;
-    if roster.members.values().any(|member| member.wish == Wish::Leave) {
+    if roster.members.values().any(|member| member.wish == DesiredRole::Leave) {
         return None;
     }
     let silent = |id: &&NodeId| **id != facts.me && !facts.seen(**id).reachable && facts.seen(**id).silent >= limit;
@@ -195,7 +195,8 @@ pub(super) fn preferred_leader(roster: &Roster, facts: &LeaderView) -> Option<No
     }
     let priority = |id: &NodeId| roster.members.get(id).map_or(0, |member| member.priority);
     let mine = if roster.voters.contains(&facts.me) { Some(priority(&facts.me)) } else { None };
-    let replaced = |id: NodeId| roster.members.values().any(|other| other.wish == Wish::Vote { replaces: Some(id) });
+    let replaced =
+        |id: NodeId| roster.members.values().any(|other| other.wish == DesiredRole::Vote { replaces: Some(id) });
     let others = roster.voters.iter().filter(|id| **id != facts.me && facts.is_up_to_date(**id) && !replaced(**id));
     let best = others.max_by_key(|id| (priority(id), std::cmp::Reverse(**id)))?;
     (Some(priority(best)) > mine).then_some(*best)

@@ -13,7 +13,7 @@ use super::MirrorManager;
 use crate::clock::{self, Instant};
 use crate::node::alarms::{Cause, Causes};
 use crate::node::request::WriteError;
-use crate::state::{Mirror, MirrorRefusal, Rejection};
+use crate::state::{Mirror, MirrorRejection, Rejection};
 
 /// How long a failed switchover is reported, unless another one starts.
 const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
@@ -44,10 +44,10 @@ impl SyncCheck {
         let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
         checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
             let refusal = match self {
-                Self::Switch { name, .. } => MirrorRefusal::CannotSwitch(format!(
+                Self::Switch { name, .. } => MirrorRejection::CannotSwitch(format!(
                     "the sync {name} cannot switch, and nothing was changed: {why}"
                 )),
-                Self::Files(_) | Self::Source(_) => MirrorRefusal::Invalid(why),
+                Self::Files(_) | Self::Source(_) => MirrorRejection::Invalid(why),
             };
             Rejection::from(refusal).into()
         })

@@ -20,7 +20,7 @@ use super::kv::submit::Submitter;
 use super::request::WriteError;
 use crate::clock::Instant;
 use crate::latest_value;
-use crate::state::{Level, Mirror, MirrorChange, MirrorRefusal, Mirrors, Operation, Rejection};
+use crate::state::{Level, Mirror, MirrorChange, MirrorRejection, Mirrors, Operation, Rejection};
 use crate::types::{Revision, Sink, WallTime};
 
 /// The status of a sync's source, as known to the leader that runs the sync.
@@ -197,7 +197,7 @@ impl MirrorManager {
         {
             is_current = match self.propose_mirror_change(submitter, change.clone(), deadline).await {
                 Ok(is_current) => is_current,
-                Err(WriteError::Rejected(Rejection::Mirror(MirrorRefusal::Unknown { .. }))) => break,
+                Err(WriteError::Rejected(Rejection::Mirror(MirrorRejection::Unknown { .. }))) => break,
                 Err(error) => {
                     let why = format!(
                         "the promotion of the sync {name} has begun and may be unfinished; repeat it ({error})"
@@ -219,7 +219,7 @@ impl MirrorManager {
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(super::kv::read::barrier_error(error)))?;
         let name = name.to_owned();
         let change = match self.mirrors().get(&name) {
-            Some(mirror) if !mirror.is_paused => return Err(Rejection::from(MirrorRefusal::Moved { name }).into()),
+            Some(mirror) if !mirror.is_paused => return Err(Rejection::from(MirrorRejection::Moved { name }).into()),
             _ if self.applied_level() >= Level::CHECKED_APPLY => MirrorChange::RemovePaused { name },
             _ => MirrorChange::Remove { name },
         };

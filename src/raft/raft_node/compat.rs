@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::RaftNode;
 use crate::latest_value;
-use crate::types::Turn;
+use crate::types::InternalRevision;
 
 impl RaftNode {
     #[doc(hidden)]
     #[must_use]
-    pub fn turns(&self) -> latest_value::Receiver<Turn> {
+    pub fn turns(&self) -> latest_value::Receiver<InternalRevision> {
         self.internal_revisions()
     }
 

@@ -32,7 +32,7 @@ use crate::state::{
     Applied, Batch, Command, INLINE_COST_MAX, Level, Mirrors, Outcome, PinnedState, Quotas, StateConfig, StateMachine,
     StateReader, Targets, Users,
 };
-use crate::types::{LogPosition, Revision, Turn};
+use crate::types::{InternalRevision, LogPosition, Revision};
 
 /// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
@@ -62,7 +62,7 @@ pub(in crate::raft) struct StateAccess {
     targets: latest_value::Receiver<Targets>,
     levels: latest_value::Receiver<Level>,
     quotas: latest_value::Receiver<Quotas>,
-    internal_revisions: latest_value::Receiver<Turn>,
+    internal_revisions: latest_value::Receiver<InternalRevision>,
     users: latest_value::Receiver<Users>,
     mirrors: latest_value::Receiver<Mirrors>,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
@@ -89,7 +89,7 @@ impl StateAccess {
         self.quotas.clone()
     }
 
-    pub(in crate::raft) fn internal_revisions(&self) -> latest_value::Receiver<Turn> {
+    pub(in crate::raft) fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
         self.internal_revisions.clone()
     }
 
@@ -117,7 +117,7 @@ pub(in crate::raft) struct StateStore {
     targets: latest_value::Sender<Targets>,
     levels: latest_value::Sender<Level>,
     quotas: latest_value::Sender<Quotas>,
-    internal_revisions: latest_value::Sender<Turn>,
+    internal_revisions: latest_value::Sender<InternalRevision>,
     users: latest_value::Sender<Users>,
     mirrors: latest_value::Sender<Mirrors>,
     snapshots: Arc<SnapshotStore>,

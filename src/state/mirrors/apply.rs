@@ -19,7 +19,7 @@ use crate::state::schema::Applied;
 use crate::state::store::{RecordSpace, Store};
 use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::storage::{Error, Order};
-use crate::types::{KeyRange, LeaseId, Revision, Turn, WallTime};
+use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, WallTime};
 
 /// A step, and the leases that come with it.
 type Step<'a> = (&'a MirrorStep, &'a [(Bytes, Option<SourceLease>)]);
@@ -182,7 +182,7 @@ fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {
 }
 
 /// Reads all mirrors at an internal revision.
-pub(in crate::state) fn load(space: &RecordSpace, at: Turn) -> Result<Mirrors, Error> {
+pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Mirrors, Error> {
     let mut by_name = BTreeMap::new();
     for (key, mirror) in internal::page(space, &[internal::MIRROR], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());

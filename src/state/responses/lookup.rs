@@ -15,7 +15,7 @@ use crate::state::store::RecordSpace;
 use crate::state::users::{Denial, Users};
 use crate::state::view::StateView;
 use crate::storage::Error;
-use crate::types::{Turn, WallTime};
+use crate::types::{InternalRevision, WallTime};
 
 /// How many responses with the same idempotency key are examined for an anonymous request.
 const SAME_KEY_RESPONSES_MAX: usize = 128;
@@ -23,7 +23,7 @@ const SAME_KEY_RESPONSES_MAX: usize = 128;
 /// Looks up stored responses for one caller, at one internal revision.
 struct ResponseLookup<'a> {
     space: &'a RecordSpace,
-    internal_revision: Turn,
+    internal_revision: InternalRevision,
     users: &'a Users,
     principal: &'a Principal,
 }
@@ -103,7 +103,7 @@ impl ResponseLookup<'_> {
     }
 }
 
-fn stored(space: &RecordSpace, name: &str, at: Turn) -> Result<Option<StoredResponse>, Error> {
+fn stored(space: &RecordSpace, name: &str, at: InternalRevision) -> Result<Option<StoredResponse>, Error> {
     if name.len() > NAME_BYTES_MAX { Ok(None) } else { internal::get_as(space, InternalKey::Answer(name), at) }
 }
 

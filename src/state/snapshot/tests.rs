@@ -21,7 +21,7 @@ use crate::state::{
 };
 use crate::test_support::golden;
 use crate::types::limits::{JSON_INTEGER_MAX, VALUE_BYTES_MAX};
-use crate::types::{Key, LeaseId, LogIndex, NodeId, Term, Turn};
+use crate::types::{InternalRevision, Key, LeaseId, LogIndex, NodeId, Term};
 
 mod drafts;
 
@@ -391,7 +391,7 @@ fn from_level_two_on_the_header_tells_what_was_removed() {
 #[test]
 fn from_level_three_on_the_header_tells_the_turn_and_internal_records_have_a_section() {
     let mut applied = meta_of(&some_records()).applied();
-    (applied.level, applied.internal.turn) = (Level::INTERNAL_RECORDS, Turn::new(2));
+    (applied.level, applied.internal.turn) = (Level::INTERNAL_RECORDS, InternalRevision::new(2));
     let internal = put("\x01n", JSON_INTEGER_MAX + 2, "declared");
     let records = [some_records(), vec![internal.clone()]].concat();
     applied.hash = applied.hash.wrapping_add(internal.hash());

@@ -7,7 +7,7 @@ use super::super::responses::{RESPONSES_MAX, RETENTION_MS};
 use super::super::*;
 use super::harness::{Harness, key, put_op};
 use crate::test_support::golden;
-use crate::types::{KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
+use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
 
 const NOT_SIGNED_IN: Outcome = Err(Rejection::Denied(Denial::NotSignedIn));
 
@@ -528,7 +528,8 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
         Credential::Embedded,
     ];
     let callers = credentials.map(|credential| Principal::authenticated("ada", credential));
-    let expire = Operation::Expire { leases: vec![LeaseId::new(1)], term: Term::new(2), turn: Turn::new(3) };
+    let expire =
+        Operation::Expire { leases: vec![LeaseId::new(1)], term: Term::new(2), turn: InternalRevision::new(3) };
     let operations = [txn(put_op("k", "v")), Operation::Compact(Revision::new(300)), expire].into_iter().cycle();
     let proposed_at = WallTime::new(1_700_000_000_000);
     let command = |(principal, operation)| Command { proposed_at, principal, request: None, operation };

@@ -23,7 +23,7 @@ use super::super::*;
 use super::harness::{Entry, Harness, command, hash_of, key, operation as other, records};
 use crate::storage::{FaultPoint, Order};
 use crate::types::limits::TXN_OPERATIONS_MAX;
-use crate::types::{KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
+use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
 
 #[test]
 fn scripts_give_what_they_say() {
@@ -176,7 +176,8 @@ impl Script {
             }
             ("expire", words) => {
                 let leases = words.iter().map(|word| id(word)).collect::<Result<_, _>>()?;
-                let command = other(Operation::Expire { leases, term: Term::new(term), turn: Turn::new(turn) });
+                let command =
+                    other(Operation::Expire { leases, term: Term::new(term), turn: InternalRevision::new(turn) });
                 return Ok(outcome_text(&self.harness.run(command)));
             }
             ("leases", []) => return self.leases(),

@@ -7,7 +7,7 @@ use super::super::snapshot::{self, Draft, SnapshotMeta, SnapshotReader};
 use super::super::*;
 use super::harness::{Entry, Harness, declare, declared, forget, operation, put, records};
 use crate::storage::{Engine, MemoryEngine, Order, Scan};
-use crate::types::{ClusterId, Revision, Turn, WallTime};
+use crate::types::{ClusterId, InternalRevision, Revision, WallTime};
 
 fn raise(harness: &mut Harness, level: Level) {
     harness.done(operation(Operation::Raise(level)));
@@ -38,14 +38,14 @@ fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
     // The store as level 2 leaves it.
     harness.checkpoint().unwrap();
     let before = harness.machine.applied().clone();
-    assert_eq!((before.internal.turn, declared(&harness.machine.reader().view(), "a")), (Turn::ZERO, None));
+    assert_eq!((before.internal.turn, declared(&harness.machine.reader().view(), "a")), (InternalRevision::ZERO, None));
     raise(&mut harness, Level::INTERNAL_RECORDS);
     let after = harness.machine.applied().clone();
     harness.crash(0);
     assert_eq!(*harness.machine.applied(), before);
     harness.replay(|_| ());
     assert_eq!(*harness.machine.applied(), after);
-    assert_eq!((after.internal.turn, after.revision), (Turn::new(1), before.revision));
+    assert_eq!((after.internal.turn, after.revision), (InternalRevision::new(1), before.revision));
     assert_eq!(after.targets.declarations_only(), before.targets.declarations_only());
     assert_ne!(after.hash, before.hash, "members compare them");
     assert_eq!(internal(&records(&harness.machine.pin())), [(&b"\x01a"[..], 0), (b"\x01b", 1)]);
@@ -60,13 +60,13 @@ fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
 fn a_command_that_touches_none_leaves_the_turn_alone_and_an_internal_one_the_revision() {
     let mut harness = source();
     let count = |harness: &Harness| (harness.machine.applied().revision.get(), harness.machine.applied().internal.turn);
-    assert_eq!(count(&harness), (2, Turn::new(4)));
+    assert_eq!(count(&harness), (2, InternalRevision::new(4)));
     harness.done(put("k", "3"));
-    assert_eq!(count(&harness), (3, Turn::new(4)));
+    assert_eq!(count(&harness), (3, InternalRevision::new(4)));
     harness.done(forget("a"));
-    assert_eq!(count(&harness), (3, Turn::new(5)));
+    assert_eq!(count(&harness), (3, InternalRevision::new(5)));
     assert!(harness.run(forget("a")).is_err());
-    assert_eq!(count(&harness), (3, Turn::new(5)), "what was refused changes nothing");
+    assert_eq!(count(&harness), (3, InternalRevision::new(5)), "what was refused changes nothing");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn records_of_users_behind_internal_ones_and_internal_ones_of_a_later_turn_are_r
     turned.rotate_left(1);
     assert!(matches!(refused(&applied, turned), LoadError::OutOfOrder(_)));
     let mut earlier = applied.clone();
-    earlier.internal.turn = Turn::new(3);
+    earlier.internal.turn = InternalRevision::new(3);
     assert!(matches!(refused(&earlier, good), LoadError::Mismatch { .. }));
 }
 

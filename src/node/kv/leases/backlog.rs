@@ -6,7 +6,7 @@
 use super::LeaseManager;
 use crate::clock;
 use crate::host;
-use crate::types::{Term, Turn};
+use crate::types::{InternalRevision, Term};
 
 /// So many changes are put into the book between two breaks.
 const STEP_CHANGES: usize = 4_096;
@@ -40,7 +40,7 @@ impl LeaseManager {
     }
 
     /// The term and the internal revision of the book, if many internal records have changed since.
-    fn backlog_start(&self) -> Option<(Term, Turn)> {
+    fn backlog_start(&self) -> Option<(Term, InternalRevision)> {
         let table = self.table.lock();
         let term = table.term?;
         self.raft.reader().has_many_internal_changes(table.turn).then_some((term, table.turn))

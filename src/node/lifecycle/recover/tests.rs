@@ -95,7 +95,7 @@ async fn a_survivor_becomes_a_cluster_of_its_own_and_keeps_its_name() {
 /// One that was to leave, or to take the place of another, would be refused every change of the new cluster's members.
 #[tokio::test]
 async fn what_was_wished_for_a_survivor_in_the_old_cluster_is_over() {
-    for wish in [Wish::Leave, Wish::Vote { replaces: Some(NodeId::new(1)) }] {
+    for wish in [DesiredRole::Leave, DesiredRole::Vote { replaces: Some(NodeId::new(1)) }] {
         let dir = stopped(3, Left::default()).await;
         let mut survivor = survivor(dir.path()).await;
         survivor.survey.members.iter_mut().for_each(|(_, member, _)| member.wish = wish);

@@ -29,7 +29,7 @@ fn roster() -> Roster {
     }
 }
 
-fn wishing(number: u64, wish: Wish) -> Roster {
+fn wishing(number: u64, wish: DesiredRole) -> Roster {
     let mut roster = roster();
     roster.members.get_mut(&id(number)).unwrap().wish = wish;
     roster
@@ -61,7 +61,7 @@ fn never() -> MemberPolicy {
     MemberPolicy::default()
 }
 
-const VOTE: Wish = Wish::Vote { replaces: None };
+const VOTE: DesiredRole = DesiredRole::Vote { replaces: None };
 
 #[test]
 fn nothing_is_done_where_nothing_is_wished_for_or_a_change_is_under_way() {
@@ -85,7 +85,7 @@ fn a_learner_votes_once_it_has_caught_up() {
     assert_eq!(next_step(&wishing(4, VOTE), &with(4, behind), &never()), None);
     assert_eq!(next_step(&wishing(4, VOTE), &with(4, silent(0)), &never()), None, "it does not answer");
     let step = next_step(&wishing(4, VOTE), &facts(), &never()).unwrap();
-    assert_eq!((step.voters, step.members[&id(4)].wish), (ids(&[1, 2, 3, 4]), Wish::Stay));
+    assert_eq!((step.voters, step.members[&id(4)].wish), (ids(&[1, 2, 3, 4]), DesiredRole::Stay));
     let mut two_down = facts();
     two_down.others.extend([(id(2), silent(0)), (id(3), silent(0))]);
     assert_eq!(next_step(&wishing(4, VOTE), &two_down, &never()), None, "2 of 4 are no quorum");
@@ -93,10 +93,10 @@ fn a_learner_votes_once_it_has_caught_up() {
 
 #[test]
 fn one_that_replaces_another_does_so_in_one_change() {
-    let roster = wishing(4, Wish::Vote { replaces: Some(id(3)) });
+    let roster = wishing(4, DesiredRole::Vote { replaces: Some(id(3)) });
     let step = next_step(&roster, &facts(), &never()).unwrap();
     assert_eq!(step.voters, ids(&[1, 2, 4]));
-    assert_eq!((step.members[&id(4)].wish, step.members[&id(3)].wish), (Wish::Stay, Wish::Leave));
+    assert_eq!((step.members[&id(4)].wish, step.members[&id(3)].wish), (DesiredRole::Stay, DesiredRole::Leave));
     let gone = Roster { voters: ids(&[1, 2]), ..roster };
     let mut gone = gone;
     gone.members.remove(&id(3));
@@ -105,7 +105,7 @@ fn one_that_replaces_another_does_so_in_one_change() {
 
 #[test]
 fn a_leader_that_is_replaced_hands_over_first() {
-    let roster = wishing(4, Wish::Vote { replaces: Some(id(1)) });
+    let roster = wishing(4, DesiredRole::Vote { replaces: Some(id(1)) });
     assert_eq!(next_step(&roster, &facts(), &never()), None);
     assert!(replaces_leader(&roster, &facts()));
     assert!(!replaces_leader(&roster, &with(4, silent(0))), "not before the other has caught up");
@@ -113,7 +113,7 @@ fn a_leader_that_is_replaced_hands_over_first() {
 
 #[test]
 fn a_member_that_leaves_goes_once_it_has_heard_so_or_can_not() {
-    let roster = wishing(4, Wish::Leave);
+    let roster = wishing(4, DesiredRole::Leave);
     let deaf = MemberProgress { matched: Some(at(49)), ..facts().others[&id(4)] };
     assert_eq!(next_step(&roster, &with(4, deaf), &never()), None);
     assert_eq!(next_step(&roster, &with(4, silent(1)), &never()), None, "a new leader has heard nobody yet");
@@ -130,10 +130,14 @@ fn a_silent_member_is_taken_out_only_where_that_is_wanted_and_enough_others_stay
     assert_eq!(next_step(&roster(), &with(4, silent(9_999)), &never()), None, "nobody wants it");
     assert_eq!(next_step(&roster(), &with(4, silent(99)), &policy(1)), None, "not yet");
     let step = next_step(&roster(), &with(4, silent(100)), &policy(3)).unwrap();
-    assert_eq!((step.members[&id(4)].wish, &step.voters), (Wish::Leave, &ids(&[1, 2, 3])), "a learner is no loss");
+    assert_eq!(
+        (step.members[&id(4)].wish, &step.voters),
+        (DesiredRole::Leave, &ids(&[1, 2, 3])),
+        "a learner is no loss"
+    );
     assert_eq!(next_step(&roster(), &with(3, silent(100)), &policy(3)), None, "two voters are below the floor");
     let step = next_step(&roster(), &with(3, silent(100)), &policy(2)).unwrap();
-    assert_eq!((step.members[&id(3)].wish, step.voters), (Wish::Leave, ids(&[1, 2])));
+    assert_eq!((step.members[&id(3)].wish, step.voters), (DesiredRole::Leave, ids(&[1, 2])));
     let one_leaves = Roster { members: step.members, ..roster() };
     let mut two = with(3, silent(100));
     two.others.insert(id(4), silent(100));
@@ -142,7 +146,7 @@ fn a_silent_member_is_taken_out_only_where_that_is_wanted_and_enough_others_stay
     let mut floor = with(3, silent(100));
     floor.others.insert(id(4), silent(100));
     let step = next_step(&roster(), &floor, &policy(3)).unwrap();
-    assert_eq!(step.members[&id(4)].wish, Wish::Leave, "a voter that stays hides nobody behind it");
+    assert_eq!(step.members[&id(4)].wish, DesiredRole::Leave, "a voter that stays hides nobody behind it");
     let mut most_are_away = with(3, silent(100));
     most_are_away.others.insert(id(2), silent(100));
     assert_eq!(next_step(&roster(), &most_are_away, &policy(1)), None, "no quorum is left");
@@ -167,7 +171,7 @@ fn a_voter_of_greater_priority_shall_lead_if_it_can() {
     let behind = MemberProgress { matched: Some(at(100)), ..facts().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, behind)), None, "it lacks entries");
     let mut replaced = priorities(&[(3, 5)]);
-    replaced.members.get_mut(&id(4)).unwrap().wish = Wish::Vote { replaces: Some(id(3)) };
+    replaced.members.get_mut(&id(4)).unwrap().wish = DesiredRole::Vote { replaces: Some(id(3)) };
     assert_eq!(preferred_leader(&replaced, &facts()), None, "it is on its way out");
     let open = Roster { committed: false, ..priorities(&[(3, 5)]) };
     assert_eq!(preferred_leader(&open, &facts()), None, "not while the members change");
@@ -175,7 +179,7 @@ fn a_voter_of_greater_priority_shall_lead_if_it_can() {
 
 #[test]
 fn a_node_that_runs_under_its_old_id_after_all_has_the_new_one_taken_out() {
-    let mut roster = wishing(4, Wish::Vote { replaces: Some(id(3)) });
+    let mut roster = wishing(4, DesiredRole::Vote { replaces: Some(id(3)) });
     let old = roster.members[&id(3)].clone();
     let away = with(4, silent(5));
     assert_eq!(next_step(&roster, &away, &never()), None, "a replacement that is away is waited for");

@@ -10,7 +10,7 @@ use crate::state::*;
 use crate::types::limits::{
     JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX,
 };
-use crate::types::{ClusterId, Key, KeyRange, LeaseId, Revision, Selector, Term, Turn, WallTime};
+use crate::types::{ClusterId, InternalRevision, Key, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
 
 pub(super) struct Generator {
     random: SmallRng,
@@ -140,7 +140,7 @@ impl Generator {
             2 | 3 => Operation::Quota(self.quota_change(state)),
             4 => {
                 let (leases, term) = (self.several(4, Self::lease), Term::new(self.pick(&[1, 1, u64::MAX])));
-                let turn = if self.one_in(2) { state.internal.turn } else { Turn::new(self.number()) };
+                let turn = if self.one_in(2) { state.internal.turn } else { InternalRevision::new(self.number()) };
                 Operation::Expire { leases, term, turn }
             }
             5..=7 => Operation::Users(self.user_change()),

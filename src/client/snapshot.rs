@@ -57,7 +57,7 @@ impl SnapshotDownload {
     /// The next bytes; `None` at the end, after the digest was verified.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the download breaks off or stands still, [`Error::Integrity`] if the digest differs.
+    /// [`Error::Unavailable`] if the download is interrupted or stalls, [`Error::Integrity`] if the digest differs.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         let broken = |why: String| Error::Unavailable { attempts: 1, last: why, problem: None };
         match tokio::time::timeout(CHUNK_TIMEOUT, self.response.chunk()).await {

@@ -43,7 +43,7 @@ pub struct WatchOptions {
 struct WatchState {
     client: Client,
     query: Vec<String>,
-    /// Up to which revision everything was told, once something was.
+    /// The revision up to which all changes were delivered, once it is known.
     delivered: Option<u64>,
     /// The answer of a node, with what has come of its next message.
     answer: Option<(reqwest::Response, BytesMut)>,

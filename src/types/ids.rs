@@ -103,7 +103,7 @@ pub struct LogPosition {
     pub term: Term,
     /// The leader that created the entry.
     pub leader: NodeId,
-    /// Place in the log.
+    /// The index in the Raft log.
     pub index: LogIndex,
 }
 

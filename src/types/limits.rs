@@ -9,7 +9,7 @@ pub const VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The most operations in one branch of a transaction, and the most comparisons, those of transactions inside included.
 pub const TXN_OPERATIONS_MAX: usize = 1_024;
 
-/// How deep transactions may stand inside each other, the outermost included.
+/// The maximum nesting depth of transactions, including the outermost.
 pub const TXN_DEPTH_MAX: usize = 16;
 
 /// The most bytes of keys and values in one transaction; what a single put of the largest value needs fits.

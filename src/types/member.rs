@@ -26,17 +26,17 @@ pub struct Member {
     pub name: String,
     /// `host:port` of its peer listener, as the other members dial it.
     pub peer_addr: String,
-    /// URL of its client listener, as clients outside reach it. Empty until the member has told it.
+    /// URL of its client listener, as clients outside reach it. Empty until the member has published it.
     pub client_url: String,
-    /// The data centre it stands in; empty if none was named.
+    /// Its zone (data centre); empty if none is set.
     pub zone: String,
     /// How much it is preferred as the leader: among voters that could lead, one of the greatest shall. 0 is the least.
     pub priority: u8,
-    /// What the leader shall do with it once it can.
+    /// The pending change of its role.
     pub wish: DesiredRole,
 }
 
-/// What the leader shall do with a member once it can. Replicated with it, so that a later leader goes on.
+/// A pending change of a member's role. It is replicated, so that a new leader continues it after a failover.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredRole {
     /// Nothing.
@@ -44,7 +44,7 @@ pub enum DesiredRole {
     Stay,
     /// A learner that is to vote as soon as it has caught up.
     Vote {
-        /// The member it takes the place of, in the same change.
+        /// The member that it replaces, in the same change.
         replaces: Option<NodeId>,
     },
     /// To be taken out of the group.

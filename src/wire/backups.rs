@@ -12,7 +12,7 @@ use crate::types::{NodeId, WallTime};
 /// All backup targets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackupsReply {
-    /// By name.
+    /// Sorted by name.
     pub backups: Vec<BackupInfo>,
 }
 
@@ -196,7 +196,7 @@ pub struct StoreInfo {
 }
 
 impl BackupChangeReply {
-    /// What a node tells.
+    /// Converts a node's result.
     #[must_use]
     #[doc(hidden)]
     pub fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {
@@ -263,7 +263,7 @@ pub struct AlarmsReply {
 pub struct AlarmInfo {
     /// The stable name of the alarm.
     pub name: String,
-    /// What it is about, such as the name of a member or of a backup target.
+    /// The subject of the alarm, such as the name of a member or of a backup target.
     pub subject: String,
     /// The name of the node that raised it.
     pub node: String,

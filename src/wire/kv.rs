@@ -21,7 +21,7 @@ use crate::types::Key;
 pub struct Record {
     /// The key.
     pub key: Bytes,
-    /// The value; `None` where only keys were asked for.
+    /// The value; `None` if only keys were requested.
     pub value: Option<Bytes>,
     /// The revision that created the key.
     pub create_revision: u64,
@@ -40,7 +40,7 @@ struct RecordFields {
     key: Option<String>,
     /// The key in base64, where it is not UTF-8.
     key_base64: Option<String>,
-    /// The value, where it is UTF-8. Neither this nor `value_base64` is there if only keys were asked for.
+    /// The value, if it is UTF-8. This and `value_base64` are absent if only keys were requested.
     value: Option<String>,
     /// The value in base64, where it is not UTF-8.
     value_base64: Option<String>,

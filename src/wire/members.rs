@@ -85,7 +85,7 @@ pub struct QuorumReport {
     pub reachable: u64,
     /// How many more of them may fail before writes stop.
     pub spare: u64,
-    /// By data centre; an empty name stands for members without one.
+    /// One entry per zone. Members without a zone are listed under an empty name.
     pub zones: Vec<ZoneReport>,
 }
 
@@ -103,7 +103,7 @@ pub struct ZoneReport {
 }
 
 impl MemberChangeReply {
-    /// What is told of a change.
+    /// The response to a membership change.
     #[must_use]
     #[doc(hidden)]
     pub fn of(changed: node::ChangeOutcome, dry_run: bool) -> Self {
@@ -133,7 +133,7 @@ impl From<node::Quorums> for QuorumReport {
 }
 
 impl AddMemberRequest {
-    /// The change that is asked for.
+    /// The requested change.
     ///
     /// # Errors
     /// [`Invalid`]: a name or an address is none.
@@ -156,10 +156,10 @@ impl AddMemberRequest {
 }
 
 impl UpdateMemberRequest {
-    /// The change that is asked for.
+    /// The requested change.
     ///
     /// # Errors
-    /// [`Invalid`]: nothing is asked for, or a name or an address is none.
+    /// [`Invalid`]: no change is requested, or a name or address is invalid.
     #[doc(hidden)]
     pub fn into_change(self, id: NodeId) -> Result<node::Change, Invalid> {
         if self == Self::default() {

@@ -256,14 +256,14 @@ pub struct TxnQuery {
     pub options: QueryOptions,
 }
 
-/// What a read can ask for beside keys and a limit. What is `None` or false is not asked for.
+/// The options of a read other than its keys and limit. `None` and `false` leave an option off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QueryOptions {
     /// Return only the number of keys.
     pub count_only: bool,
     /// Read the store as it was at this revision, without what the transaction did.
     pub revision: Option<u64>,
-    /// What the records are sorted by; equal ones by key.
+    /// The field to sort by. Ties are sorted by key.
     pub sort: Option<SortBy>,
     /// The sort order.
     pub order: Option<SortOrder>,
@@ -277,7 +277,7 @@ pub struct QueryOptions {
     pub max_create_revision: Option<u64>,
 }
 
-/// What records can be sorted by.
+/// The fields that records can be sorted by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SortBy {
@@ -337,7 +337,7 @@ struct TxnGetFields {
     /// Read the store as it was at this revision, without what the transaction did.
     #[serde(default, deserialize_with = "number_if_any")]
     revision: Option<u64>,
-    /// What the records are sorted by; equal ones by key.
+    /// The field to sort by. Ties are sorted by key.
     #[schema(inline)]
     sort: Option<SortBy>,
     /// The sort order.

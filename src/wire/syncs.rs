@@ -191,7 +191,7 @@ impl SyncInfo {
 /// All syncs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SyncsReply {
-    /// By name.
+    /// Sorted by name.
     pub syncs: Vec<SyncInfo>,
 }
 

@@ -10,7 +10,7 @@ use super::kv::schema_of;
 use super::{PutReply, Record};
 use crate::state;
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TxnReply {
     /// Whether all comparisons held.
@@ -55,29 +55,29 @@ pub struct GrantedReply {
     pub lease: u64,
 }
 
-/// What a get inside a transaction found.
+/// The result of a get in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GetReply {
     /// How many keys match, also beyond the limit.
     pub count: u64,
-    /// The records in key order, at most as many as asked for.
+    /// The records in key order, up to the limit.
     pub items: Vec<Record>,
 }
 
-/// What a delete inside a transaction removed.
+/// The result of a delete in a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeletedReply {
     /// How many keys were removed.
     pub deleted: u64,
 }
 
-/// What a put inside a transaction replaced.
+/// The result of a put that returns the previous record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UpdatedReply {
     /// The key's new metadata.
     #[serde(flatten)]
     pub put: PutReply,
-    /// What was there before.
+    /// The previous record.
     pub prev: Record,
 }
 
@@ -86,9 +86,9 @@ pub struct UpdatedReply {
 pub struct QueryReply {
     /// How many keys match, whatever they were filtered by.
     pub count: u64,
-    /// Whether there are more records than were asked for.
+    /// Whether there are more records than the limit.
     pub more: bool,
-    /// The records in the order asked for.
+    /// The records in the requested order.
     pub items: Vec<Record>,
 }
 
@@ -97,7 +97,7 @@ pub struct QueryReply {
 pub struct DeletedWithPrevReply {
     /// How many keys were removed.
     pub deleted: u64,
-    /// What was there before, in key order.
+    /// The deleted records, in key order.
     pub prev: Vec<Record>,
 }
 
@@ -136,11 +136,11 @@ enum TxnOpReplyFields {
 struct PutFields {
     #[serde(flatten)]
     put: PutReply,
-    /// What was there before, if that was asked for and there was something.
+    /// The previous record, if it was requested and the key existed.
     prev: Option<Record>,
 }
 
-/// What a get inside a transaction found.
+/// The result of a get in a transaction.
 #[derive(Deserialize, ToSchema)]
 #[schema(as = GetReply)]
 struct GetFields {
@@ -148,17 +148,17 @@ struct GetFields {
     count: u64,
     /// Whether there are more records than the limit; only for a get with options other than a limit and `keys_only`.
     more: Option<bool>,
-    /// The records in key order, or in the order asked for, at most as many as asked for.
+    /// The records in key order, or in the requested order, up to the limit.
     items: Vec<Record>,
 }
 
-/// What a delete inside a transaction removed.
+/// The result of a delete in a transaction.
 #[derive(Deserialize, ToSchema)]
 #[schema(as = DeletedReply)]
 struct DeleteFields {
     /// How many keys were removed.
     deleted: u64,
-    /// What was there before, in key order, if that was asked for.
+    /// The deleted records in key order, if they were requested.
     prev: Option<Vec<Record>>,
 }
 

@@ -55,7 +55,7 @@ pub struct NewTokenRequest {
     /// The token's TTL in seconds; no expiry by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u64>,
-    /// What it is for.
+    /// A description of its purpose.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
 }
@@ -67,7 +67,7 @@ pub struct NewTokenReply {
     pub id: String,
     /// Whose it is.
     pub user: String,
-    /// What is sent as `Authorization: Bearer`.
+    /// The secret, to be sent as `Authorization: Bearer`.
     pub token: String,
     /// When it expires; `null` if never.
     pub expires_unix_ms: Option<u64>,
@@ -83,7 +83,7 @@ pub struct TokenInfo {
     pub id: String,
     /// Whose it is.
     pub user: String,
-    /// What it is for.
+    /// A description of its purpose.
     pub note: String,
     /// When it expires; `null` if never.
     pub expires_unix_ms: Option<u64>,
@@ -103,14 +103,14 @@ pub struct UserInfo {
     pub name: String,
     /// The roles, which grant the permissions.
     pub roles: Vec<String>,
-    /// Whether there is a password to sign in with.
+    /// Whether the user has a password.
     pub has_password: bool,
 }
 
 /// All users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UsersReply {
-    /// By name.
+    /// Sorted by name.
     pub users: Vec<UserInfo>,
 }
 
@@ -231,7 +231,7 @@ pub struct RoleInfo {
 /// All roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolesReply {
-    /// By name; `admin`, which may do everything, is always there.
+    /// Sorted by name. The role `admin` has all permissions, and always exists.
     pub roles: Vec<RoleInfo>,
 }
 

@@ -27,7 +27,7 @@ pub enum WatchMessage {
     },
     /// All changes up to this revision were delivered. Sent first, and then periodically.
     Progress {
-        /// Up to which revision.
+        /// The revision up to which all changes were delivered.
         revision: u64,
         /// The name of the leader; `null` while none is known, in which case no new changes can arrive.
         leader: Option<String>,
@@ -43,7 +43,7 @@ pub enum WatchMessage {
     },
     /// The next changes have been compacted. This is the last message: list the keys again, and watch from there.
     Compacted {
-        /// Up to which revision.
+        /// The revision up to which the history is compacted.
         revision: u64,
     },
     /// The node ends the watch. This is the last message: resume after this revision on any other node.
@@ -57,16 +57,16 @@ pub enum WatchMessage {
 
 /// A change of a key.
 ///
-/// If the previous value was asked for and could not be delivered, `prev` is a placeholder without a value, with all numbers 0.
+/// If the previous value was requested and could not be delivered, `prev` is a placeholder without a value, with all numbers 0.
 /// [`Self::prev`] and [`Self::is_prev_missing`] distinguish the cases.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "WatchEventFields")]
 pub enum WatchEvent {
     /// It was put.
     Put {
-        /// What it has now.
+        /// The new record.
         record: Record,
-        /// What it had before, if that was asked for and it was there.
+        /// The previous record, if it was requested and the key existed.
         prev: Option<Record>,
     },
     /// It was deleted.
@@ -75,7 +75,7 @@ pub enum WatchEvent {
         key: Bytes,
         /// The revision that deleted it.
         mod_revision: u64,
-        /// What it had before, if that was asked for.
+        /// The previous record, if it was requested.
         prev: Option<Record>,
     },
 }
@@ -102,9 +102,9 @@ struct WatchEventFields {
     version: Option<u64>,
     /// The lease it is attached to, 0 for none; of a put.
     lease: Option<u64>,
-    /// What it had before, if that was asked for and it was there.
+    /// The previous record, if it was requested and the key existed.
     prev: Option<Record>,
-    /// `true` if `prev` was asked for and could not be delivered: it was compacted, or did not fit in the message. Otherwise absent.
+    /// `true` if `prev` was requested and could not be delivered: it was compacted, or did not fit in the message. Otherwise absent.
     prev_missing: Option<bool>,
 }
 
@@ -163,14 +163,14 @@ impl Serialize for Encoded<'_, WatchEvent> {
 }
 
 impl WatchEvent {
-    /// The record before the change, if it was asked for, existed and was delivered.
+    /// The record before the change, if it was requested, existed and was delivered.
     #[must_use]
     pub fn prev(&self) -> Option<&Record> {
         let (Self::Put { prev, .. } | Self::Delete { prev, .. }) = self;
         prev.as_ref().filter(|_| !self.is_prev_missing())
     }
 
-    /// Whether the previous value was asked for and could not be delivered: it was compacted, or did not fit in the message.
+    /// Whether the previous value was requested and could not be delivered: it was compacted, or did not fit in the message.
     #[must_use]
     pub fn is_prev_missing(&self) -> bool {
         let (Self::Put { prev, .. } | Self::Delete { prev, .. }) = self;

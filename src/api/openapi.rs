@@ -117,7 +117,16 @@ struct Document;
 pub fn openapi_json() -> Bytes {
     static TEXT: OnceLock<Bytes> = OnceLock::new();
     // The document is fixed at compile time, and a test parses what comes out here.
-    TEXT.get_or_init(|| Bytes::from(Document::openapi().to_pretty_json().unwrap_or_default())).clone()
+    TEXT.get_or_init(|| Bytes::from(generate().unwrap_or_default())).clone()
+}
+
+fn generate() -> serde_json::Result<Vec<u8>> {
+    let mut document = serde_json::to_value(Document::openapi())?;
+    let schemas = document.pointer_mut("/components/schemas").and_then(serde_json::Value::as_object_mut);
+    // Only requests reject unknown fields.
+    let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
+    requests.for_each(|(_, schema)| wire::spelling::describe(schema));
+    serde_json::to_vec_pretty(&document)
 }
 
 /// This document
@@ -196,5 +205,22 @@ mod tests {
             let pointer = reference.split('"').next().unwrap();
             assert!(document.pointer(pointer).is_some(), "{pointer}");
         }
+    }
+
+    #[test]
+    fn requests_are_described_with_their_units() {
+        let document = document();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        let with = |field: &str| {
+            let found = schemas.iter().filter(|(_, schema)| schema["properties"].get(field).is_some());
+            found.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>()
+        };
+        let with_ttl = ["CampaignRequest", "GrantLeaseRequest", "LockRequest", "NewTokenRequest", "SignInRequest"];
+        assert_eq!(with("ttl"), with_ttl.into());
+        assert_eq!(with("wait"), ["CampaignRequest", "LockRequest"].into());
+        assert_eq!(with("period"), ["SyncDeclaration"].into());
+        assert_eq!(schemas["SetQuotaRequest"]["properties"]["limit"]["type"][0], "string");
+        assert_eq!(schemas["GrantLeaseRequest"]["required"], serde_json::json!([]));
+        assert_eq!(schemas["SyncDeclaration"]["properties"]["data"]["items"]["oneOf"][1]["type"], "string");
     }
 }

@@ -112,7 +112,8 @@ impl<'a> Query<'a> {
                 Ok(Some(duration))
             }
             _ => {
-                let allowed = format!("a duration such as 2s or 500ms, at most {}", humantime::format_duration(most));
+                let limit = (most < Duration::MAX).then(|| format!(", at most {}", humantime::format_duration(most)));
+                let allowed = format!("a duration such as 2s or 500ms{}", limit.unwrap_or_default());
                 Err(wrong(name, text.as_bytes(), &allowed))
             }
         }

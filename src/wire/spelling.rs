@@ -74,6 +74,27 @@ pub(crate) fn to_canonical(object: &mut Map<String, Value>) -> Result<bool, Inva
     Ok(changed)
 }
 
+/// Adds the spellings that [`to_canonical`] accepts to the JSON schema of a request.
+pub(crate) fn describe(schema: &mut Value) {
+    for (short, field, unit) in FIELDS {
+        let Some(numeric) = schema.pointer_mut(&format!("/properties/{field}")) else { continue };
+        let text = numeric["description"].as_str().unwrap_or_default();
+        let text = format!("{text} Give either this or `{short}`.");
+        numeric["description"] = text.into();
+        let (kind, example) =
+            if unit == Unit::Bytes { (json!(["string", "integer"]), "64MiB") } else { (json!("string"), "5min") };
+        let description = format!("`{field}` with a unit, such as `{example}`.");
+        schema["properties"][short] = json!({ "type": kind, "description": description });
+        if let Some(required) = schema.get_mut("required").and_then(Value::as_array_mut) {
+            required.retain(|name| name != field);
+        }
+    }
+    if let Some(part) = schema.pointer_mut("/properties/data/items") {
+        let text = json!({ "type": "string", "description": "`PREFIX` or `FROM=TO`, as on the command line." });
+        *part = json!({ "oneOf": [part.take(), text] });
+    }
+}
+
 /// Prepares the definition of a backup target, which is replicated as text. Units of durations become lower case, which
 /// older members require. Returns a warning for each ambiguous value.
 pub(crate) fn normalize_backup(block: &mut Map<String, Value>) -> Vec<String> {

@@ -13,6 +13,8 @@ mod names;
 mod node;
 mod pem;
 mod stream;
+#[cfg(test)]
+pub(crate) mod tests;
 
 pub use ca::{CertificateAuthority, IssuedCertificate};
 pub(crate) use client::certificate_rejection;

@@ -20,6 +20,10 @@ impl Status {
         let clients = global.endpoint.iter().map(|endpoint| global.client_once(endpoint));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
         let replies = futures::future::join_all(clients.iter().map(|client| client.status())).await;
+        // During the rotation of a CA, only some nodes may reject the client certificate.
+        let all_reject = replies
+            .iter()
+            .all(|reply| matches!(reply, Err(Error::Refused(problem)) if problem.is_certificate_rejection()));
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
         let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
@@ -35,11 +39,12 @@ impl Status {
                     }
                 }
                 Err(Error::Unavailable { last, .. }) => {
-                    let mut cells = vec!["-".to_owned(); rows[0].len() - 1];
-                    cells.insert(0, endpoint.clone());
-                    cells[7] = "no answer".to_owned();
-                    rows.push(cells);
+                    rows.push(silent_row(endpoint));
                     silent.push(last);
+                }
+                Err(Error::Refused(problem)) if problem.is_certificate_rejection() && !all_reject => {
+                    rows.push(silent_row(endpoint));
+                    silent.push(problem.detail);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -68,6 +73,10 @@ impl Status {
     }
 }
 
+fn silent_row(endpoint: &str) -> Vec<String> {
+    [endpoint, "-", "-", "-", "-", "-", "-", "no answer"].map(str::to_owned).to_vec()
+}
+
 fn row(status: &StatusReply) -> Vec<String> {
     vec![
         status.name.clone(),
@@ -82,4 +91,31 @@ fn row(status: &StatusReply) -> Vec<String> {
             Some(reason) => format!("no: {reason}"),
         },
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::super::Cli;
+    use super::super::failure::Exit;
+    use super::*;
+    use crate::tls::tests::MtlsServer;
+
+    #[tokio::test]
+    async fn an_endpoint_that_rejects_the_certificate_does_not_hide_the_others() {
+        let server = MtlsServer::start().await;
+        let ca = server.ca_file().display().to_string();
+        for (second, expected, start) in
+            [(server.silent_url(), Exit::Unavailable, "2 of 2 endpoints"), (server.url(), Exit::Refused, "https://")]
+        {
+            let endpoints = format!("{},{second}", server.url());
+            let cli =
+                Cli::parse_from(["quorate", "status", "--endpoint", &endpoints, "--cacert", &ca, "--timeout=60s"]);
+            let status = Status {};
+            let Err(Failure::Line(exit, line)) = status.run(&cli.global).await else { panic!("no failure") };
+            assert!(line.starts_with(start) && line.contains("requires a client certificate"), "{line}");
+            assert_eq!(exit, expected);
+        }
+    }
 }

@@ -69,6 +69,11 @@ impl SyncFiles {
     }
 }
 
+/// Names the options of a sync in a TLS error, which names those of a client command.
+pub(super) fn with_sync_options(error: &str) -> String {
+    error.replace("--cacert", "--remote-cacert").replace("--cert", "--remote-cert")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::files::SyncFiles;
+use super::files::{SyncFiles, with_sync_options};
 use super::switchover::SwitchoverAttempt;
 use super::{Context, EventSink};
 use crate::client::Error;
@@ -83,11 +83,14 @@ impl Interrupt {
 
 impl From<Error> for Interrupt {
     fn from(error: Error) -> Self {
-        let hint = match error.code() {
-            Some(Code::Unauthenticated) => "; --remote-token-file must contain a token that is valid at the source",
+        let hint = match &error {
+            Error::Refused(problem) if problem.is_certificate_rejection() => "",
+            _ if error.code() == Some(Code::Unauthenticated) => {
+                "; --remote-token-file must contain a token that is valid at the source"
+            }
             _ => "",
         };
-        Self::Failed(format!("the source: {error}{hint}"))
+        Self::Failed(with_sync_options(&format!("the source: {error}{hint}")))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::files::SyncFiles;
+use super::files::{SyncFiles, with_sync_options};
 use super::runner::Interrupt;
 use crate::client::{Builder, Client, Error, ReadOptions};
 use crate::state::Level;
@@ -51,8 +51,9 @@ impl Source {
         let (mut position, mut unreachable) = (first % urls.len().max(1), None);
         for _ in 0..urls.len() {
             match probe(&single(&builder, &urls[position])?).await {
-                Err(error @ Error::Unavailable { .. }) => {
-                    unreachable = Some(format!("no member of the source answers a linearizable read: {error}"));
+                Err(error) if is_member_failure(&error) => {
+                    let why = format!("no member of the source answers a linearizable read: {error}");
+                    unreachable = Some(with_sync_options(&why));
                     position = (position + 1) % urls.len();
                 }
                 // A refusal comes from a working member; the next request reports it.
@@ -74,7 +75,7 @@ impl Source {
             tokio::time::sleep(PROBE_INTERVAL).await;
             match probe(&self.member).await {
                 Ok(revision) => *newest = revision,
-                Err(Error::Unavailable { .. }) => return,
+                Err(error) if is_member_failure(&error) => return,
                 // The watch itself ends if access is lost.
                 Err(_) => {}
             }
@@ -126,6 +127,15 @@ impl Source {
     }
 }
 
+/// Whether another member may succeed where this one failed. During the rotation of a CA, only some members may reject
+/// the client certificate.
+fn is_member_failure(error: &Error) -> bool {
+    match error {
+        Error::Refused(problem) => problem.is_certificate_rejection(),
+        error => matches!(error, Error::Unavailable { .. }),
+    }
+}
+
 /// A client of one member that gives up quickly.
 fn single(builder: &Builder, url: &str) -> Result<Client, String> {
     builder.clone().endpoints([url]).timeout(PROBE_TIMEOUT).attempts_max(2).build().map_err(|error| error.to_string())
@@ -146,4 +156,26 @@ pub(super) fn local_keys<'a>(parts: &'a [SyncPart], key: &'a [u8]) -> impl Itera
     parts
         .iter()
         .filter_map(|part| Some([part.into.as_bytes(), key.strip_prefix(part.from.as_bytes())?].concat().into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::tests::MtlsServer;
+
+    #[tokio::test]
+    async fn a_member_that_rejects_the_certificate_is_not_taken_for_working() {
+        let server = MtlsServer::start().await;
+        let files = SyncFiles(server.folder.path().to_owned());
+        let cacert_file = Some("ca.crt".to_owned());
+        let declaration = SyncDeclaration { source: vec![server.url()], cacert_file, ..SyncDeclaration::default() };
+        let source = Source::connect(&files, &declaration, 0).await.unwrap();
+        assert!(source.unreachable.is_some());
+        source.member_failed(&mut Revision::new(0)).await;
+
+        let builder = Client::builder().endpoints([server.url()]).tls(server.client_tls());
+        let error = probe(&builder.timeout(Duration::from_secs(60)).build().unwrap()).await.unwrap_err();
+        let reason = Interrupt::from(error).into_reason();
+        assert!(reason.ends_with("requires a client certificate (--remote-cert and --remote-cert-key)"), "{reason}");
+    }
 }

@@ -317,6 +317,14 @@ pub struct Problem {
     pub leader: Option<LeaderHint>,
 }
 
+impl Problem {
+    /// Whether the client made this problem because the TLS handshake rejected its certificate. No request was served,
+    /// so it has no request id. Unlike other refusals, it says nothing about other nodes.
+    pub(crate) fn is_certificate_rejection(&self) -> bool {
+        self.code == Code::Unauthenticated && self.request_id.is_empty()
+    }
+}
+
 /// Why a request is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]

@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::plan::Endpoint;
-use crate::tls::Stream;
+use crate::tls::{self, Stream};
 
 /// The largest answer that is taken, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -47,6 +47,8 @@ pub(super) struct HttpResponse {
 pub(super) enum ExchangeError {
     /// It was not sent.
     Unsent,
+    /// The server rejected the client certificate, and so did not process it.
+    CertificateRejected,
     /// It may have reached the server.
     Unanswered,
 }
@@ -70,9 +72,10 @@ impl Connection {
         let answer = async move {
             let sent = sender.try_send_request(request).await;
             // A request that is handed back was not begun.
-            let response = sent.map_err(|mut error| match error.take_message() {
-                Some(_) => ExchangeError::Unsent,
-                None => ExchangeError::Unanswered,
+            let response = sent.map_err(|mut error| match (error.take_message(), error.into_error()) {
+                (_, error) if tls::certificate_rejection(&error).is_some() => ExchangeError::CertificateRejected,
+                (Some(_), _) => ExchangeError::Unsent,
+                (None, _) => ExchangeError::Unanswered,
             })?;
             let (head, body) = response.into_parts();
             let retry_after = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
@@ -184,5 +187,16 @@ mod tests {
             }
             assert_eq!(connection.exchange(request()).await.err(), Some(ExchangeError::Unsent));
         }
+    }
+
+    #[tokio::test]
+    async fn a_rejected_certificate_does_not_leave_the_outcome_unknown() {
+        let server = tls::tests::MtlsServer::start().await;
+        let (host, authority) = ("127.0.0.1".to_owned(), HeaderValue::from_static("h"));
+        let endpoint =
+            Endpoint { host, port: server.port, authority, tls: Some(server.client_tls()), authorization: None };
+        let request = Request::put("/").header("host", "h").body(Full::default()).unwrap();
+        let mut connection = Connection::open(&endpoint).await.unwrap();
+        assert_eq!(connection.exchange(request).await.err(), Some(ExchangeError::CertificateRejected));
     }
 }

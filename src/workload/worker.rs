@@ -163,6 +163,7 @@ impl Client {
                 self.endpoint_index += 1;
                 Err(match lost {
                     ExchangeError::Unsent => RequestOutcome::Unavailable("connection_closed".to_owned()),
+                    ExchangeError::CertificateRejected => RequestOutcome::Refused("certificate_rejected".to_owned()),
                     ExchangeError::Unanswered => RequestOutcome::Unknown("connection_lost".to_owned()),
                 })
             }

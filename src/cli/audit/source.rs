@@ -15,7 +15,7 @@ use crate::backup::seal::{Identities, OpenError, OpenReader};
 use crate::cli::Failure;
 use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::connect::Global;
-use crate::client::Client;
+use crate::client::{self, Client};
 use crate::codec::text;
 use crate::wire::Code;
 
@@ -195,6 +195,10 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
                 silent.push(format!("{} runs a version without an audit log", member.name));
                 continue;
             }
+            if matches!(&error, client::Error::Refused(problem) if problem.is_certificate_rejection()) {
+                silent.push(format!("{}: {error}", member.name));
+                continue;
+            }
             match Failure::from(error) {
                 Failure::Line(super::super::failure::Exit::Unavailable, why) => {
                     silent.push(format!("{}: {why}", member.name));
@@ -207,7 +211,7 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
     Ok((!silent.is_empty()).then(message))
 }
 
-async fn member_log(client: &Client, name: &str, each: Each<'_>) -> Result<(), crate::client::Error> {
+async fn member_log(client: &Client, name: &str, each: Each<'_>) -> Result<(), client::Error> {
     let mut pieces = pin!(client.audit(0).await?);
     let (mut lines, mut rest, mut at) = (Lines { log: name, begins: true, each }, Vec::new(), 0);
     while let Some(piece) = pieces.try_next().await? {

@@ -176,6 +176,7 @@ impl Client {
         let lost = match answer {
             Ok(Ok(answer)) => return exchange::outcome(action, &answer),
             Ok(Err(ExchangeError::Unsent)) => refused("connection_closed"),
+            Ok(Err(ExchangeError::CertificateRejected)) => refused("certificate_rejected"),
             Ok(Err(ExchangeError::Unanswered)) => unknown("connection_lost"),
             Err(_) => unknown("timeout"),
         };

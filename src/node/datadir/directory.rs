@@ -249,6 +249,7 @@ impl Directory {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                parts::check_unclaimed(&self.path)?;
                 let holds_data = parts::any_holds_data(&self.path)?;
                 return if holds_data { Err(DirectoryError::NoIdentity(self.path.clone())) } else { Ok(None) };
             }
@@ -456,6 +457,18 @@ mod tests {
         fs::write(disk.path().join("r-0.wal"), "x").unwrap();
         assert!(matches!(directory.identity("n2"), Err(DirectoryError::NoIdentity(_))));
         assert!(!swap::is_not_data(dir.path(), "log"));
+    }
+
+    #[test]
+    fn a_linked_folder_of_somebody_else_is_refused_and_is_not_corruption() {
+        for (part, file, reason) in [("state", "photo.jpg", "contains 'photo.jpg'"), ("log", "LOCK", "another node")] {
+            let dir = tempfile::tempdir().unwrap();
+            let disk = parts::link_to_new_disk(dir.path(), part);
+            let file = File::create(disk.path().join(file)).unwrap();
+            file.lock().unwrap();
+            let error = Directory::open(dir.path()).unwrap().identity("n2").unwrap_err();
+            assert!(!error.is_damage() && error.to_string().contains(reason), "{error}");
+        }
     }
 
     #[test]

@@ -9,13 +9,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::directory::DirectoryError;
-use super::swap::{failed, names, sync};
+use super::swap::{exists, failed, names, sync};
+use crate::raft::LOG_CHUNK_EXTENSION;
 
 /// The data of a member. The identity comes last: while it is there, a missing part is noticed.
 pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
 
 /// The folder that a file system keeps at its root. Usually only root can read it.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+/// The file in `log/` that a running node has locked.
+const LOG_LOCK: &str = "LOCK";
 
 /// Whether a part exists, and is not just an empty folder that was prepared for it.
 pub(super) fn holds_data(part: &Path) -> Result<bool, DirectoryError> {
@@ -67,11 +71,41 @@ fn is_bind_mount(_: &Path) -> bool {
     false
 }
 
-/// Copies a part to the new folder `copy`, which appears only once it is complete and durable.
+/// Refuses, for a new node, an external part that belongs to something else. It must not count as this node's corrupt data.
+pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
+    for part in PARTS.map(|part| dir.join(part)).iter().filter(|part| is_external(part)) {
+        let is_locked = |lock: File| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
+        let reason = if let Some(name) = contents(part)?.iter().find(|name| !belongs_to(part, name)) {
+            format!("it contains '{name}', which does not belong there")
+        } else if File::open(part.join(LOG_LOCK)).is_ok_and(is_locked) {
+            "another node is using it".to_owned()
+        } else {
+            continue;
+        };
+        return Err(failed("use", part)(io::Error::other(format!("{reason}; link or mount an empty folder instead"))));
+    }
+    Ok(())
+}
+
+/// Whether a node creates an entry of this name in a part. Other entries of an external part are never copied or removed.
+fn belongs_to(part: &Path, name: &str) -> bool {
+    let name = name.strip_suffix(".tmp").unwrap_or(name);
+    let has_extension = |wanted: &[&str]| name.rsplit_once('.').is_some_and(|(_, found)| wanted.contains(&found));
+    match part.file_name().and_then(|part| part.to_str()) {
+        Some("log") => [LOG_LOCK, "end"].contains(&name) || has_extension(&[LOG_CHUNK_EXTENSION, "lost-end"]),
+        Some("state") => name.trim_end_matches(".condemned").parse::<u64>().is_ok(),
+        Some("snapshots") => has_extension(&["snapshot", "part", "damaged"]),
+        _ => false,
+    }
+}
+
+/// Copies the node's files in a part to the new folder `copy`, which appears only once it is complete and durable.
 pub(super) fn save_copy(part: &Path, copy: &Path) -> Result<(), DirectoryError> {
     let partial = copy.with_extension("tmp");
-    fs::create_dir_all(&partial).map_err(failed("create", &partial))?;
-    if let Err(error) = replace_contents(&partial, part) {
+    if exists(&partial)? {
+        fs::remove_dir_all(&partial).map_err(failed("remove", &partial))?;
+    }
+    if let Err(error) = copy_entries(part, &own_contents(part)?, &partial) {
         // The disk may be full.
         let _ = fs::remove_dir_all(&partial);
         return Err(error);
@@ -80,28 +114,32 @@ pub(super) fn save_copy(part: &Path, copy: &Path) -> Result<(), DirectoryError> 
     copy.parent().map_or(Ok(()), sync)
 }
 
-/// Durably replaces the contents of `folder` with a copy of those of `source`. After a crash it must be repeated.
-pub(super) fn replace_contents(folder: &Path, source: &Path) -> Result<(), DirectoryError> {
-    clear(folder)?;
-    for name in contents(source)? {
-        let (from, to) = (source.join(&name), folder.join(&name));
+/// Durably replaces the node's files in a part with a copy of those in `source`. After a crash it must be repeated.
+pub(super) fn replace_contents(part: &Path, source: &Path) -> Result<(), DirectoryError> {
+    clear(part)?;
+    copy_entries(source, &contents(source)?, part)
+}
+
+/// Durably removes the node's files from a part.
+pub(super) fn clear(part: &Path) -> Result<(), DirectoryError> {
+    for path in own_contents(part)?.iter().map(|name| part.join(name)) {
+        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(failed("remove", &path))?;
+    }
+    sync(part)
+}
+
+fn copy_entries(source: &Path, entries: &[String], target: &Path) -> Result<(), DirectoryError> {
+    fs::create_dir_all(target).map_err(failed("create", target))?;
+    for name in entries {
+        let (from, to) = (source.join(name), target.join(name));
         if from.is_dir() {
-            fs::create_dir(&to).map_err(failed("create", &to))?;
-            replace_contents(&to, &from)?;
+            copy_entries(&from, &names(&from)?, &to)?;
         } else {
             copy_file(&from, &to).map_err(failed("copy", &from))?;
         }
     }
-    sync(folder)
-}
-
-/// Durably removes the contents of a folder.
-pub(super) fn clear(folder: &Path) -> Result<(), DirectoryError> {
-    for path in contents(folder)?.iter().map(|name| folder.join(name)) {
-        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        removed.map_err(failed("remove", &path))?;
-    }
-    sync(folder)
+    sync(target)
 }
 
 /// Keeps the modification time, which the state store checks.
@@ -114,6 +152,10 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
 
 fn contents(folder: &Path) -> Result<Vec<String>, DirectoryError> {
     Ok(names(folder)?.into_iter().filter(|name| name != LOST_AND_FOUND).collect())
+}
+
+fn own_contents(part: &Path) -> Result<Vec<String>, DirectoryError> {
+    Ok(names(part)?.into_iter().filter(|name| belongs_to(part, name)).collect())
 }
 
 /// Makes a part a symbolic link to the root of an empty file system, which lasts as long as the result.

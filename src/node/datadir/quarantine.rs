@@ -214,20 +214,38 @@ mod tests {
     }
 
     #[test]
+    fn other_files_on_the_disk_of_a_part_are_neither_copied_nor_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = parts::link_to_new_disk(dir.path(), "snapshots");
+        for part in ["state", "log"] {
+            std::os::unix::fs::symlink(disk.path(), dir.path().join(part)).unwrap();
+        }
+        for file in ["1-9.snapshot", "1", "r-0.wal", "photo.jpg"] {
+            fs::write(disk.path().join(file), file).unwrap();
+        }
+        let folder = set_aside(dir.path()).unwrap().unwrap();
+        assert_eq!(names(&folder.join("snapshots")).unwrap(), ["1-9.snapshot"]);
+        assert_eq!(names(&folder.join("log")).unwrap(), ["r-0.wal"]);
+        let mut left = names(disk.path()).unwrap();
+        left.sort();
+        assert_eq!(left, ["lost+found", "photo.jpg"]);
+    }
+
+    #[test]
     fn parts_on_other_disks_are_emptied_and_stay_in_place() {
         for is_resumed in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let disks = ["log", "state"].map(|part| parts::link_to_new_disk(dir.path(), part));
             assert_eq!(set_aside(dir.path()).unwrap(), None, "they are empty");
-            for file in ["identity", "log/a", "log/b", "state/a"] {
+            for file in ["identity", "log/a.wal", "log/end", "state/1", "state/2.condemned"] {
                 fs::write(dir.path().join(file), file).unwrap();
             }
             if is_resumed {
                 parts::save_copy(&dir.path().join("log"), &dir.path().join("damaged-1.tmp/log")).unwrap();
-                fs::remove_file(dir.path().join("log/b")).unwrap();
+                fs::remove_file(dir.path().join("log/end")).unwrap();
             }
             let folder = set_aside(dir.path()).unwrap().unwrap();
-            for file in ["identity", "log/a", "log/b"] {
+            for file in ["identity", "log/a.wal", "log/end"] {
                 assert_eq!(fs::read_to_string(folder.join(file)).unwrap(), file);
             }
             assert!(dir.path().join("log").is_symlink() && !folder.join("log").is_symlink());

@@ -307,28 +307,28 @@ mod tests {
         for (had_data, stop) in [false, true].into_iter().flat_map(|had_data| (0..7).map(move |stop| (had_data, stop)))
         {
             let dir = tempfile::tempdir().unwrap();
-            let disk = parts::link_to_new_disk(dir.path(), "log");
+            let disk = parts::link_to_new_disk(dir.path(), "state");
             if had_data {
-                fs::write(disk.path().join("old"), "old").unwrap();
+                fs::write(disk.path().join("7"), "old").unwrap();
             }
             let preparation = begin(dir.path()).unwrap();
-            fs::create_dir_all(preparation.path().join("log/folder")).unwrap();
-            let file = File::create(preparation.path().join("log/folder/new")).unwrap();
+            fs::create_dir_all(preparation.path().join("state/1")).unwrap();
+            let file = File::create(preparation.path().join("state/1/new")).unwrap();
             file.set_modified(std::time::UNIX_EPOCH).unwrap();
             let swap = preparation.complete().unwrap();
             for _ in 0..stop {
                 swap.advance().unwrap();
             }
-            if swap.new_folder().join("log.copying").exists() {
-                fs::write(disk.path().join("partial"), "").unwrap();
+            if swap.new_folder().join("state.copying").exists() {
+                fs::write(disk.path().join("2"), "").unwrap();
             }
             unfinished(dir.path()).unwrap().iter().for_each(|swap| swap.finish().unwrap());
             let mut found = names(disk.path()).unwrap();
             found.sort();
-            assert_eq!(found, ["folder", "lost+found"], "stopped after step {stop}");
-            let modified = fs::metadata(dir.path().join("log/folder/new")).unwrap().modified().unwrap();
+            assert_eq!(found, ["1", "lost+found"], "stopped after step {stop}");
+            let modified = fs::metadata(dir.path().join("state/1/new")).unwrap().modified().unwrap();
             assert_eq!(modified, std::time::UNIX_EPOCH);
-            assert_eq!((swap.aside().exists(), swap.aside().join("log/old").exists()), (had_data, had_data));
+            assert_eq!((swap.aside().exists(), swap.aside().join("state/7").exists()), (had_data, had_data));
             assert_eq!(names(dir.path()).unwrap().len(), 1 + usize::from(had_data));
         }
     }

@@ -16,7 +16,6 @@ use super::retention::is_outgrown;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::raft::proposer::clocks::Clocks;
-use crate::raft::replication::snapshot_transfer::is_incoming;
 use crate::raft::types::SnapshotMeta;
 use crate::state::PinnedState;
 use crate::state::snapshot::{self, SnapshotError};
@@ -272,7 +271,8 @@ impl SnapshotStore {
                         }
                     }
                 }
-            } else if !path.is_dir() && !is_incoming(&name) && !name.ends_with(DAMAGED) {
+            } else if !path.is_dir() && (name == FOREIGN || name.ends_with(&format!(".{EXTENSION}.tmp"))) {
+                // No other file: the directory may be on a disk that also holds the log, or an operator's files.
                 tracing::warn!(file = name, "removing an incomplete snapshot file");
                 std::fs::remove_file(&path).map_err(io)?;
             }
@@ -448,6 +448,17 @@ mod tests {
         let position = LogPosition { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(9) };
         machine.apply_membership(position, super::super::membership::encode_membership(&Default::default()));
         SnapshotStore::open(dir, ClusterId::new(cluster)).unwrap().write(&machine.pin()).unwrap()
+    }
+
+    #[test]
+    fn opening_removes_incomplete_snapshots_and_no_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [("1-9.snapshot.tmp", false), (FOREIGN, false), ("r-0.wal", true), ("notes.tmp", true)];
+        for (name, _) in files {
+            std::fs::write(dir.path().join(name), "x").unwrap();
+        }
+        SnapshotStore::open(dir.path(), ClusterId::new(7)).unwrap();
+        assert_eq!(files.map(|(name, _)| (name, dir.path().join(name).exists())), files);
     }
 
     #[test]

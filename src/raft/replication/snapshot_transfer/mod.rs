@@ -18,7 +18,7 @@ mod throttle;
 
 pub(in crate::raft) use holds::LogHolds;
 pub(in crate::raft) use metrics::TransferMetrics;
-pub(in crate::raft) use receiver::{Receiver, is_incoming};
+pub(in crate::raft) use receiver::Receiver;
 pub(in crate::raft) use sender::send;
 
 use throttle::Throttle;

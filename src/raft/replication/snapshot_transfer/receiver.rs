@@ -61,7 +61,7 @@ fn incoming_name(offer: &SnapshotOffer) -> String {
 }
 
 /// Whether a file name is one of a snapshot that is being received.
-pub(in crate::raft) fn is_incoming(name: &str) -> bool {
+fn is_incoming(name: &str) -> bool {
     name.starts_with("incoming-")
 }
 

@@ -146,10 +146,12 @@ fn position(view: &StateView, name: &[u8], own: &HeldLock) -> Result<Position, L
     };
     let (mut previous, mut foreign) = (None::<Record>, None);
     each_direct_key(view, name, |record| {
+        // One transaction can create several claims. They are ordered by key, which is also the order of this scan.
         let created = record.meta.create_revision;
-        if created < own.token && !is_claim(name, &record) {
+        let is_earlier = (created, &record.key) < (own.token, &own.key);
+        if is_earlier && !is_claim(name, &record) {
             foreign = Some(record.key);
-        } else if created < own.token && previous.as_ref().is_none_or(|other| other.meta.create_revision < created) {
+        } else if is_earlier && previous.as_ref().is_none_or(|other| other.meta.create_revision <= created) {
             previous = Some(record);
         }
     })?;

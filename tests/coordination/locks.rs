@@ -219,3 +219,17 @@ async fn another_key_under_the_name_is_neither_a_claim_nor_waited_for() {
     assert_eq!(http.list("prefix=l/").await.count, 1, "no claim is left");
     assert_eq!(http.get("/v1/kv/l/7").await.text().await.unwrap(), "data");
 }
+
+#[tokio::test]
+async fn of_two_claims_from_one_transaction_only_one_holds_the_lock() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    for id in [7, 8] {
+        assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": id})).await.0, 201);
+    }
+    let puts = [7, 8].map(|id| json!({"put": {"key": format!("l/{id}"), "value": "", "lease": id}}));
+    http.txn(json!({ "success": puts })).await;
+    assert_eq!(post(&http, "/v1/locks/l", json!({"lease": 8})).await.1["code"], "lock_held");
+    let holder = lock(&http, "l", json!({"lease": 7})).await;
+    assert_eq!(http.get("/v1/locks/l").await.json::<LockReply>().await.unwrap(), holder);
+}

@@ -162,15 +162,18 @@ impl Job {
     }
 
     /// Collects the inherited processes that have exited, so that they do not stay as zombies.
-    fn reap_orphans(&self) {
+    fn reap_orphans(&mut self) {
         for process in self.others() {
             let _ = waitpid(Some(process.pid), WaitOptions::NOHANG);
+        }
+        if let Some(probe) = &mut self.probe {
+            probe.check_exit(clock::now());
         }
     }
 
     /// Forwards a signal to the processes that it is meant for, unless they have received it already.
     fn forward(&mut self, signal: Signal) {
-        let reached_group = self.probe.take().is_some_and(GroupProbe::was_signalled);
+        let reached_group = self.probe.take().is_some_and(|probe| probe.was_signalled(clock::now()));
         self.probe = GroupProbe::spawn();
         let mut others = self.others();
         others.retain(|process| match signal {

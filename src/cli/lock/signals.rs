@@ -12,12 +12,16 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::processes::Process;
 use crate::cli::Failure;
+use crate::clock::Instant;
 
 const FORWARDED: [Signal; 7] =
     [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM];
 
 /// Exits with 0 at the end of its input, unless one of [`FORWARDED`] arrived first.
 const PROBE_SCRIPT: &str = "trap 'exit 1' TERM INT HUP QUIT USR1 USR2 ALRM; read -r line; :; exit 0";
+
+/// A probe that exited longer before a signal arrived was ended on its own, as by `killall sh`.
+const SAME_SIGNAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Sends SIGCONT to the process `$0` after each of the given pauses.
 const WAKE_UP_SCRIPT: &str = "for pause; do sleep \"$pause\" && kill -CONT \"$0\" || exit; done";
@@ -63,29 +67,42 @@ fn shell(script: &str) -> Command {
 /// An idle process in this process group. It shows whether a signal was sent to the whole group, as by Ctrl-C.
 ///
 /// The command has then received the signal already. Many programs abort without cleanup on a second one.
-pub(super) struct GroupProbe(Child);
+pub(super) struct GroupProbe {
+    shell: Child,
+    exited_at: Option<Instant>,
+}
 
 impl GroupProbe {
     pub(super) fn spawn() -> Option<Self> {
-        shell(PROBE_SCRIPT).stdin(Stdio::piped()).spawn().ok().map(Self)
+        shell(PROBE_SCRIPT).stdin(Stdio::piped()).spawn().ok().map(|shell| Self { shell, exited_at: None })
     }
 
     pub(super) fn pid(&self) -> Pid {
-        Pid::from_child(&self.0)
+        Pid::from_child(&self.shell)
     }
 
-    /// Ends the probe, and returns whether it had received a signal.
-    pub(super) fn was_signalled(mut self) -> bool {
+    /// Notes the time if the probe has exited.
+    pub(super) fn check_exit(&mut self, now: Instant) {
+        if matches!(self.shell.try_wait(), Ok(Some(_))) {
+            self.exited_at.get_or_insert(now);
+        }
+    }
+
+    /// Ends the probe, and returns whether it has just received a signal.
+    pub(super) fn was_signalled(mut self, now: Instant) -> bool {
+        if let Some(exited_at) = self.exited_at {
+            return now < exited_at + SAME_SIGNAL_WITHIN;
+        }
         let _ = kill_process(self.pid(), Signal::CONT);
         // `wait` closes its input first.
-        self.0.wait().is_ok_and(|status| !status.success())
+        self.shell.wait().is_ok_and(|status| !status.success())
     }
 }
 
 impl Drop for GroupProbe {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.shell.kill();
+        let _ = self.shell.wait();
     }
 }
 
@@ -113,5 +130,21 @@ impl Drop for WakeUpTimer {
         let _ = self.0.wait();
         // Its `sleep` is now a child of this process. In a container, nothing else might reap it.
         while waitpgid(self.pid(), WaitOptions::empty()).is_ok() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_that_was_ended_earlier_does_not_swallow_a_signal() {
+        for (delay, expected) in [(Duration::ZERO, true), (SAME_SIGNAL_WITHIN, false)] {
+            let (mut probe, now) = (GroupProbe::spawn().unwrap(), crate::clock::now());
+            probe.shell.kill().unwrap();
+            probe.shell.wait().unwrap();
+            probe.check_exit(now);
+            assert_eq!(probe.was_signalled(now + delay), expected);
+        }
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct DatarefServer {
 pub(super) enum DatarefForm {
     /// The value, until the revision is compacted. Members below format level 9 serve only this form.
     ValueInHistory,
-    /// The value, also after compaction if it is still current.
+    /// The value, also after compaction while the store still has it.
     Value,
     /// The whole `data` of the event, which is then left out of the event, as CloudEvents requires.
     Data,
@@ -197,7 +197,8 @@ impl EventBuilder {
         let id = format!("{}/{revision}/{:016x}{run}", self.cluster, xxh3_64(&names));
         let mut event = self.event(id, kind, Some(key), &change);
         if let WatchEvent::Put { record, .. } = change {
-            // The revision that wrote a listed key may have been compacted long ago.
+            // The revision that wrote a listed key may have been compacted long ago. Only the other forms allow that.
+            let listed_at = listed_at.filter(|_| server.form == DatarefForm::ValueInHistory);
             let revision = listed_at.map_or(revision, Revision::get);
             let record = Record { value: None, ..record };
             event.reference = Some(Box::new(Reference { record, local_key, revision, server: server.clone() }));

@@ -12,7 +12,7 @@ use super::files::SyncFiles;
 use super::runner::{COMMAND_TIMEOUT, Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, SyncRunner, covering_range, range};
 use super::sinks::{DeliveryError, SinkClient};
 use crate::clock::{self, Instant};
-use crate::node::{ChangeBatch, WatchError, WatchSpec, Watcher};
+use crate::node::{ChangeBatch, NodeStatus, WatchError, WatchSpec, Watcher};
 use crate::state::{ComparisonProgress, Level, Mirror, MirrorChange, MirrorProgress};
 use crate::types::{Revision, Selector, Sink};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
@@ -34,6 +34,8 @@ struct SinkConnection {
     /// Receives the events in place of `sink`.
     replacement: Option<EventSink>,
     builder: EventBuilder,
+    /// This node's client URL, for `dataref`. Another member may be down.
+    own_url: String,
     client: Option<SinkClient>,
 }
 
@@ -61,13 +63,20 @@ impl SinkConnection {
 impl SyncRunner {
     /// Runs one round of a feed.
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let own = self.node.status_without_sizes().cluster_id;
+        let NodeStatus { cluster_id: own, member, .. } = self.node.status_without_sizes();
         let builder = EventBuilder::new(own, declaration.data.clone());
         let sink = declaration.sink.as_deref().unwrap_or_default().parse::<Sink>();
         let sink = sink.map_err(|error| Interrupt::Failed(error.to_string()))?;
         let (files, replacement) = (self.files.clone(), self.sink.clone());
-        let mut connection =
-            SinkConnection { declaration: declaration.clone(), sink, files, replacement, builder, client: None };
+        let mut connection = SinkConnection {
+            declaration: declaration.clone(),
+            sink,
+            files,
+            replacement,
+            builder,
+            own_url: member.client_url,
+            client: None,
+        };
         // The lag is reported even if the sink is unreachable.
         self.observe_revision(self.node.revision());
         // Connect at once, so that a wrong address is reported even if there is nothing to deliver.
@@ -157,7 +166,7 @@ impl SyncRunner {
             }
             let page = self.page(range(&part.from, comparing.behind.as_ref())?, Some(at.revision)).await?;
             let last = page.records.last().map(|last| last.key.as_bytes().slice(part.from.len()..));
-            let server = self.dataref_server(&connection.sink);
+            let server = self.dataref_server(connection);
             let listed =
                 |record| connection.builder.listed(Record::from_state(record, false), &part, at.revision, &server);
             let events: Vec<Event> = page.records.into_iter().map(listed).collect();
@@ -252,20 +261,20 @@ impl SyncRunner {
     }
 
     fn events(&self, connection: &SinkConnection, batch: &ChangeBatch) -> Vec<Event> {
-        let server = self.dataref_server(&connection.sink);
+        let server = self.dataref_server(connection);
         let changes = batch.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
         changes.flat_map(|change| connection.builder.change(&change, &server)).collect()
     }
 
-    fn dataref_server(&self, sink: &Sink) -> Arc<DatarefServer> {
-        let form = if sink.has_option(Sink::STRICT_DATAREF) {
+    fn dataref_server(&self, connection: &SinkConnection) -> Arc<DatarefServer> {
+        let form = if connection.sink.has_option(Sink::STRICT_DATAREF) {
             DatarefForm::Data
         } else if self.node.applied_level() >= Level::CHECKED_APPLY {
             DatarefForm::Value
         } else {
             DatarefForm::ValueInHistory
         };
-        Arc::new(DatarefServer { url: self.node.client_urls().into_iter().next().unwrap_or_default(), form })
+        Arc::new(DatarefServer { url: connection.own_url.clone(), form })
     }
 
     async fn deliver_status(&mut self, connection: &mut SinkConnection, status: StatusEvent) -> Result<(), Interrupt> {

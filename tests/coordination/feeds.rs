@@ -1,5 +1,6 @@
 //! Feeds: which events a sink receives, in which order, and how gaps are reported.
 
+mod datarefs;
 mod kafka;
 mod nats;
 mod webhooks;

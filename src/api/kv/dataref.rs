@@ -1,7 +1,7 @@
 //! Serves the URLs that a feed puts in `dataref` when a value is too large for its sink.
 //!
-//! They differ from a plain read at a revision in two ways. A value that is still current is returned even if the
-//! revision has been compacted. With `dataref=data`, the response is the `data` of the event.
+//! They differ from a plain read at a revision in two ways. The value written at a compacted revision is
+//! returned as long as the store still has it. With `dataref=data`, the response is the `data` of the event.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -43,23 +43,30 @@ impl Dataref {
     }
 }
 
-/// Reads a key at a revision. If that revision is compacted, reads the current record, provided it is no newer.
+/// Reads a key at a revision. If that revision is compacted, looks for the record that it wrote.
 pub(super) async fn read(
     api: &Api,
     call: &mut Call,
     key: &Key,
     freshness: Freshness,
 ) -> Result<Option<state::Record>, Failure> {
-    let compacted = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
-        Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => error,
+    let (oldest, compacted) = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
+        Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { oldest, .. }))) => (oldest, error),
         view => return Ok(view?.get(key).map_err(ReadError::from)?),
     };
-    let current = Freshness { at_revision: None, ..freshness };
-    let view = call.read(api, current, Some(KeySpan::one(key.as_ref()))).await?;
-    match view.get(key).map_err(ReadError::from)? {
-        Some(record) if Some(record.meta.mod_revision) <= freshness.at_revision => Ok(Some(record)),
-        _ => Err(compacted),
+    // A record that survived compaction is visible at the oldest revision. That revision can be compacted meanwhile.
+    for at_revision in [Some(oldest), None] {
+        let view = match call.read(api, Freshness { at_revision, ..freshness }, Some(KeySpan::one(key.as_ref()))).await
+        {
+            Err(Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => continue,
+            view => view?,
+        };
+        // An older record is another value: the cluster may have been restored to a point before the event.
+        let record = view.get(key).map_err(ReadError::from)?;
+        let record = record.filter(|record| Some(record.meta.mod_revision) == freshness.at_revision);
+        return record.map(Some).ok_or(compacted);
     }
+    Err(compacted)
 }
 
 /// The response with the `data` of the put event of a record.

@@ -108,6 +108,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
         compact().await;
     }
     http.put("k/a b", "newer").await;
+    compact().await;
     for path in [plain, strict] {
         http.refused(&refused("GET", &path, 410, "revision_compacted")).await;
     }

@@ -89,7 +89,7 @@ pub use crate::{
         Origin, StartError,
     },
     raft::{RaftConfig, Timers},
-    state::{Grant, Right},
+    state::{Grant, Permission},
     tls::{NodeTls, TlsFiles},
 };
 

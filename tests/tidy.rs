@@ -175,7 +175,7 @@ const MODULES: &[Module] = &[
             "transport",
             // Only for its configuration.
             "state::Grant",
-            "state::Right",
+            "state::Permission",
             "raft::RaftConfig",
             "raft::Timers",
             "node",

@@ -177,7 +177,7 @@ impl Node {
         }
         context.tasks.wait().await;
         if let Some(audit) = self.0.audit.get() {
-            audit.end().await;
+            audit.close().await;
         }
     }
 }

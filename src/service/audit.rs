@@ -242,7 +242,7 @@ mod tests {
         };
         drop(begin("PUT /v1/quotas", true));
         drop(begin("GET /v1/kv/a", false));
-        log.end().await;
+        log.close().await;
         let (page, _) = log.page(log.position_after(1).await.unwrap()).await.unwrap();
         let told = String::from_utf8(page.into()).unwrap();
         assert!(told.lines().count() == 2 && told.contains("PUT /v1/quotas") && !told.contains("status"), "{told}");

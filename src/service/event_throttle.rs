@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
 
-/// So many are told in a second.
+/// The events allowed in one window.
 const PER_SECOND: u32 = 5;
 
-/// What was told lately.
+/// Decides which events of one kind are logged.
 #[derive(Debug, Default)]
 pub(crate) struct EventThrottle(Mutex<ThrottleWindow>);
 
-/// What was told since a moment.
+/// The counts of the current window.
 #[derive(Debug, Default)]
 struct ThrottleWindow {
     since: Option<Instant>,
@@ -25,7 +25,7 @@ struct ThrottleWindow {
 }
 
 impl EventThrottle {
-    /// Whether one more may be told now, and then how many were left out before it.
+    /// If one more event is allowed now, returns the number suppressed before it.
     pub(crate) fn admit(&self) -> Option<u64> {
         self.0.lock().admit(clock::now())
     }

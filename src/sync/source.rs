@@ -40,7 +40,7 @@ impl Source {
         declaration: &SyncDeclaration,
         first: usize,
     ) -> Result<Self, String> {
-        let mut builder = Client::builder().repeats_writes(true);
+        let mut builder = Client::builder().retry_writes(true);
         if let Some(tls) = files.tls(declaration)? {
             builder = builder.tls(tls);
         }

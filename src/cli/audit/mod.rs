@@ -99,7 +99,7 @@ impl Search {
         let is_refused = matches!(record.status, Some(401 | 403));
         let request = self.request.as_deref().unwrap_or_default();
         (self.user.is_none() || self.user == record.user)
-            && self.key.as_ref().is_none_or(|key| record.keys.iter().any(|access| access.holds(key.as_bytes())))
+            && self.key.as_ref().is_none_or(|key| record.keys.iter().any(|access| access.contains(key.as_bytes())))
             && record.request.contains(request)
             && (is_refused || !self.refused)
             && *record.time >= *since

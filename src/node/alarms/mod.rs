@@ -168,7 +168,7 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
 
 /// Whether the audit log can't be written.
 fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
-    let (since, why) = audit.trouble()?;
+    let (since, why) = audit.write_failure()?;
     let cause = Cause {
         name: "audit_failing",
         since: Some(since),

@@ -4,7 +4,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{AlarmSource, Board, Cause, Causes, INTERVAL};
+use super::cause::{Cause, Causes};
+use super::{AlarmSource, Board, INTERVAL};
 use crate::clock;
 use crate::node::tasks::Tasks;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Cause, Causes};
+use super::cause::{Cause, Causes};
 use crate::raft::{ClockError, RaftNode};
 
 pub(super) fn causes(raft: &RaftNode) -> Causes {

@@ -12,7 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-use super::{Cause, Causes};
+use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
 

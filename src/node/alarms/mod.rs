@@ -7,6 +7,7 @@
 //! An alarm keeps its name and start time while its cause lasts, and says what to do. It is logged once when it is
 //! raised, and once when it is cleared.
 
+pub(super) mod cause;
 pub(super) mod certificates;
 mod clocks;
 mod disk;
@@ -24,6 +25,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 
+use self::cause::{Cause, Causes};
 use self::disk::Disk;
 use self::quorum::QuorumAlarms;
 use super::auth::AuthState;
@@ -56,20 +58,7 @@ pub struct Alarm {
     pub action: String,
 }
 
-/// The cause of an alarm, at this moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cause {
-    pub(super) name: &'static str,
-    /// Since when, where that is known better than by when it was found.
-    pub(super) since: Option<WallTime>,
-    pub(super) detail: String,
-    pub(super) action: &'static str,
-}
-
-/// What was found, each with what it is about.
-pub(super) type Causes = Vec<(String, Cause)>;
-
-/// Who looks: what one does not find may well be found by another.
+/// The task that reports a set of alarms. Its report clears only its own alarms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AlarmSource {
     /// [`AlarmChecks`].

@@ -14,7 +14,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::{Cause, Causes};
+use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{self, Prober};
 use crate::node::context::Context;

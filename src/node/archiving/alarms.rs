@@ -12,7 +12,7 @@ use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, Gap}
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
-use crate::node::alarms::{Cause, Causes};
+use crate::node::alarms::cause::{Cause, Causes};
 use crate::types::WallTime;
 
 /// A store that fails for less than this is no news.

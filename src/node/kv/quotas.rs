@@ -20,7 +20,7 @@ use super::read::{barrier_error, read};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::alarms::{Cause, Causes};
+use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};

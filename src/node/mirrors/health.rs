@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::MirrorManager;
 use crate::clock::{self, Instant};
-use crate::node::alarms::{Cause, Causes};
+use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
 

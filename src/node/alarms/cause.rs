@@ -1,0 +1,16 @@
+//! The cause of an alarm, as the parts of a node report it.
+
+use crate::types::WallTime;
+
+/// The cause of an alarm, at this moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::node) struct Cause {
+    pub(in crate::node) name: &'static str,
+    /// When it began, if that is known. Otherwise the alarm starts when the cause is first reported.
+    pub(in crate::node) since: Option<WallTime>,
+    pub(in crate::node) detail: String,
+    pub(in crate::node) action: &'static str,
+}
+
+/// Causes, each with its subject.
+pub(in crate::node) type Causes = Vec<(String, Cause)>;

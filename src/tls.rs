@@ -17,8 +17,8 @@ mod stream;
 pub(crate) mod tests;
 
 pub use ca::{CertificateAuthority, IssuedCertificate};
-pub(crate) use client::certificate_rejection;
 pub use client::{ClientTls, remedy};
+pub(crate) use client::{certificate_rejection, explain};
 pub(crate) use expiry::{ChainLink, Expiry};
 pub use node::{NodeTls, TlsFiles};
 pub(crate) use pem::ignored_certificates;

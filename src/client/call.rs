@@ -501,16 +501,13 @@ fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> AttemptE
     }
 }
 
-/// The innermost cause: what the system said, without the layers in between.
+/// The innermost cause of an error, without the layers around it.
 pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;
     while let Some(deeper) = cause.source() {
         cause = deeper;
     }
-    match tls::remedy(cause) {
-        Some(what) => format!("{cause}; {what}"),
-        None => cause.to_string(),
-    }
+    tls::explain(cause).unwrap_or_else(|| cause.to_string())
 }
 
 fn whole(duration: Duration) -> Duration {

@@ -74,6 +74,21 @@ pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
     })
 }
 
+/// A TLS error and what to do about it, for a user; `None` for other errors.
+pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+    let remedy = remedy(error)?;
+    // Only these messages of rustls add facts: dates and names. The others are its internal names.
+    let adds_facts = matches!(
+        tls_error(error)?,
+        Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYetContext { .. }
+                | CertificateError::NotValidForNameContext { .. }
+        )
+    );
+    Some(if adds_facts { format!("{error}; {remedy}") } else { remedy.to_owned() })
+}
+
 /// The TLS configuration of a client. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClientTls(Arc<ClientConfig>);

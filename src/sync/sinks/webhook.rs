@@ -12,11 +12,11 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, DATE, HeaderMap, HeaderName, 
 
 use super::signing::Signer;
 use super::{DeliveryError, EVENT_BYTES_MAX, EVENT_TYPE, send_by_key};
-use crate::client::http_client;
+use crate::client::{http_client, root_cause};
 use crate::clock;
 use crate::host;
 use crate::sync::event::Event;
-use crate::sync::files::SyncFiles;
+use crate::sync::files::{SyncFiles, with_sync_options};
 use crate::types::WallTime;
 use crate::wire::SyncDeclaration;
 
@@ -103,9 +103,7 @@ impl Webhook {
         }
         let response = request.body(body).send().await.map_err(|error| {
             // The URL may contain a secret.
-            let error = error.without_url();
-            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-            format!("the webhook can't be reached: {error}{cause}")
+            format!("the webhook can't be reached: {}", with_sync_options(&root_cause(&error.without_url())))
         })?;
         let status = response.status();
         if status.is_success() {
@@ -147,6 +145,24 @@ fn batch_len(events: &[Event], most: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::tests::MtlsServer;
+
+    #[tokio::test]
+    async fn a_tls_failure_is_reported_with_its_cause_and_the_option_that_fixes_it() {
+        let (server, other) = (MtlsServer::start().await, MtlsServer::start().await);
+        let declaration = SyncDeclaration { cacert_file: Some("ca.crt".to_owned()), ..SyncDeclaration::default() };
+        for (trusted, expected) in [
+            (&server, "requires a client certificate (--remote-cert and --remote-cert-key)"),
+            (
+                &other,
+                "reached: its certificate is not signed by a trusted CA: pass the CA certificate (--remote-cacert)",
+            ),
+        ] {
+            let webhook = Webhook::new(&server.url(), &declaration, &SyncFiles(trusted.folder.path().to_owned()));
+            let error = webhook.unwrap().post("1", EVENT_TYPE, Bytes::new()).await.unwrap_err();
+            assert!(matches!(&error, DeliveryError::Failed(why) if why.ends_with(expected)), "{error:?}");
+        }
+    }
 
     #[test]
     fn retry_after_is_read_as_seconds_or_as_a_date_and_is_limited() {

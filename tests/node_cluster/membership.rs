@@ -75,6 +75,12 @@ impl Group {
         self.nodes.remove(name).expect("it runs").stop().await;
     }
 
+    /// Deletes the directory of a stopped node. Its store closes after `stop` has returned, and writes a last file then.
+    async fn erase(&self, name: &str) {
+        let dir = self.dir.path().join(name);
+        until("the directory to be deleted", || async { std::fs::remove_dir_all(&dir).is_ok() }).await;
+    }
+
     async fn restart(&mut self, name: &str) {
         let listener = rebind(&self.first[name]).await;
         let config = NodeConfig { origin: Origin::Directory, ..config(self.dir.path(), name, &self.first) };
@@ -187,7 +193,7 @@ async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
 
     // Its directory is of no use any more; an empty one gets another id.
     group.stop("n4").await;
-    std::fs::remove_dir_all(group.dir.path().join("n4")).unwrap();
+    group.erase("n4").await;
     group.join("n4", false).await.unwrap();
     group.await_roles("n1", &["n1", "n2", "n3"], &["n4"]).await;
     assert!(group.id("n4").await > id);
@@ -288,7 +294,7 @@ async fn a_first_member_that_was_removed_joins_anew_once_its_directory_is_empty(
     group.change("n1", Change::Remove(id), PLAIN).await.unwrap();
     group.await_roles("n1", &["n1", "n2"], &[]).await;
     group.stop("n3").await;
-    std::fs::remove_dir_all(group.dir.path().join("n3")).unwrap();
+    group.erase("n3").await;
     let mut config = config(group.dir.path(), "n3", &group.first);
     config.member.zone = "dc3".into();
     let node = start(config, rebind(&group.first["n3"]).await).await.map_err(|error| error.to_string()).unwrap();
@@ -455,7 +461,7 @@ async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_othe
     group.nodes.insert("n4".into(), node);
     group.await_roles("n2", &["n2", "n3", "n4"], &[]).await;
     // The machine that it replaced is mended, and is a member again.
-    std::fs::remove_dir_all(group.dir.path().join("n1")).unwrap();
+    group.erase("n1").await;
     group.join("n1", true).await.unwrap();
     group.await_roles("n2", &["n1", "n2", "n3", "n4"], &[]).await;
     let (mended, old) = (group.id("n1").await, group.id("n4").await);
@@ -463,7 +469,7 @@ async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_othe
     group.change("n2", Change::Update(old, zone), PLAIN).await.unwrap();
 
     group.stop("n4").await;
-    std::fs::remove_dir_all(group.dir.path().join("n4")).unwrap();
+    group.erase("n4").await;
     let node = start(config.clone(), rebind(&address).await).await.map_err(|error| error.to_string()).unwrap();
     group.nodes.insert("n4".into(), node);
     until("n4 to have another id", || async { group.id("n4").await != old }).await;
@@ -478,7 +484,7 @@ async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_othe
     group.change("n2", Change::Update(old, votes(false)), PLAIN).await.unwrap();
     group.await_roles("n2", &["n1", "n2", "n3"], &["n4"]).await;
     group.stop("n4").await;
-    std::fs::remove_dir_all(group.dir.path().join("n4")).unwrap();
+    group.erase("n4").await;
     let config = NodeConfig { origin: group.joining("n4", &address, true).origin, ..config };
     let node = start(config, rebind(&address).await).await.map_err(|error| error.to_string()).unwrap();
     group.nodes.insert("n4".into(), node);

@@ -228,7 +228,9 @@ mod tests {
     use super::*;
     use crate::migrate::formats::ReadOptions;
 
-    fn validate(name: &str, text: &str) -> (Result<(Vec<Entry>, usize), String>, Vec<String>) {
+    type Validated = Result<(Vec<Entry>, usize), String>;
+
+    fn validate(name: &str, text: &str) -> (Validated, Vec<String>) {
         let mut parsed = crate::migrate::input::parse(name, text.into(), ReadOptions::default()).unwrap();
         let importer = Importer { prefix: b"p/", existing: Existing::Fail, dry_run: true };
         (importer.validate(name, &mut parsed).map_err(|error| error.to_string()), parsed.warnings)

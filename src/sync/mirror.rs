@@ -63,7 +63,7 @@ impl SyncRunner {
         Ok(newest)
     }
 
-    /// Does what must precede following: the first copy, a comparison, or the scan for leases. Returns [`Stop::Changed`] if the
+    /// Does what must precede following: the first copy, a comparison, or the scan for leases. Returns [`Interrupt::Changed`] if the
     /// progress has changed.
     pub(super) async fn finish_copy(
         &mut self,

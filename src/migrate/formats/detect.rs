@@ -1,7 +1,7 @@
 //! Detects a file's format from its name and its content.
 //!
 //! Content that only one format can have overrides the name. Content that fits several formats needs a name or
-//! `--format`. [`documents`](super::documents) then tells the layouts of JSON and YAML apart.
+//! `--format`. [`documents`] then tells the layouts of JSON and YAML apart.
 
 use super::tree::Value;
 use super::{Format, TableOptions, documents, json, table, toml_tree, yaml};

@@ -3,12 +3,14 @@
 //! The size limit holds whatever `Content-Length` claims (compare CVE-2025-11374 and -11375). Bodies are never
 //! decompressed.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use serde::de::DeserializeOwned;
+use serde::de::{self, DeserializeOwned, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use super::call::Call;
 use super::context::Api;
@@ -88,8 +90,32 @@ pub(super) fn object<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<
         if !spelling::to_canonical(&mut object).map_err(|error| wrong(error.to_string()))? {
             return Err(wrong(error.to_string()));
         }
+        serde_json::Deserializer::from_str(&text)
+            .deserialize_map(UniqueFields)
+            .map_err(|error| wrong(error.to_string()))?;
         serde_json::from_value(serde_json::Value::Object(object)).map_err(|error| wrong(error.to_string()))
     })
+}
+
+/// Rejects an object that has a field twice. A `serde_json::Map` would keep the last value silently.
+struct UniqueFields;
+
+impl<'de> Visitor<'de> for UniqueFields {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        let mut names = BTreeSet::new();
+        while let Some((name, IgnoredAny)) = fields.next_entry::<String, IgnoredAny>()? {
+            if let Some(name) = names.replace(name) {
+                return Err(de::Error::custom(format_args!("duplicate field `{name:.64}`")));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The data of all frames, of which there are at most `most` bytes if the body is as declared. A body in one frame, as small
@@ -119,4 +145,24 @@ async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) 
         all.extend_from_slice(&data);
     }
     Ok(if all.is_empty() { first } else { all.freeze() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    struct Grant {
+        ttl_seconds: u64,
+        id: u64,
+    }
+
+    #[test]
+    fn a_duplicate_field_is_rejected_with_and_without_units() {
+        let parse = |body: &str| object::<Grant>(body.as_bytes(), "{}").map_err(|error| error.detail);
+        assert_eq!(parse(r#"{"ttl": "1h", "id": 5}"#), Ok(Grant { ttl_seconds: 3_600, id: 5 }));
+        for body in [r#"{"ttl": "1h", "id": 5, "id": 6}"#, r#"{"ttl_seconds": 1, "id": 5, "id": 6}"#] {
+            assert!(parse(body).unwrap_err().contains("duplicate field `id`"), "{body}");
+        }
+    }
 }

@@ -53,6 +53,9 @@ pub mod codec;
 pub mod config;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod encryption;
+mod etcd;
+#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
+pub mod etcd_proto;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod host;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]

@@ -131,18 +131,42 @@ const MODULES: &[Module] = &[
         ],
         crates: &["axum", "http", "utoipa"],
     },
-    Module { name: "listener", may_use: &["host", "net", "tls", "api"], crates: &["axum", "http"] },
+    Module { name: "etcd_proto", may_use: &[], crates: &["http", "tonic", "prost"] },
+    Module {
+        name: "etcd",
+        may_use: &[
+            "types",
+            "codec",
+            "host",
+            "net",
+            "clock",
+            "audit",
+            "telemetry",
+            "state",
+            "storage::Order",
+            "storage::Error",
+            "node",
+            "service",
+            "etcd_proto",
+        ],
+        crates: &["axum", "http", "tonic", "prost"],
+    },
+    Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd"], crates: &["axum", "http"] },
     // `migrate::etcd_gateway` only to re-export its types under their old paths.
     Module {
         name: "client",
         may_use: &["types", "codec", "host", "clock", "tls", "wire", "migrate::etcd_gateway"],
         crates: &["reqwest", "http"],
     },
-    Module { name: "migrate", may_use: &["types", "codec", "tls", "client", "wire"], crates: &["reqwest", "http"] },
+    Module {
+        name: "migrate",
+        may_use: &["types", "codec", "tls", "client", "wire", "etcd_proto"],
+        crates: &["reqwest", "http", "tonic", "prost"],
+    },
     Module {
         name: "workload",
-        may_use: &["types", "clock", "tls", "client", "wire"],
-        crates: &["hdrhistogram", "http"],
+        may_use: &["types", "clock", "tls", "client", "wire", "etcd_proto"],
+        crates: &["hdrhistogram", "http", "tonic"],
     },
     Module {
         name: "sync",
@@ -481,7 +505,7 @@ fn crates(source: &Source) -> Vec<Finding> {
 /// The HTTP front end reaches the node only through `service`, so that it cannot bypass authorization.
 fn front_ends(source: &Source) -> Vec<Finding> {
     // The public constructor `Api::new` takes a node, and only hands it to a service.
-    if source.module() != Some("api") || source.path == "src/api/compat.rs" {
+    if !matches!(source.module(), Some("api" | "etcd")) || source.path == "src/api/compat.rs" {
         return Vec::new();
     }
     let reaches_node = |mention: &&Mention| {
@@ -489,7 +513,7 @@ fn front_ends(source: &Source) -> Vec<Finding> {
         is_accessor || mention.segments.iter().any(|segment| segment == "Node")
     };
     let violations = source.mentions.iter().filter(|mention| !mention.in_test).filter(reaches_node);
-    violations.map(|mention| source.finding(mention.line, "`api` may not use the node; call `service`")).collect()
+    violations.map(|mention| source.finding(mention.line, "a front end may not use the node; call `service`")).collect()
 }
 
 /// Nothing in `state/` that could make two replicas differ.
@@ -701,9 +725,13 @@ fn texts() -> Vec<(String, String)> {
     paths.into_iter().filter_map(read).collect()
 }
 
-/// The package's own Rust files.
+/// The package's own Rust files, without generated code.
 fn sources() -> Vec<Source> {
-    let is_own = |path: &str| path.ends_with(".rs") && (path.starts_with("src/") || path.starts_with("tests/"));
+    let is_own = |path: &str| {
+        path.ends_with(".rs")
+            && !path.starts_with("src/etcd_proto/generated/")
+            && (path.starts_with("src/") || path.starts_with("tests/"))
+    };
     let sources: Vec<Source> =
         texts().iter().filter(|(path, _)| is_own(path)).map(|(path, text)| Source::new(path, text)).collect();
     assert!(sources.len() > 10, "the source tree was not found");

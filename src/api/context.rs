@@ -46,6 +46,11 @@ impl Api {
         &self.0.service
     }
 
+    /// The service, for the other front ends of this node.
+    pub(crate) fn shared_service(&self) -> Arc<Service> {
+        Arc::clone(&self.0.service)
+    }
+
     /// Records requests in the node's audit log. Access to keys is recorded if it matches one of `rules`.
     pub fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
         self.service().set_audit_log(log, rules);

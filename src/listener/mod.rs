@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
+use crate::etcd;
 use crate::tls::NodeTls;
 
 /// Serves the API on a listener until `shutdown`, then until its requests are done or the drain timeout has passed.
@@ -27,14 +28,18 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
     api.set_shutdown_token(&shutdown);
     let front_end = FrontEnd::new(api.clone());
+    let etcd = etcd::FrontEnd::new(api.shared_service());
     let handler = move |request: Request, slot: SlotKind, ip: IpAddr| {
-        let front_end = front_end.clone();
+        let (front_end, etcd) = (front_end.clone(), etcd.clone());
         async move {
             match slot {
                 SlotKind::Regular => {}
                 SlotKind::Spare if FrontEnd::is_served_on_spare_slot(&request) => {}
                 SlotKind::Spare | SlotKind::None => return front_end.reject_over_limit(request),
                 SlotKind::Plaintext => return front_end.reject_plaintext(request),
+            }
+            if etcd::FrontEnd::accepts(&request) {
+                return etcd.serve(request, ip).await;
             }
             front_end.serve(request, ip).await
         }

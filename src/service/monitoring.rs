@@ -103,6 +103,12 @@ impl Service {
         self.node.revision()
     }
 
+    /// The cluster, member and term that the responses of etcd's API carry.
+    pub(crate) fn responder(&self) -> (u64, u64, u64) {
+        let status = self.node.status_without_sizes();
+        (status.cluster_id.get(), status.id.get(), status.term.get())
+    }
+
     /// The leader, for the hint in a refusal.
     pub(crate) fn leader(&self) -> Option<(NodeId, Member)> {
         self.node.leader()

@@ -1,0 +1,34 @@
+//! [`Call`]: an admitted request of an etcd client, as its handler sees it.
+
+use std::sync::Arc;
+
+use crate::clock::Instant;
+use crate::etcd_proto::etcdserverpb::ResponseHeader;
+use crate::service::{Caller, Request, Service};
+use crate::types::Revision;
+
+/// One call of a method. A stream keeps it while it is open.
+pub(super) struct Call {
+    pub(super) service: Arc<Service>,
+    pub(super) caller: Caller,
+    /// When the caller of a unary method stops waiting.
+    pub(super) deadline: Instant,
+}
+
+impl Call {
+    /// An operation on behalf of the caller of a unary method.
+    pub(super) fn request<O>(&self, operation: O) -> Request<O> {
+        Request { caller: self.caller.clone(), deadline: self.deadline, operation }
+    }
+
+    /// An operation for one message of a stream, with a deadline of its own.
+    pub(super) fn stream_request<O>(&self, operation: O) -> Request<O> {
+        Request { caller: self.caller.clone(), deadline: self.service.deadline(None), operation }
+    }
+
+    /// The header of a response at this revision.
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        let (cluster_id, member_id, raft_term) = self.service.responder();
+        Some(ResponseHeader { cluster_id, member_id, revision: revision.get().cast_signed(), raft_term })
+    }
+}

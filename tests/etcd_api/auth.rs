@@ -1,0 +1,1 @@
+//! etcd's Auth service, through gRPC.

@@ -1,0 +1,1 @@
+//! etcd's Cluster service, through gRPC.

@@ -1,0 +1,1 @@
+//! Compares replies with those recorded from a real etcd.

@@ -1,0 +1,1 @@
+//! etcd's KV service, through gRPC.

@@ -1,0 +1,1 @@
+//! etcd's Lease service, through gRPC.

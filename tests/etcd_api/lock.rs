@@ -1,0 +1,1 @@
+//! etcd's Lock service, through gRPC.

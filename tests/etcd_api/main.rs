@@ -1,0 +1,19 @@
+//! etcd's v3 API, asked of running nodes through gRPC and the JSON gateway.
+
+#[path = "../support/http.rs"]
+mod http;
+#[path = "../support/mod.rs"]
+mod support;
+
+mod auth;
+mod client;
+mod cluster;
+mod differential;
+mod gateway;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod migrate;
+mod transport;
+mod watch;

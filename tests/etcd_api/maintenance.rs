@@ -1,0 +1,1 @@
+//! etcd's Maintenance service, through gRPC.

@@ -1,0 +1,1 @@
+//! etcd's Watch service, through gRPC.

@@ -1,0 +1,1 @@
+"""The scenarios of scripts/etcd-clients: one module for each program."""

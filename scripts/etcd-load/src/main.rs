@@ -1,25 +1,29 @@
-//! Closed-loop load on an etcd cluster: each client sends its next request when the last one was answered.
+//! Closed-loop load through etcd's gRPC API: each client sends its next request when the last one was answered.
 //!
-//! The counterpart of `quorate bench` for scripts/bench-etcd: the same key names, values, mix, spread over endpoints,
-//! percentiles and output. Guarantees: every answer is decoded and a wrong or missing value counts as an error. Leaves
-//! out: TLS, authentication, retries.
+//! scripts/bench-grpc runs it against etcd and Quorate. For scripts/bench-etcd it is the counterpart of `quorate bench`,
+//! with the same values, mix, spread over endpoints, percentiles and output. Every response is decoded, and a wrong or
+//! missing value counts as an error. It has no TLS, authentication or retries.
 
+mod client;
+mod messages;
 mod rpc;
+mod socket;
+mod watch;
 
 use std::cell::RefCell;
+use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
+use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
+use client::Client;
 use hdrhistogram::Histogram;
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 use rpc::Connection;
 use serde_json::json;
 use tokio::task::LocalSet;
+use watch::Watchers;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -28,10 +32,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const LATENCY_MICROS_MAX: u64 = 60_000_000;
 /// How long requests in flight at the end are waited for.
 const DRAIN: Duration = Duration::from_secs(10);
-/// One write for this many operations in the mixed load.
-const MIXED_ONE_WRITE_IN: u32 = 10;
 
-/// Closed-loop load on an etcd cluster.
+/// Closed-loop load through etcd's gRPC API.
 #[derive(Parser, Clone)]
 struct Options {
     /// What to do.
@@ -66,6 +68,18 @@ struct Options {
     /// Keys that `fill` writes in one transaction; members take 128 as a rule.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     batch: u32,
+    /// Requests per second of all clients together; as fast as responses come without it.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Watchers of the `watch` load.
+    #[arg(long, default_value = "1000")]
+    watchers: NonZeroUsize,
+    /// Watchers that share one gRPC stream.
+    #[arg(long, default_value = "1")]
+    watchers_per_stream: NonZeroUsize,
+    /// Print the line "started" once connections and watchers are set up and the load starts.
+    #[arg(long)]
+    announce: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -80,96 +94,66 @@ enum Kind {
     Stale,
     /// One write to nine linearizable reads.
     Mixed,
+    /// Kubernetes' update: a put if the key has the expected mod revision, and a read otherwise.
+    Cas,
+    /// Lists of all keys in pages of 500. A request is one page.
+    List,
+    /// Puts under a watched prefix. A request ends when every watcher has received its event. Uses one thread.
+    Watch,
 }
 
-/// What one thread saw.
+/// What one thread measured.
 struct Tally {
     latencies: Histogram<u64>,
+    /// Objects listed or events delivered; for other loads, requests.
+    items: u64,
     errors: u64,
     first_error: Option<String>,
 }
 
-fn key(number: u32) -> Bytes {
-    format!("bench/{number:010}").into()
-}
+impl Tally {
+    fn record(&mut self, latency: Duration, items: u64) {
+        self.latencies.saturating_record((latency.as_micros() as u64).clamp(1, LATENCY_MICROS_MAX));
+        self.items += items;
+    }
 
-/// One client, until `end`; what ends before `begin` is not counted.
-async fn client(
-    options: &Options,
-    number: usize,
-    connection: &Connection,
-    begin: Instant,
-    end: Instant,
-    tally: &RefCell<Tally>,
-) {
-    let mut random = SmallRng::seed_from_u64(number as u64);
-    let mut value = vec![0; options.value_size];
-    random.fill(&mut value[..]);
-    let value = Bytes::from(value);
-    let batches = (0..options.passes).flat_map(|_| (0..options.keys).step_by(options.batch as usize));
-    let mut to_fill = batches.skip(number).step_by(options.clients);
-    loop {
-        let mut batch = 0..0;
-        let (key, write) = match options.kind {
-            Kind::Fill => match to_fill.next() {
-                Some(first) => {
-                    batch = first..options.keys.min(first.saturating_add(options.batch));
-                    (key(first), true)
-                }
-                None => return,
-            },
-            Kind::Put => (key(random.random_range(0..options.keys)), true),
-            Kind::Get | Kind::Stale => (key(random.random_range(0..options.keys)), false),
-            Kind::Mixed => (key(random.random_range(0..options.keys)), random.random_range(0..MIXED_ONE_WRITE_IN) == 0),
-        };
-        let started = Instant::now();
-        if started >= end && options.kind != Kind::Fill {
-            return;
-        }
-        let result = if batch.len() > 1 {
-            connection.put_all(batch.map(crate::key), &value).await
-        } else if write {
-            connection.put(key, value.clone()).await
-        } else {
-            connection.get(key, options.kind == Kind::Stale).await.and_then(|found| {
-                ensure!(found.is_some_and(|found| found.len() == options.value_size), "a read found no value");
-                Ok(())
-            })
-        };
-        let ended = Instant::now();
-        let mut tally = tally.borrow_mut();
-        match result {
-            Ok(()) if ended >= begin && ended <= end => {
-                let micros = (ended - started).as_micros() as u64;
-                tally.latencies.saturating_record(micros.clamp(1, LATENCY_MICROS_MAX));
-            }
-            Ok(()) => {}
-            Err(error) => {
-                tally.errors += 1;
-                tally.first_error.get_or_insert(format!("{error:#}"));
-            }
-        }
+    fn record_error(&mut self, error: &anyhow::Error) {
+        self.errors += 1;
+        self.first_error.get_or_insert_with(|| format!("{error:#}"));
     }
 }
 
-/// The clients that fall to one thread.
-async fn run_thread(options: Options, thread: usize, begin: Instant, end: Instant) -> Result<Tally> {
+/// Runs the clients of one thread.
+async fn run_thread(options: Options, thread: usize) -> Result<Tally> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3)?;
-    let tally = Rc::new(RefCell::new(Tally { latencies, errors: 0, first_error: None }));
+    let tally = Rc::new(RefCell::new(Tally { latencies, items: 0, errors: 0, first_error: None }));
     let own: Vec<usize> = (thread..options.clients).step_by(options.threads).collect();
     let connections = if options.connections == 0 { own.len() } else { options.connections.div_ceil(options.threads) };
     let mut open = Vec::new();
-    for number in 0..connections.min(own.len()) {
+    for number in 0..connections {
         let endpoint = (thread + number * options.threads) % options.endpoint.len();
         open.push(Connection::open(&options.endpoint[endpoint]).await?);
     }
-    let mut tasks = Vec::new();
-    for (place, number) in own.into_iter().enumerate() {
-        let (options, connection, tally) = (options.clone(), open[place % open.len()].clone(), Rc::clone(&tally));
-        tasks.push(tokio::task::spawn_local(async move {
-            client(&options, number, &connection, begin, end, &tally).await;
-        }));
+    let (watchers, per_stream) = (options.watchers.get(), options.watchers_per_stream.get());
+    let watchers = match options.kind {
+        Kind::Watch => Some(Watchers::start(&open, watchers, per_stream, options.clients).await?),
+        _ => None,
+    };
+    let preparing = own.into_iter().zip(open.iter().cycle()).map(|(number, connection)| {
+        let mut client = Client::new(options.clone(), number, connection.clone(), watchers.clone());
+        tokio::task::spawn_local(async move { client.prepare().await.map(|()| client) })
+    });
+    let mut clients = Vec::new();
+    for client in preparing.collect::<Vec<_>>() {
+        clients.push(client.await.context("a client panicked")??);
     }
+    if thread == 0 && options.announce {
+        println!("started");
+    }
+    let begin = Instant::now() + options.warmup;
+    let end = begin + options.duration;
+    let run = |client: Client| tokio::task::spawn_local(client.run(begin, end, Rc::clone(&tally)));
+    let tasks: Vec<_> = clients.into_iter().map(run).collect();
     let all = async {
         for task in tasks {
             task.await.context("a client panicked")?;
@@ -179,29 +163,28 @@ async fn run_thread(options: Options, thread: usize, begin: Instant, end: Instan
     tokio::time::timeout_at((end + DRAIN).into(), all)
         .await
         .context("requests are still in flight after the end")??;
-    let tally = Rc::try_unwrap(tally).ok().context("a client is still at work")?;
+    let tally = Rc::try_unwrap(tally).ok().context("a client is still running")?;
     Ok(tally.into_inner())
 }
 
 fn main() -> Result<()> {
     let mut options = Options::parse();
-    options.threads = options.threads.min(options.clients).max(1);
-    let begin = Instant::now() + options.warmup;
-    let end = begin + options.duration;
+    options.threads = if options.kind == Kind::Watch { 1 } else { options.threads.min(options.clients).max(1) };
     let threads: Vec<_> = (0..options.threads)
         .map(|thread| {
             let options = options.clone();
             thread::spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                LocalSet::new().block_on(&runtime, run_thread(options, thread, begin, end))
+                LocalSet::new().block_on(&runtime, run_thread(options, thread))
             })
         })
         .collect();
     let mut latencies = Histogram::<u64>::new_with_bounds(1, LATENCY_MICROS_MAX, 3)?;
-    let (mut errors, mut first_error) = (0, None);
+    let (mut items, mut errors, mut first_error) = (0, 0, None);
     for thread in threads {
         let tally = thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))??;
         latencies.add(&tally.latencies)?;
+        items += tally.items;
         errors += tally.errors;
         first_error = first_error.or(tally.first_error);
     }
@@ -216,7 +199,7 @@ fn main() -> Result<()> {
         json!({
             "kind": kind, "clients": options.clients, "seconds": seconds, "ops": latencies.len(), "errors": errors,
             "rate": latencies.len() as f64 / seconds, "p50_ms": millis(latencies.value_at_quantile(0.5)),
-            "p99_ms": millis(latencies.value_at_quantile(0.99)), "max_ms": millis(latencies.max()),
+            "p99_ms": millis(latencies.value_at_quantile(0.99)), "max_ms": millis(latencies.max()), "items": items,
         })
     );
     Ok(())

@@ -1,71 +1,26 @@
-//! The calls of etcd's v3 API that a key-value benchmark needs, over HTTP/2 directly.
+//! The calls of etcd's v3 API that the load needs, over HTTP/2 directly.
 //!
-//! gRPC without its general machinery: one unary call is a request with a five-byte prefix before the message, and an
-//! answer with a status in its trailers. Leaner than a full gRPC client, so that on a machine that client and servers
-//! share, etcd gets as much of it as possible. The messages are the fields of etcd's `rpc.proto` that are used here.
+//! A call is a request with a five-byte prefix before each message, and a response with a status in its trailers. This
+//! is leaner than a full gRPC client, so the servers get more of a machine that they share with it.
 
 use anyhow::{Context, Result, bail, ensure};
-use bytes::{BufMut, Bytes, BytesMut};
-use h2::client::SendRequest;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
 use http::{HeaderValue, Method, Request, Uri, header};
 use prost::Message;
 use tokio::net::TcpStream;
 
-/// Window for one connection and one stream, in bytes: no answer of a benchmark ever waits for flow control.
+use crate::messages::{
+    Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TARGET_MOD, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest,
+};
+use crate::socket::Socket;
+
+/// Window for one connection and one stream, in bytes: no response of a benchmark waits for flow control.
 const WINDOW_BYTES: u32 = 1 << 24;
 /// A message's prefix: one byte "not compressed", four bytes length.
 const PREFIX_BYTES: usize = 5;
-
-#[derive(Clone, PartialEq, Message)]
-struct RangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bool, tag = "7")]
-    serializable: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct RangeResponse {
-    #[prost(message, repeated, tag = "2")]
-    kvs: Vec<KeyValue>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct KeyValue {
-    #[prost(bytes = "bytes", tag = "5")]
-    value: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct PutResponse {}
-
-/// One operation of a transaction; of its kinds only a put.
-#[derive(Clone, PartialEq, Message)]
-struct RequestOp {
-    #[prost(message, optional, tag = "2")]
-    put: Option<PutRequest>,
-}
-
-/// A transaction without comparisons.
-#[derive(Clone, PartialEq, Message)]
-struct TxnRequest {
-    #[prost(message, repeated, tag = "2")]
-    success: Vec<RequestOp>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct TxnResponse {
-    #[prost(bool, tag = "2")]
-    succeeded: bool,
-}
 
 /// One HTTP/2 connection to a member; clones share it.
 #[derive(Clone)]
@@ -74,6 +29,28 @@ pub(crate) struct Connection {
     put: Uri,
     range: Uri,
     txn: Uri,
+    watch: Uri,
+}
+
+/// The messages of a response.
+pub(crate) struct Responses {
+    body: RecvStream,
+    unread: BytesMut,
+    /// Dropping it would cancel a call whose requests have not ended.
+    _requests: SendStream<Bytes>,
+}
+
+fn frame(message: &impl Message) -> Result<Bytes> {
+    let length = message.encoded_len();
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(length)?);
+    message.encode(&mut frame)?;
+    Ok(frame.freeze())
+}
+
+fn put_op(key: Bytes, value: &Bytes) -> RequestOp {
+    RequestOp { put: Some(PutRequest { key, value: value.clone() }), range: None }
 }
 
 impl Connection {
@@ -81,75 +58,118 @@ impl Connection {
     pub(crate) async fn open(address: &str) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true)?;
+        let socket = Socket::new(stream);
         let (sender, connection) = h2::client::Builder::new()
             .initial_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .enable_push(false)
-            .handshake(stream)
+            .handshake(socket.clone())
             .await
             .with_context(|| format!("HTTP/2 handshake with {address}"))?;
         tokio::task::spawn_local(async move {
-            if let Err(error) = connection.await {
+            if let Err(error) = socket.drive(connection).await {
                 eprintln!("connection lost: {error}");
             }
         });
-        let uri = |method: &str| format!("http://{address}/etcdserverpb.KV/{method}").parse();
-        Ok(Self { sender, put: uri("Put")?, range: uri("Range")?, txn: uri("Txn")? })
+        let uri = |method: &str| format!("http://{address}/etcdserverpb.{method}").parse();
+        Ok(Self {
+            sender,
+            put: uri("KV/Put")?,
+            range: uri("KV/Range")?,
+            txn: uri("KV/Txn")?,
+            watch: uri("Watch/Watch")?,
+        })
     }
 
     /// Sets a key.
     pub(crate) async fn put(&self, key: Bytes, value: Bytes) -> Result<()> {
-        let answer = self.unary(self.put.clone(), &PutRequest { key, value }).await?;
-        PutResponse::decode(answer)?;
-        Ok(())
+        self.unary::<PutResponse>(&self.put, &PutRequest { key, value }).await.map(drop)
     }
 
     /// Sets different keys to the same value, in one transaction.
     pub(crate) async fn put_all(&self, keys: impl Iterator<Item = Bytes>, value: &Bytes) -> Result<()> {
-        let put = |key| RequestOp { put: Some(PutRequest { key, value: value.clone() }) };
-        let answer = self.unary(self.txn.clone(), &TxnRequest { success: keys.map(put).collect() }).await?;
-        ensure!(TxnResponse::decode(answer)?.succeeded, "a transaction without comparisons did not succeed");
+        let txn = TxnRequest { success: keys.map(|key| put_op(key, value)).collect(), ..TxnRequest::default() };
+        let response: TxnResponse = self.unary(&self.txn, &txn).await?;
+        ensure!(response.succeeded, "a transaction without comparisons did not succeed");
         Ok(())
     }
 
-    /// Reads a key: linearizable, or whatever the member has. Returns the value.
-    pub(crate) async fn get(&self, key: Bytes, stale: bool) -> Result<Option<Bytes>> {
-        let answer = self.unary(self.range.clone(), &RangeRequest { key, serializable: stale }).await?;
-        Ok(RangeResponse::decode(answer)?.kvs.into_iter().next().map(|record| record.value))
+    /// Kubernetes' update: sets a key if it has this mod revision, and reads it otherwise. Returns whether the key was
+    /// set, and its mod revision now.
+    pub(crate) async fn compare_and_put(&self, key: Bytes, expected: i64, value: &Bytes) -> Result<(bool, i64)> {
+        let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let txn = TxnRequest {
+            compare: vec![Compare { target: TARGET_MOD, key: key.clone(), mod_revision: Some(expected) }],
+            success: vec![put_op(key, value)],
+            failure: vec![RequestOp { range: Some(read), put: None }],
+        };
+        let response: TxnResponse = self.unary(&self.txn, &txn).await?;
+        if response.succeeded {
+            return Ok((true, response.header.revision));
+        }
+        let range = response.responses.first().and_then(|op| op.range.as_ref()).context("no range in a failed txn")?;
+        Ok((false, range.kvs.first().map_or(0, |record| record.mod_revision)))
     }
 
-    async fn unary(&self, uri: Uri, message: &impl Message) -> Result<Bytes> {
-        let length = message.encoded_len();
-        let mut body = BytesMut::with_capacity(PREFIX_BYTES + length);
-        body.put_u8(0);
-        body.put_u32(u32::try_from(length)?);
-        message.encode(&mut body)?;
+    pub(crate) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        self.unary(&self.range, request).await
+    }
 
+    /// Opens a stream, and asks for `watchers` watchers of a range on it.
+    pub(crate) async fn watch(&self, range: WatchCreateRequest, watchers: usize) -> Result<Responses> {
+        let (response, mut requests) = self.call(&self.watch).await?;
+        requests.send_data(frame(&WatchRequest { create: range })?.repeat(watchers).into(), false)?;
+        Responses::open(response, requests).await
+    }
+
+    async fn call(&self, uri: &Uri) -> Result<(ResponseFuture, SendStream<Bytes>)> {
         let mut request = Request::new(());
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = uri;
+        *request.uri_mut() = uri.clone();
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+        Ok(self.sender.clone().ready().await?.send_request(request, false)?)
+    }
 
-        let mut sender = self.sender.clone().ready().await?;
-        let (response, mut stream) = sender.send_request(request, false)?;
-        stream.send_data(body.freeze(), true)?;
+    async fn unary<R: Message + Default>(&self, uri: &Uri, message: &impl Message) -> Result<R> {
+        let (response, mut requests) = self.call(uri).await?;
+        requests.send_data(frame(message)?, true)?;
+        let mut responses = Responses::open(response, requests).await?;
+        let message = responses.next().await?.context("a response without a message")?;
+        ensure!(responses.next::<R>().await?.is_none(), "a response with two messages");
+        Ok(message)
+    }
+}
+
+impl Responses {
+    async fn open(response: ResponseFuture, requests: SendStream<Bytes>) -> Result<Self> {
         let response = response.await?;
         if let Some(status) = response.headers().get("grpc-status") {
-            // An answer without a body carries its status here.
+            // A response without a body carries its status here.
             bail!("grpc-status {status:?}: {:?}", response.headers().get("grpc-message"));
         }
-        let mut body = response.into_body();
-        let mut answer = BytesMut::new();
-        while let Some(part) = body.data().await {
-            let part = part?;
-            body.flow_control().release_capacity(part.len())?;
-            answer.extend_from_slice(&part);
+        Ok(Self { body: response.into_body(), unread: BytesMut::new(), _requests: requests })
+    }
+
+    /// The next message; `None` once the call has ended with the status OK.
+    pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>> {
+        loop {
+            if let Some(mut prefix) = self.unread.get(..PREFIX_BYTES) {
+                ensure!(prefix.get_u8() == 0, "a compressed message");
+                let end = PREFIX_BYTES + prefix.get_u32() as usize;
+                if self.unread.len() >= end {
+                    return Ok(Some(R::decode(self.unread.split_to(end).freeze().slice(PREFIX_BYTES..))?));
+                }
+                self.unread.reserve(end - self.unread.len());
+            }
+            let Some(part) = self.body.data().await.transpose()? else { break };
+            self.body.flow_control().release_capacity(part.len())?;
+            self.unread.extend_from_slice(&part);
         }
-        let trailers = body.trailers().await?.context("an answer without trailers")?;
+        let trailers = self.body.trailers().await?.context("a response without trailers")?;
         let status = trailers.get("grpc-status").map(HeaderValue::as_bytes);
         ensure!(status == Some(b"0"), "grpc-status {status:?}: {:?}", trailers.get("grpc-message"));
-        ensure!(answer.len() >= PREFIX_BYTES && answer[0] == 0, "a malformed answer");
-        Ok(answer.split_off(PREFIX_BYTES).freeze())
+        ensure!(self.unread.is_empty(), "a truncated message");
+        Ok(None)
     }
 }

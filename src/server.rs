@@ -285,7 +285,8 @@ impl Server {
             host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
         }
         listener::serve_with(tls.clone(), peers, handler, limits, transport_metrics, stop_peers, &server.peers);
-        host::spawn(&server.clients, crate::listener::serve_with(tls, clients, api, stop_clients));
+        let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
+        host::spawn(&server.clients, crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, stop_clients));
         Ok(server)
     }
 

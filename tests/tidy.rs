@@ -206,6 +206,7 @@ const MODULES: &[Module] = &[
             "service",
             "wire",
             "api",
+            "etcd",
             "listener",
             "sync",
         ],

@@ -12,6 +12,7 @@ use axum::response::Response;
 use axum::routing::any;
 use futures::FutureExt;
 use http::Method;
+use http::request::Parts;
 use tower::ServiceExt;
 
 use super::call::Call;
@@ -39,6 +40,18 @@ impl FrontEnd {
     /// Whether a request is served on a spare connection slot.
     pub(crate) fn is_served_on_spare_slot(request: &Request) -> bool {
         Route::is_served_on_spare_slot(request.uri().path())
+    }
+
+    /// The request, and whether its head passes the checks that apply to every HTTP request.
+    pub(crate) fn check_head(&self, request: Request) -> (Request, bool) {
+        let (head, body) = request.into_parts();
+        let passes = guard::check(&head, self.api.config()).is_ok();
+        (Request::from_parts(head, body), passes)
+    }
+
+    /// The credentials in `Authorization`, or else those of the client certificate.
+    pub(crate) fn credentials(head: &Parts) -> Credentials {
+        credentials::of(head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail))
     }
 
     /// Serves a request from `ip`.
@@ -138,7 +151,7 @@ impl Api {
     async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
         guard::check(&call.head, self.config())?;
         let route = route.ok_or(HttpError::UnknownEndpoint)?;
-        let shown = credentials::of(&call.head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail));
+        let shown = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
         call.permit = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;

@@ -62,7 +62,7 @@ pub struct ApiMetrics {
     write_bytes: Gauge,
     write_bytes_limit: Gauge,
     watches: Gauge,
-    pub(super) in_flight: Gauge,
+    pub(crate) in_flight: Gauge,
     pub(crate) connections: Gauge,
     pub(crate) rejected_total: Counter,
     pub(crate) rejected_per_ip: Counter,
@@ -131,7 +131,7 @@ impl ApiMetrics {
     }
 
     /// Counts a request that was refused for lack of something.
-    pub(super) fn refused(&self, what: OverloadReason) {
+    pub(crate) fn refused(&self, what: OverloadReason) {
         self.refused[what as usize].inc();
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::methods::Method;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
 use crate::service::{Caller, Request, Service};
@@ -13,6 +14,9 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     /// When the caller of a unary method stops waiting.
     pub(super) deadline: Instant,
+    pub(super) method: &'static Method,
+    /// The largest value that this node accepts, in bytes.
+    pub(super) value_bytes_max: usize,
 }
 
 impl Call {
@@ -24,6 +28,11 @@ impl Call {
     /// An operation for one message of a stream, with a deadline of its own.
     pub(super) fn stream_request<O>(&self, operation: O) -> Request<O> {
         Request { caller: self.caller.clone(), deadline: self.service.deadline(None), operation }
+    }
+
+    /// Audits a denial that does not end the stream, such as that of one watcher.
+    pub(super) fn record_denial(&self) {
+        self.service.record_denial(&self.caller, self.method.name());
     }
 
     /// The header of a response at this revision.

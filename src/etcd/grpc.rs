@@ -1,100 +1,167 @@
-//! The gRPC transport: admits a request, and passes its messages to the handler of its method.
+//! gRPC over HTTP/2: the frames and the status of a response.
+//!
+//! Small messages that are ready together share one data frame. A large message is sent without a copy, so it stays
+//! counted against the memory for responses until the socket has taken it.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use bytes::{Buf, BufMut, Bytes};
-use futures::{StreamExt, TryStreamExt, future, stream};
-use http::HeaderValue;
+use bytes::Bytes;
+use futures::StreamExt;
 use http::header::CONTENT_TYPE;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
-use tonic::{Code, Status, Streaming};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Frame;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tonic::Code;
 
-use super::call::Call;
+use super::dispatch::{FrontEnd, Reply};
 use super::error::Error;
-use super::methods::{Handler, Messages, Method};
-use crate::audit::Record;
-use crate::service::{Credentials, Service};
+use super::methods::{Messages, Method};
+use super::reader::Protocol;
 
-const GRPC: &str = "application/grpc";
+pub(super) const CONTENT: &str = "application/grpc";
 
-/// etcd's limit for a message on the wire.
-const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Before each message: one byte that says whether it is compressed, and four with its length.
+pub(super) const PREFIX_BYTES: usize = 5;
 
-/// etcd's API as the listener sees it.
-#[derive(Clone)]
-pub(crate) struct FrontEnd {
-    service: Arc<Service>,
+/// Messages are copied into one frame while it stays within this size.
+const BATCH_BYTES_MAX: usize = 16 * 1024;
+
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+/// What `grpc-message` escapes, beside all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) -> Response {
+    let Some(method) = Method::find(request.uri().path()) else {
+        return error_response(&front_end.reject(None, unknown_method(request.uri().path())));
+    };
+    if let Some(encoding) = request.headers().get(ENCODING).filter(|encoding| *encoding != "identity") {
+        let encoding = String::from_utf8_lossy(encoding.as_bytes());
+        let message = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding:.64}\"");
+        return error_response(&front_end.reject(Some(method), Error::new(Code::Unimplemented, message)));
+    }
+    let body = match front_end.call(method, Protocol::Grpc, request, ip).await {
+        Ok(Reply::Unary(message)) => ResponseBody { next: Some(message), ..ResponseBody::default() },
+        Ok(Reply::Stream(messages)) => ResponseBody { messages: Some(messages), ..ResponseBody::default() },
+        Err(error) => return error_response(&error),
+    };
+    response(Body::new(body))
 }
 
-impl FrontEnd {
-    pub(crate) fn new(service: Arc<Service>) -> Self {
-        Self { service }
-    }
+fn unknown_method(path: &str) -> Error {
+    let (service, name) = path.trim_start_matches('/').rsplit_once('/').unwrap_or((path, ""));
+    let is_known = Method::all().iter().any(|method| method.service() == service);
+    let method = if is_known { format!("method {name:.128} for ") } else { String::new() };
+    Error::new(Code::Unimplemented, format!("unknown {method}service {service:.128}"))
+}
 
-    /// Whether a request is for this front end.
-    pub(crate) fn accepts(request: &Request) -> bool {
-        request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
-    }
+fn response(body: Body) -> Response {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, const { HeaderValue::from_static(CONTENT) });
+    response
+}
 
-    /// Serves a request from `ip`.
-    pub(crate) async fn serve(self, request: Request, ip: IpAddr) -> Response {
-        match self.handle(request, ip).await {
-            Ok(messages) => {
-                let messages = messages.map_err(Status::from);
-                let body = EncodeBody::new_server(Encoded, messages, None, Default::default(), None);
-                let mut response = Response::new(Body::new(body));
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
-                response
-            }
-            Err(error) => Status::from(error).into_http(),
+/// A response without messages has its status in the headers.
+pub(super) fn error_response(error: &Error) -> Response {
+    let mut response = response(Body::empty());
+    set_status(response.headers_mut(), Some(error));
+    response
+}
+
+fn set_status(headers: &mut HeaderMap, error: Option<&Error>) {
+    let Some(error) = error else {
+        headers.insert(STATUS, const { HeaderValue::from_static("0") });
+        return;
+    };
+    headers.insert(STATUS, HeaderValue::from(error.code as i32));
+    // HTTP/2 allows no space at either end of a value.
+    if let Ok(message) = HeaderValue::try_from(utf8_percent_encode(error.message.trim(), ESCAPED).to_string()) {
+        headers.insert(MESSAGE, message);
+    }
+}
+
+/// Messages, then trailers with the status.
+#[derive(Default)]
+struct ResponseBody {
+    /// A large message whose prefix was sent.
+    payload: Option<Bytes>,
+    /// The message after that.
+    next: Option<Bytes>,
+    /// The messages after that; `None` once they have ended.
+    messages: Option<Messages<Bytes>>,
+    error: Option<Error>,
+    has_ended: bool,
+}
+
+impl ResponseBody {
+    /// The next message, if one is ready.
+    fn next_message(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
+        if self.next.is_some() {
+            return self.next.take();
         }
-    }
-
-    async fn handle(self, request: Request, ip: IpAddr) -> Result<Messages<Bytes>, Error> {
-        let (head, body) = request.into_parts();
-        let unknown = || Error::new(Code::Unimplemented, format!("unknown method {}", head.uri.path()));
-        let method = Method::find(head.uri.path()).ok_or_else(unknown)?;
-        let record = || Record { request: method.path.to_owned(), client: Some(ip), ..Record::default() };
-        let (mut caller, _audit) = self.service.begin(Some(method.kind), Some(ip), record);
-        let token = head.headers.get("token").and_then(|token| token.to_str().ok());
-        let credentials = token.map_or(Credentials::Nothing, |token| Credentials::Token(token.to_owned()));
-        let deadline = self.service.deadline(None);
-        let _permit = self.service.admit(method.kind, &mut caller, credentials, deadline).await?;
-        let call = Arc::new(Call { service: self.service, caller, deadline });
-        let mut requests = Streaming::new_request(Encoded, body, None, Some(MESSAGE_BYTES_MAX));
-        match &method.handler {
-            Handler::Unary(handler) => {
-                let request =
-                    requests.message().await?.ok_or(Error::fixed(Code::Internal, "the request is missing"))?;
-                Ok(stream::once(future::ok(handler(call, request).await?)).boxed())
-            }
-            Handler::Stream(handler) => handler(call, requests.map_err(Error::from).boxed()).await,
+        match self.messages.as_mut()?.poll_next_unpin(cx) {
+            Poll::Pending => return None,
+            Poll::Ready(Some(Ok(message))) if u32::try_from(message.len()).is_ok() => return Some(message),
+            Poll::Ready(Some(Ok(_))) => self.error = Some(Error::fixed(Code::Internal, "grpc: message too large")),
+            Poll::Ready(Some(Err(error))) => self.error = Some(error),
+            Poll::Ready(None) => {}
         }
+        self.messages = None;
+        None
+    }
+
+    fn next_data(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
+        if self.payload.is_some() {
+            return self.payload.take();
+        }
+        let mut batch = Vec::new();
+        while let Some(message) = self.next_message(cx) {
+            let fits = batch.len() + PREFIX_BYTES + message.len() <= BATCH_BYTES_MAX;
+            if !fits && !batch.is_empty() {
+                self.next = Some(message);
+                break;
+            }
+            batch.reserve(PREFIX_BYTES + if fits { message.len() } else { 0 });
+            batch.push(0);
+            batch.extend_from_slice(&(message.len() as u32).to_be_bytes());
+            if !fits {
+                self.payload = Some(message);
+                break;
+            }
+            batch.extend_from_slice(&message);
+        }
+        (!batch.is_empty()).then(|| batch.into())
     }
 }
 
-/// The codec for messages that handlers decode and encode themselves.
-struct Encoded;
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
 
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if let Some(data) = self.next_data(cx) {
+            return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        if self.messages.is_some() {
+            return Poll::Pending;
+        }
+        if std::mem::replace(&mut self.has_ended, true) {
+            return Poll::Ready(None);
+        }
+        let mut trailers = HeaderMap::with_capacity(2);
+        set_status(&mut trailers, self.error.as_ref());
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
-}
 
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(message);
-        Ok(())
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
     }
 }

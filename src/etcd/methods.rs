@@ -1,6 +1,5 @@
 //! The table of etcd's methods. Handlers take and return encoded messages here, so each transport is compiled once.
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use prost::Message;
 
 use super::call::Call;
 use super::error::Error;
-use super::{auth, cluster, election, kv, lease, lock, maintenance, watch};
+use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, watch};
 use crate::service::RequestKind;
 
 /// A stream of requests or responses. An error ends it.
@@ -34,6 +33,10 @@ pub(super) struct Method {
     pub(super) gateway: &'static [&'static str],
     pub(super) kind: RequestKind,
     pub(super) handler: Handler,
+    /// See [`Self::waiting`].
+    pub(super) is_waiting: bool,
+    /// Its position in [`Self::all`].
+    pub(super) index: usize,
 }
 
 impl Method {
@@ -53,7 +56,7 @@ impl Method {
             Ok(request) => handler(call, request).map_ok(|response| encode(&response)).boxed(),
             Err(error) => future::err(error).boxed(),
         }));
-        Self { path, gateway, kind, handler }
+        Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
     }
 
     /// A method with a stream of responses, which the handler [`encode`]s, so that watches can share encoded events.
@@ -71,14 +74,43 @@ impl Method {
         let handler = Handler::Stream(Box::new(move |call, requests| {
             handler(call, requests.and_then(|request| future::ready(decode(request))).boxed()).boxed()
         }));
-        Self { path, gateway, kind, handler }
+        Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
+    }
+
+    /// Marks a unary method that waits for other clients, such as `Lock`. Only the client's own deadline applies, and
+    /// the call does not count among the requests in flight.
+    pub(super) fn waiting(self) -> Self {
+        Self { is_waiting: true, ..self }
+    }
+
+    /// Whether a call can be silent for any time.
+    pub(super) const fn can_stay_open(&self) -> bool {
+        self.is_waiting || matches!(self.handler, Handler::Stream(_))
+    }
+
+    /// Such as `etcdserverpb.KV/Range`.
+    pub(super) fn name(&self) -> &'static str {
+        &self.path[1..]
+    }
+
+    /// Such as `etcdserverpb.KV`.
+    pub(super) fn service(&self) -> &'static str {
+        self.name().split_once('/').unwrap_or_default().0
+    }
+
+    pub(super) fn all() -> &'static [Self] {
+        &METHODS
+    }
+
+    /// The method with this path after `/v3/`.
+    pub(super) fn find_in_gateway(path: &str) -> Option<&'static Self> {
+        METHODS.iter().find(|method| method.gateway.iter().any(|own| own.strip_prefix("/v3/") == Some(path)))
     }
 
     /// The method with this gRPC path.
     pub(super) fn find(path: &str) -> Option<&'static Self> {
-        static BY_PATH: LazyLock<HashMap<&str, &Method>> =
-            LazyLock::new(|| METHODS.iter().map(|method| (method.path, method)).collect());
-        BY_PATH.get(path).copied()
+        // The most frequent methods come first, so this is quicker than a hash.
+        METHODS.iter().find(|method| method.path == path)
     }
 }
 
@@ -92,8 +124,10 @@ static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
         auth::methods(),
         cluster::methods(),
         maintenance::methods(),
+        health::methods(),
+        reflection::methods(),
     ];
-    services.into_iter().flatten().collect()
+    services.into_iter().flatten().enumerate().map(|(index, method)| Method { index, ..method }).collect()
 });
 
 pub(super) fn encode(message: &impl Message) -> Bytes {

@@ -5,14 +5,27 @@
 mod auth;
 mod call;
 mod cluster;
+mod dispatch;
 mod election;
 mod error;
+mod gateway;
 mod grpc;
+mod health;
+mod json;
 mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod metadata;
 mod methods;
+mod metrics;
+mod outcome;
+mod reader;
+mod reflection;
 mod watch;
 
-pub(crate) use grpc::FrontEnd;
+pub(crate) use dispatch::{FrontEnd, Settings};
+pub(crate) use metrics::Metrics;
+
+/// The version of etcd that clients are told. From this one on, Kubernetes serves consistent reads from its watch cache.
+const VERSION: &str = "3.5.13";

@@ -12,6 +12,7 @@ use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -29,6 +30,7 @@ use super::unread::UnreadBody;
 use crate::api::{
     ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
 };
+use crate::etcd;
 use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};
 use crate::tls::{NodeTls, Stream};
 
@@ -120,14 +122,14 @@ struct Shared<H> {
     slots: SlotPool,
     /// How many rests of bodies are dropped at a time.
     rests: Limiter,
-    body_timeout: Duration,
+    config: ApiConfig,
     shutdown: CancellationToken,
 }
 
 impl<H> Shared<H> {
     fn new(handler: H, tls: Option<NodeTls>, slots: SlotPool, config: &ApiConfig, shutdown: CancellationToken) -> Self {
         let rests = Limiter::new(config.in_flight_max, ());
-        Self { handler, tls, slots, rests, body_timeout: config.body_timeout, shutdown }
+        Self { handler, tls, slots, rests, config: config.clone(), shutdown }
     }
 
     /// Takes a connection as it begins, encrypted or not, with the seat that is left to it and the user in its certificate.
@@ -163,6 +165,7 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let activity = &tracked.activity;
+    let uses_http2 = AtomicBool::new(false);
     let serving = async {
         let opening = async {
             let (mut stream, slot, user) = service.handshake(stream, slot).await?;
@@ -184,7 +187,10 @@ where
         };
         match is_http2 {
             true => {
-                Box::pin(http2::serve(io, (ip, slot), activity, &service.slots, &handler, &service.shutdown)).await?;
+                uses_http2.store(true, Ordering::Relaxed);
+                let Shared { slots, shutdown, config, .. } = &*service;
+                let settings = http2::Settings { slots, idle_timeout: config.idle_timeout, shutdown };
+                Box::pin(http2::serve(io, (ip, slot), activity, settings, &handler)).await?;
             }
             false => http1(io, slot, activity, &service, &handler).await?,
         }
@@ -196,6 +202,13 @@ where
             SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_TIME).await,
         }
     };
+    let overdue = async {
+        activity.overdue.cancelled().await;
+        // The client was asked to use another connection. A request that it had sent by then is still answered.
+        if uses_http2.load(Ordering::Relaxed) {
+            tokio::time::sleep(service.config.header_timeout).await;
+        }
+    };
     tokio::select! {
         biased;
         // What the client did wrong is told by hyper's own answer; what the network did is nobody's fault.
@@ -203,9 +216,9 @@ where
             if let Err(error) = result {
                 tracing::debug!(%error, "client connection failed");
             }
-            CloseReason::Closed
+            if activity.overdue.is_cancelled() { CloseReason::Overdue } else { CloseReason::Closed }
         }
-        () = activity.overdue.cancelled() => CloseReason::Overdue,
+        () = overdue => CloseReason::Overdue,
         () = activity.stalled.cancelled() => CloseReason::Closed,
         () = out_of_time => CloseReason::Overdue,
         () = ended.cancelled() => CloseReason::CutOff,
@@ -227,9 +240,10 @@ where
     let unread = UnreadBody::default();
     let answering = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let work = ActiveRequest::begin(activity);
+        let is_long_call = etcd::FrontEnd::is_long_gateway_call(&request);
+        activity.set_long_call(is_long_call);
         let waits = request.headers().contains_key(header::EXPECT);
-        // Boxed, or it would be copied into each future that is put around it.
-        let answer = Box::pin(handler(request.map(|body| unread.lend(body)), slot));
+        let answer = handler(request.map(|body| unread.lend(body)), slot);
         let unread = &unread;
         async move {
             let mut response = answer.await;
@@ -238,7 +252,7 @@ where
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(work);
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, Arc::clone(activity), None)))
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::http1(body, Arc::clone(activity), is_long_call)))
         }
     });
     let http = http1::Builder::new()
@@ -251,7 +265,7 @@ where
         // A client that has sent all it wants to send may close its side and still read the answer.
         .half_close(true)
         .serve_connection(io, answering);
-    let discarding = unread.discard(activity, service.body_timeout, &service.rests);
+    let discarding = unread.discard(activity, service.config.body_timeout, &service.rests);
     let hanging_up = service.hangs_up();
     tokio::pin!(http, discarding, hanging_up);
     let mut draining = false;

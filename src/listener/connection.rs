@@ -2,16 +2,21 @@
 //!
 //! All traffic except keep-alive frames counts as the connection's [`Activity`].
 
+mod batching;
 mod tracked;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::rt::{ReadBufCursor, Write as _};
 use hyper_util::rt::TokioIo;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, ReadBuf};
 
+pub(super) use self::batching::BatchingStream;
 pub(super) use self::tracked::TrackedBody;
 use crate::api;
 use crate::net::Activity;
@@ -20,6 +25,9 @@ use crate::tls::Stream;
 /// What HTTP/2 sends to keep a connection going, such as the answer to a ping, has at most this many bytes. It is no progress:
 /// a client that pings, but does not take its answers, would be kept for ever.
 const CONTROL_BYTES_MAX: usize = 64;
+
+/// TCP probes a silent connection with a long call after this time, to find a client whose machine is gone.
+const PROBE_AFTER: Duration = Duration::from_secs(30);
 
 /// An answer in place of another one.
 struct Replacement {
@@ -33,11 +41,13 @@ struct Replacement {
 pub(super) struct MonitoredStream {
     io: TokioIo<Stream>,
     activity: Arc<Activity>,
-    /// What was read of the connection before, to find out its protocol.
+    /// What was read ahead: to find out the protocol, or whether the client has closed the connection.
     first: Bytes,
     /// On HTTP/2 there is no telling a head from other frames as they come, so it has the time of an idle connection.
     is_http2: bool,
     replacement: Option<Replacement>,
+    /// Whether TCP keepalive is enabled.
+    is_probed: bool,
 }
 
 impl MonitoredStream {
@@ -45,7 +55,7 @@ impl MonitoredStream {
         if is_http2 {
             activity.mark_idle();
         }
-        Self { io: TokioIo::new(stream), activity, first, is_http2, replacement: None }
+        Self { io: TokioIo::new(stream), activity, first, is_http2, replacement: None, is_probed: false }
     }
 
     /// Takes note if these bytes are an answer that another one stands in for.
@@ -69,6 +79,23 @@ impl MonitoredStream {
         let claimed = replacement.claimed;
         self.replacement = None;
         Some(Poll::Ready(Ok(claimed)))
+    }
+
+    /// Fails once the client has closed the connection. hyper does not read while it waits for a response.
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        if !std::mem::replace(&mut self.is_probed, true) {
+            let _ =
+                SockRef::from(self.io.inner().socket()).set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_AFTER));
+        }
+        let mut bytes = [0; 1_024];
+        let mut buffer = ReadBuf::new(&mut bytes);
+        ready!(Pin::new(self.io.inner_mut()).poll_read(cx, &mut buffer))?;
+        if buffer.filled().is_empty() {
+            return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
+        }
+        self.first = Bytes::copy_from_slice(buffer.filled());
+        cx.waker().wake_by_ref();
+        Poll::Ready(Ok(()))
     }
 
     fn wrote(&self, result: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
@@ -124,6 +151,10 @@ impl hyper::rt::Write for MonitoredStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        // hyper flushes each time it is polled.
+        if self.activity.is_waiting_in_long_call() && self.first.is_empty() {
+            let _ = self.poll_client_gone(cx)?;
+        }
         Pin::new(&mut self.io).poll_flush(cx)
     }
 

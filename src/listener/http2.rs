@@ -2,37 +2,49 @@
 //!
 //! The limits are those of HTTP/1.1. Each request holds a connection slot until its response is sent. A connection that
 //! neither sends requests nor reads responses is closed, even if it sends other frames.
+//!
+//! gRPC differs: its calls share slots, and its streams can be silent for hours. A connection that has carried a call is
+//! kept for as long as the client answers pings.
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use futures::FutureExt;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioTimer;
 use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::connection::{MonitoredStream, TrackedBody};
-use super::slots::{SlotGuard, SlotKind, SlotPool};
+use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
+use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
+use crate::etcd;
 use crate::net::{ActiveRequest, Activity};
 use crate::tls::Stream;
 
 /// What every client begins with that speaks HTTP/2.
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The most requests of one connection at a time.
-const STREAMS_MAX: u32 = 100;
+/// The most requests of one connection at a time. Kubernetes' API server has up to 600 requests in flight by default.
+const STREAMS_MAX: u32 = 4_096;
 
-/// The most bytes of bodies that a connection may send before they are asked for: what HTTP/1.1 reads ahead.
-const WINDOW_BYTES: u32 = HEAD_BYTES_HARD_MAX as u32;
+/// The most bytes of request bodies that a connection may send before handlers read them.
+const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
+
+/// The same for one request. It is smaller, so that a request that is not read does not block the others.
+const STREAM_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 4;
+
+/// A response is not polled for more while this many of its bytes are unsent.
+const SEND_BUFFER_BYTES: usize = 32 * 1024;
 
 tokio::task_local! {
     /// Ends the task of the stream that is being served, which resets the stream.
@@ -53,50 +65,66 @@ pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> st
     Ok((Bytes::copy_from_slice(&first[..came]), first == PREFACE))
 }
 
-/// Serves a connection to its end; on `shutdown` until its requests are answered. Each takes a seat of its own, unless the
-/// connection came in the clear where it must not.
+/// What the HTTP/2 connections of a listener are served with.
+pub(super) struct Settings<'a> {
+    pub(super) slots: &'a SlotPool,
+    pub(super) idle_timeout: Duration,
+    pub(super) shutdown: &'a CancellationToken,
+}
+
+/// Serves a connection to its end. On shutdown, or once it is overdue, the client is asked to send no more requests.
 pub(super) async fn serve<H, F>(
     io: MonitoredStream,
     (ip, of_connection): (IpAddr, SlotKind),
     activity: &Arc<Activity>,
-    slots: &SlotPool,
+    Settings { slots, idle_timeout, shutdown }: Settings<'_>,
     handler: &H,
-    shutdown: &CancellationToken,
-) -> hyper::Result<()>
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
 where
     H: Fn(Request, SlotKind) -> F,
     F: Future<Output = Response> + Send + 'static,
 {
+    let (shared_slots, kept_alive) = (SharedSlots::default(), OnceLock::new());
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let (work, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
-        let (taken, slot, _) = slots.take(ip);
-        let slot = if of_connection == SlotKind::Plaintext { of_connection } else { slot };
-        let answer = handler(request.map(Body::new), slot);
-        async move {
-            let response = answer.await;
+        let is_call = etcd::FrontEnd::is_grpc(&request) || etcd::FrontEnd::is_long_gateway_call(&request);
+        let (taken, slot) = if is_call && of_connection == SlotKind::Regular {
+            kept_alive.get_or_init(|| ActiveRequest::begin(&activity));
+            shared_slots.take(slots, ip)
+        } else {
+            let (taken, slot, _) = slots.take(ip);
+            (RequestSlot::Own(taken), if of_connection == SlotKind::Plaintext { of_connection } else { slot })
+        };
+        handler(request.map(Body::new), slot).map(move |response| {
             drop(work);
-            let taken = Arc::new(taken);
-            let held = move |data| Bytes::from_owner(InFlightBytes { data, _taken: Arc::clone(&taken) });
-            let response = response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&held))));
             let reset = RESET.try_with(CancellationToken::clone).ok();
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, activity, reset)))
-        }
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, reset, taken)))
+        })
     });
     let end = CancellationToken::new();
     let _ends_with_the_connection = end.clone().drop_guard();
+    let io = BatchingStream::new(io);
     let http = http2::Builder::new(Streams { tasks: slots.tasks.clone(), end })
         .max_concurrent_streams(STREAMS_MAX)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        // A client may cancel all its requests at once, for example when they time out during a stall of this node.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEAD_BYTES_HARD_MAX as u32)
-        .serve_connection(io, service);
+        .timer(TokioTimer::new())
+        .keep_alive_interval(idle_timeout * 2 / 5)
+        .keep_alive_timeout(idle_timeout)
+        .serve_connection(io.clone(), service);
     tokio::pin!(http);
     tokio::select! {
         biased;
-        result = http.as_mut() => return result,
-        () = shutdown.cancelled() => http.as_mut().graceful_shutdown(),
+        result = io.drive(http.as_mut()) => return Ok(result??),
+        () = shutdown.cancelled() => {}
+        () = activity.overdue.cancelled() => {}
     }
-    http.await
+    http.as_mut().graceful_shutdown();
+    Ok(io.drive(http).await??)
 }
 
 /// Runs the requests of one connection beside each other, and none of them longer than the connection.
@@ -110,17 +138,5 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
     fn execute(&self, stream: F) {
         let reset = self.end.child_token();
         drop(self.tasks.spawn(RESET.scope(reset.clone(), reset.run_until_cancelled_owned(stream))));
-    }
-}
-
-/// Response bytes that hold the slot of their request until they are sent.
-struct InFlightBytes {
-    data: Bytes,
-    _taken: Arc<Option<SlotGuard>>,
-}
-
-impl AsRef<[u8]> for InFlightBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
     }
 }

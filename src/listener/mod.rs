@@ -11,6 +11,10 @@ mod unread;
 use std::net::IpAddr;
 
 use axum::extract::Request;
+use axum::response::Response;
+use futures::FutureExt;
+use futures::future::{self, BoxFuture};
+use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -26,27 +30,66 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 
 /// Like [`serve`], with optional TLS.
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
+    serve_front_ends(tls, listener, api, etcd::Metrics::register(&mut Registry::default()), shutdown).await;
+}
+
+/// Like [`serve_with`], and counts the calls of etcd's API in `metrics`.
+pub(crate) async fn serve_front_ends(
+    tls: Option<NodeTls>,
+    listener: TcpListener,
+    api: Api,
+    metrics: etcd::Metrics,
+    shutdown: CancellationToken,
+) {
     api.set_shutdown_token(&shutdown);
-    let front_end = FrontEnd::new(api.clone());
-    let etcd = etcd::FrontEnd::new(api.shared_service());
-    let handler = move |request: Request, slot: SlotKind, ip: IpAddr| {
-        let (front_end, etcd) = (front_end.clone(), etcd.clone());
-        async move {
-            match slot {
-                SlotKind::Regular => {}
-                SlotKind::Spare if FrontEnd::is_served_on_spare_slot(&request) => {}
-                SlotKind::Spare | SlotKind::None => return front_end.reject_over_limit(request),
-                SlotKind::Plaintext => return front_end.reject_plaintext(request),
-            }
-            if etcd::FrontEnd::accepts(&request) {
-                return etcd.serve(request, ip).await;
-            }
-            front_end.serve(request, ip).await
-        }
+    let settings = etcd::Settings {
+        value_bytes_max: api.config().value_bytes_max,
+        body_timeout: api.config().body_timeout,
+        http_credentials: FrontEnd::credentials,
+        in_flight: api.metrics().in_flight.clone(),
+        count_overload: Box::new({
+            let api = api.clone();
+            move |reason| api.metrics().refused(reason)
+        }),
+        shutdown: shutdown.clone(),
     };
+    let (http, etcd) = (FrontEnd::new(api.clone()), etcd::FrontEnd::new(api.shared_service(), settings, metrics));
+    let handler = move |request: Request, slot: SlotKind, ip: IpAddr| dispatch(&http, &etcd, request, slot, ip);
     let is_memory_short = {
         let api = api.clone();
         move || api.admission().is_memory_short()
     };
     accept::run((listener, tls), handler, api.config(), api.metrics(), is_memory_short, shutdown).await;
+}
+
+/// Boxed, so that a request neither copies a large future nor pays for the size of another front end's.
+fn dispatch(
+    http: &FrontEnd,
+    etcd: &etcd::FrontEnd,
+    request: Request,
+    slot: SlotKind,
+    ip: IpAddr,
+) -> BoxFuture<'static, Response> {
+    let is_grpc = etcd::FrontEnd::is_grpc(&request);
+    let (request, is_etcd) = match is_grpc {
+        // The HTTP front end rejects and audits a request to the gateway that fails its checks, such as that of `Origin`.
+        false if etcd::FrontEnd::is_gateway(&request) => http.check_head(request),
+        _ => (request, is_grpc),
+    };
+    let is_served = match slot {
+        SlotKind::Regular => true,
+        SlotKind::Spare if is_etcd => etcd::FrontEnd::is_served_on_spare_slot(&request),
+        SlotKind::Spare => FrontEnd::is_served_on_spare_slot(&request),
+        SlotKind::None | SlotKind::Plaintext => false,
+    };
+    let rejection = match (is_etcd, slot) {
+        (true, _) if is_served && is_grpc => return etcd.clone().serve_grpc(request, ip).boxed(),
+        (true, _) if is_served => return etcd.clone().serve_gateway(request, ip).boxed(),
+        (false, _) if is_served => return http.clone().serve(request, ip).boxed(),
+        (true, SlotKind::Plaintext) => etcd.reject_plaintext(&request),
+        (true, _) => etcd.reject_over_limit(&request),
+        (false, SlotKind::Plaintext) => http.reject_plaintext(request),
+        (false, _) => http.reject_over_limit(request),
+    };
+    future::ready(rejection).boxed()
 }

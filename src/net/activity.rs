@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,6 +38,8 @@ pub(crate) struct Activity {
     since: AtomicU64,
     /// How many requests are worked on.
     at_work: AtomicUsize,
+    /// Whether the current HTTP/1.1 request can be silent for any time.
+    is_long_call: AtomicBool,
     ticks: Arc<AtomicU64>,
     /// Cancelled once the connection took too long.
     pub(crate) overdue: CancellationToken,
@@ -60,6 +62,16 @@ impl Activity {
     /// Whether a request is worked on.
     pub(crate) fn is_busy(&self) -> bool {
         self.phase.load(Ordering::Relaxed) == BUSY
+    }
+
+    /// Notes whether the current HTTP/1.1 request can be silent for any time.
+    pub(crate) fn set_long_call(&self, is_long_call: bool) {
+        self.is_long_call.store(is_long_call, Ordering::Relaxed);
+    }
+
+    /// Whether the client waits for a response that may never come. No failed write would show that it has gone.
+    pub(crate) fn is_waiting_in_long_call(&self) -> bool {
+        self.is_long_call.load(Ordering::Relaxed) && self.is_busy()
     }
 
     fn enter(&self, phase: u8) {
@@ -154,6 +166,7 @@ impl Sweeper {
             phase: AtomicU8::new(FRESH),
             since: AtomicU64::new(self.ticks.load(Ordering::Relaxed)),
             at_work: AtomicUsize::new(0),
+            is_long_call: AtomicBool::new(false),
             ticks: Arc::clone(&self.ticks),
             overdue: CancellationToken::new(),
             stalled: CancellationToken::new(),

@@ -93,6 +93,7 @@ use self::peer_rpc::PeerRouter;
 use crate::audit::AuditLog;
 use crate::state::Principal;
 use crate::transport::Transport;
+use crate::types::{ClusterId, NodeId, Term};
 
 /// One running member of the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -166,6 +167,18 @@ impl Node {
     /// A handle whose admin commands carry `principal` and are authorized as that caller's.
     pub(crate) fn on_behalf_of(&self, principal: Principal) -> Self {
         Self(Arc::clone(&self.0), self.1.on_behalf_of(principal))
+    }
+
+    /// The cluster, this member and its term; zero before the node has started. Cheap.
+    pub(crate) fn ids_and_term(&self) -> (ClusterId, NodeId, Term) {
+        let context = &self.0.context;
+        let (id, term) = context.started().map_or((NodeId::ZERO, Term::ZERO), |raft| (raft.id(), raft.term()));
+        (context.cluster_id(), id, term)
+    }
+
+    /// Whether the cluster was just bootstrapped, and is about to raise its format level.
+    pub(crate) fn is_new_cluster(&self) -> bool {
+        self.0.level.is_new_cluster()
     }
 
     /// Stops Raft and all background tasks. Every acknowledged write is already on disk.

@@ -6,13 +6,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Caller, Credentials, OverloadReason, Permit, Service, ServiceError};
+use super::admission::ResponseReservation;
+use super::{Caller, Credentials, Freshness, OverloadReason, Permit, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
-use crate::state::Principal;
+use crate::state::{Level, Principal};
 
 /// How long an admin request waits for this node to catch up before its head is checked.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+/// How often a request that waits for the format level, or for memory, checks again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a request is, as far as admission depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +95,50 @@ impl Service {
             self.count(caller)?;
         }
         Ok(pass)
+    }
+
+    /// As [`Self::admit`], for a client of etcd's API. That API requires format level 9. Its clients do not retry a
+    /// rejected write, so their writes wait under overload.
+    pub(crate) async fn admit_etcd(
+        &self,
+        kind: RequestKind,
+        caller: &mut Caller,
+        shown: Credentials,
+        deadline: Instant,
+    ) -> Result<Option<Permit>, ServiceError> {
+        let permit = self.admit(kind, caller, shown, deadline).await?;
+        if kind != RequestKind::Probe && self.node.require_level(Level::CHECKED_APPLY).is_err() {
+            Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
+        }
+        Ok(permit)
+    }
+
+    /// Waits until the memory for responses is within its limit, before an operation whose response can't be rejected.
+    pub(crate) async fn reserve_response_by(&self, deadline: Instant) -> Result<ResponseReservation, OverloadReason> {
+        loop {
+            match self.admission.reserve_response(0) {
+                Err(_) if clock::now() + 2 * CHECK_INTERVAL < deadline => {
+                    Box::pin(tokio::time::sleep(CHECK_INTERVAL)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Fails unless the cluster is at this level. A new cluster is about to raise its level, which is waited for.
+    async fn await_level(&self, needed: Level, deadline: Instant) -> Result<(), ServiceError> {
+        // The error must reach the client before its own deadline.
+        let give_up = deadline - deadline.saturating_duration_since(clock::now()) / 4;
+        loop {
+            // This node may lag.
+            self.node.read(Freshness::default().options(deadline)).await?;
+            let result = self.node.require_level(needed);
+            if result.is_ok() || !self.node.is_new_cluster() || clock::now() >= give_up {
+                // The level may have been raised between the two checks.
+                return Ok(result.or_else(|_| self.node.require_level(needed))?);
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 
     async fn identify(

@@ -37,7 +37,7 @@ struct ObservedRequest {
 }
 
 /// The user that a request claims to be from.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Identity {
     user: Option<String>,
     token: Option<String>,
@@ -63,6 +63,11 @@ impl PendingAuditWrite {
     /// Returns once the request may be answered.
     pub(crate) async fn finish(self) {
         self.log.append(self.record, self.must_fsync).await;
+    }
+
+    /// Queues the record without waiting, for the end of a stream.
+    pub(crate) fn finish_later(self) {
+        self.log.try_append(self.record);
     }
 }
 
@@ -121,6 +126,15 @@ impl Identity {
 }
 
 impl AuditEvent {
+    /// Records the keys that an open stream has accessed since the last call. The stream may not end for days.
+    pub(crate) fn record_new_accesses(&self) {
+        let mut seen = self.trail.seen.lock();
+        let Some(record) = self.record.as_ref().filter(|_| !seen.keys.is_empty()) else { return };
+        let mut record = Record { keys: std::mem::take(&mut seen.keys), ..record.clone() };
+        seen.caller.clone().fill(&mut record);
+        self.auditor.log.try_append(record);
+    }
+
     /// The record with the caller and the keys; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
         let (mut record, seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
@@ -182,6 +196,22 @@ impl Service {
             let token = known.token().map(str::to_owned);
             trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
         }
+    }
+
+    /// Records a denial within a stream that stays open.
+    pub(crate) fn record_denial(&self, caller: &Caller, request: &str) {
+        let Some(auditor) = self.auditor.get() else { return };
+        let Some(left_out) = auditor.refusals.admit() else { return };
+        auditor.log.try_append(Record {
+            request: request.to_owned(),
+            user: caller.user().map(str::to_owned),
+            token: caller.token().map(str::to_owned),
+            client: caller.client(),
+            keys: caller.trail.as_ref().map(|trail| std::mem::take(&mut trail.seen.lock().keys)).unwrap_or_default(),
+            status: Some(403),
+            left_out,
+            ..Record::default()
+        });
     }
 
     /// Records how a request ended, if required. A request without an audit event is recorded only if it was denied.

@@ -10,7 +10,8 @@
 //! it is full.
 //!
 //! A few large writes can fill the limit at once, so they are queued: a short queue waits through a disk stall, and a
-//! long one up to the target. Small writes over the limit are rejected at once. At least one write is admitted, however
+//! long one up to the target. Small writes over the limit are rejected at once, unless their client would not retry
+//! them ([`WriteLimiter::begin_by`]). At least one write is admitted, however
 //! large, unless the disk lags far behind. Acquiring and releasing cost a few atomic operations and no allocation.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -153,6 +154,30 @@ impl WriteLimiter {
         let (now, is_short) = (clock::now(), self.queue.taken() < SHORT_QUEUE_BYTES);
         let most = if is_short { self.target * SHORT_QUEUE_TARGETS } else { self.target };
         let patience = (deadline.saturating_duration_since(now) / 2).clamp(self.target, most);
+        self.wait_for_turn(bytes, backlog, deadline.min(now + patience)).await
+    }
+
+    /// As [`Self::begin`], but every write waits for capacity in arrival order. It gives up with a tenth of its time left,
+    /// so that the client learns that nothing was changed.
+    pub(crate) async fn begin_by(
+        &self,
+        bytes: usize,
+        backlog: impl Fn() -> usize,
+        deadline: Instant,
+    ) -> Result<WritePermit<'_>, OverloadReason> {
+        if let Some(work) = self.turn.try_lock().ok().and_then(|_turn| self.begin(bytes, backlog()).ok()) {
+            return Ok(work);
+        }
+        let until = deadline - deadline.saturating_duration_since(clock::now()) / 10;
+        Box::pin(self.wait_for_turn(bytes, backlog, until)).await
+    }
+
+    async fn wait_for_turn(
+        &self,
+        bytes: usize,
+        backlog: impl Fn() -> usize,
+        until: Instant,
+    ) -> Result<WritePermit<'_>, OverloadReason> {
         let _queued = self.queue.enter(bytes);
         let waiting = async {
             let _turn = self.turn.lock().await;
@@ -164,7 +189,7 @@ impl WriteLimiter {
                 let _ = timeout(BACKLOG_LOOK, self.given_back.notified()).await;
             }
         };
-        timeout_at(deadline.min(now + patience), waiting).await.map_err(|_| OverloadReason::WriteTime)
+        timeout_at(until, waiting).await.map_err(|_| OverloadReason::WriteTime)
     }
 
     /// Whether work on this many bytes could begin soon. Nothing is set aside for it.
@@ -381,6 +406,21 @@ mod tests {
         };
         let (work, ()) = tokio::join!(limiter.begin_queued(MIB, || behind.load(Relaxed), deadline), catches_up);
         assert!(work.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_is_not_retried_waits_in_order_until_shortly_before_its_deadline() {
+        let limiter = WriteLimiter::new(128 * MIB, TARGET);
+        let (stuck, began) = (limiter.begin(4 * MIB, 0).unwrap(), clock::now());
+        let deadline = began + Duration::from_secs(30);
+        assert!(limiter.begin_by(1, || 0, began + Duration::from_secs(10)).await.is_err());
+        assert_eq!(clock::now() - began, Duration::from_secs(9));
+        let mut first = Box::pin(limiter.begin_by(1, || 0, deadline));
+        assert!(futures::poll!(&mut first).is_pending());
+        drop(stuck);
+        let mut second = Box::pin(limiter.begin_by(1, || 0, deadline));
+        assert!(futures::poll!(&mut second).is_pending(), "there is capacity, but another write was first");
+        assert!(first.await.is_ok() && second.await.is_ok());
     }
 
     #[test]

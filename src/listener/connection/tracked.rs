@@ -12,7 +12,8 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::net::{Activity, Unsent};
+use crate::listener::slots::RequestSlot;
+use crate::net::{ActiveRequest, Activity, Unsent};
 
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
 const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
@@ -25,20 +26,35 @@ pub(in crate::listener) struct TrackedBody {
     /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task has ended
     /// can't be reset.
     sending: Option<oneshot::Receiver<()>>,
+    /// On HTTP/2, held until the last frame is sent.
+    slot: Option<Arc<RequestSlot>>,
+    /// Whether the connection is kept while the body has nothing to send.
+    is_long_call: bool,
+    waiting: Option<ActiveRequest>,
 }
 
 impl TrackedBody {
-    pub(in crate::listener) fn new(body: Body, activity: Arc<Activity>, reset: Option<CancellationToken>) -> Self {
-        Self { body, activity, reset, sending: None }
+    pub(in crate::listener) fn http1(body: Body, activity: Arc<Activity>, is_long_call: bool) -> Self {
+        Self { body, activity, reset: None, sending: None, slot: None, is_long_call, waiting: None }
+    }
+
+    pub(in crate::listener) fn http2(
+        body: Body,
+        activity: Arc<Activity>,
+        reset: Option<CancellationToken>,
+        slot: RequestSlot,
+    ) -> Self {
+        Self { reset, slot: Some(Arc::new(slot)), ..Self::http1(body, activity, false) }
     }
 
     fn track(&mut self, data: Bytes) -> TrackedData {
         if data.len() <= UNTRACKED_BYTES_MAX {
-            return TrackedData { data, unsent: None, _sending: None };
+            return TrackedData { data, unsent: None, _sending: None, _slot: self.slot.clone() };
         }
         let (sender, receiver) = self.reset.is_some().then(oneshot::channel).unzip();
         self.sending = receiver;
-        TrackedData { data, unsent: Some(self.activity.track(self.reset.clone())), _sending: sender }
+        let unsent = Some(self.activity.track(self.reset.clone()));
+        TrackedData { data, unsent, _sending: sender, _slot: self.slot.clone() }
     }
 }
 
@@ -54,7 +70,14 @@ impl http_body::Body for TrackedBody {
             let _ = ready!(Pin::new(sending).poll(cx));
             self.sending = None;
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            if self.is_long_call && self.waiting.is_none() {
+                self.waiting = Some(ActiveRequest::begin(&self.activity));
+            }
+            return Poll::Pending;
+        };
+        // A client that does not read gets the idle timeout: hyper stops polling once its buffer is full.
+        self.waiting = None;
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.track(data)))))
     }
 
@@ -72,6 +95,7 @@ pub(in crate::listener) struct TrackedData {
     data: Bytes,
     unsent: Option<Unsent>,
     _sending: Option<oneshot::Sender<()>>,
+    _slot: Option<Arc<RequestSlot>>,
 }
 
 impl Buf for TrackedData {

@@ -71,7 +71,7 @@ impl FormatLevel {
     }
 
     /// Whether the format level may be raised at once, because the cluster was just bootstrapped.
-    pub(super) fn is_new_cluster(&self) -> bool {
+    pub(in crate::node) fn is_new_cluster(&self) -> bool {
         self.is_new.load(Ordering::Relaxed)
     }
 

@@ -1,0 +1,321 @@
+//! The path of a call through the front end, for gRPC and the gateway alike: admission, its messages and its handler.
+//!
+//! Every call gets a status and is counted, even if its handler panics. A call that can stay open holds no place among
+//! the requests in flight. It ends when the node stops, at the client's deadline, and on request without a leader.
+
+use std::future::pending;
+use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use http::Version;
+use http::header::{CONTENT_TYPE, ORIGIN};
+use http::request::Parts;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::call::Call;
+use super::error::Error;
+use super::methods::{Handler, Messages, Method};
+use super::metrics::Metrics;
+use super::outcome::{CallRecord, OpenStream, PANICKED};
+use super::reader::{MessageReader, Protocol};
+use super::{gateway, grpc, json, metadata};
+use crate::clock::{self, Instant};
+use crate::net::GaugeGuard;
+use crate::service::{Caller, Credentials, EventThrottle, OverloadReason, RequestKind, Service};
+
+/// etcd's default for `--max-request-bytes`.
+const REQUEST_BYTES_MAX: usize = 1536 * 1024;
+
+/// The one method whose response can be large although it changes nothing. etcd does not limit its request.
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
+/// What this front end shares with the HTTP front end.
+pub(crate) struct Settings {
+    pub(crate) value_bytes_max: usize,
+    /// How long a request message may take to arrive.
+    pub(crate) body_timeout: Duration,
+    /// Reads the credentials of a request that has no token in etcd's form.
+    pub(crate) http_credentials: fn(&Parts) -> Credentials,
+    pub(crate) in_flight: Gauge,
+    /// Counts a request that was rejected because of overload.
+    pub(crate) count_overload: Box<dyn Fn(OverloadReason) + Send + Sync>,
+    /// Cancelled once the node stops.
+    pub(crate) shutdown: CancellationToken,
+}
+
+/// etcd's API as the listener sees it. Cloning it is cheap.
+#[derive(Clone)]
+pub(crate) struct FrontEnd(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub(super) service: Arc<Service>,
+    pub(super) settings: Settings,
+    pub(super) metrics: Metrics,
+    pub(super) log_throttle: EventThrottle,
+}
+
+/// The response of a call.
+pub(super) enum Reply {
+    Unary(Bytes),
+    Stream(Messages<Bytes>),
+}
+
+/// As [`Reply`], with the event that ends a stream early.
+enum HandlerReply {
+    Unary(Bytes),
+    Stream(Messages<Bytes>, BoxFuture<'static, Error>),
+}
+
+/// What the head of a request asks for.
+struct CallOptions {
+    credentials: Credentials,
+    /// The client's own deadline.
+    deadline: Option<Instant>,
+    requires_leader: bool,
+}
+
+impl FrontEnd {
+    pub(crate) fn new(service: Arc<Service>, settings: Settings, metrics: Metrics) -> Self {
+        Self(Arc::new(Shared { service, settings, metrics, log_throttle: EventThrottle::default() }))
+    }
+
+    /// Whether a request is a gRPC call. A request from a web page is none, so the HTTP front end rejects it.
+    pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
+        let headers = request.headers();
+        let suffix = || headers.get(CONTENT_TYPE)?.as_bytes().strip_prefix(grpc::CONTENT.as_bytes());
+        request.version() == Version::HTTP_2
+            && request.method() == http::Method::POST
+            && matches!(suffix(), Some(b"" | b"+proto" | [b';', ..]))
+            && !headers.contains_key(ORIGIN)
+    }
+
+    /// Whether a request is for the JSON gateway.
+    pub(crate) fn is_gateway(request: &Request) -> bool {
+        gateway::accepts(request.uri().path())
+    }
+
+    /// Whether a request is a call through the gateway that can be silent for any time.
+    pub(crate) fn is_long_gateway_call<B>(request: &http::Request<B>) -> bool {
+        gateway::find_method(request.uri().path()).is_some_and(Method::can_stay_open)
+    }
+
+    /// Whether a request is served on a spare connection slot: load must not shut out operators and health checks.
+    pub(crate) fn is_served_on_spare_slot(request: &Request) -> bool {
+        let path = request.uri().path();
+        let method = Method::find(path).or_else(|| gateway::find_method(path));
+        gateway::is_probe(path) || method.is_some_and(|method| !method.kind.is_limited() && !method.can_stay_open())
+    }
+
+    /// Serves a gRPC call from `ip`.
+    pub(crate) async fn serve_grpc(self, request: Request, ip: IpAddr) -> Response {
+        grpc::serve(&self, request, ip).await
+    }
+
+    /// Serves a request to the gateway from `ip`.
+    pub(crate) async fn serve_gateway(self, request: Request, ip: IpAddr) -> Response {
+        gateway::serve(&self, request, ip).await
+    }
+
+    /// Rejects a plaintext request to a listener that requires TLS.
+    pub(crate) fn reject_plaintext(&self, request: &Request) -> Response {
+        let message = "quorate: this port requires TLS: use https:// instead of http://";
+        self.reject_request(request, Error::fixed(Code::FailedPrecondition, message))
+    }
+
+    /// Rejects a request that got no connection slot.
+    pub(crate) fn reject_over_limit(&self, request: &Request) -> Response {
+        self.reject_request(request, OverloadReason::Connections.into())
+    }
+
+    fn reject_request(&self, request: &Request, error: Error) -> Response {
+        let path = request.uri().path();
+        match Self::is_grpc(request) {
+            true => grpc::error_response(&self.reject(Method::find(path), error)),
+            false => gateway::error_response(&self.reject(gateway::find_method(path), error)),
+        }
+    }
+
+    /// Counts and logs a call that is rejected before admission.
+    pub(super) fn reject(&self, method: Option<&Method>, error: Error) -> Error {
+        self.0.report(method, Some(&error), None);
+        error
+    }
+
+    pub(super) fn service(&self) -> &Service {
+        &self.0.service
+    }
+
+    /// Runs a call.
+    pub(super) async fn call(
+        &self,
+        method: &'static Method,
+        protocol: Protocol,
+        request: Request,
+        ip: IpAddr,
+    ) -> Result<Reply, Error> {
+        let started = clock::now();
+        let (options, reader) =
+            self.open(protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
+        let (mut record, caller) = CallRecord::begin(self, method, ip, &options.credentials, started);
+        let deadline = options.deadline;
+        let handling = AssertUnwindSafe(self.handle(&mut record, caller, options, (protocol, reader)));
+        match handling.catch_unwind().await.unwrap_or(Err(PANICKED)) {
+            Ok(HandlerReply::Stream(messages, interruption)) => {
+                Ok(Reply::Stream(Box::pin(OpenStream::new(record, messages, interruption)).await.boxed()))
+            }
+            Ok(HandlerReply::Unary(message)) => {
+                record.finish(None).await;
+                Ok(Reply::Unary(message))
+            }
+            Err(error) => {
+                let is_overdue = error == Error::TIMEOUT && deadline.is_some_and(|deadline| deadline <= clock::now());
+                let error = if is_overdue { Error { cause: error.cause, ..Error::DEADLINE_EXCEEDED } } else { error };
+                let error = record.adjust(error);
+                record.finish(Some(&error)).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Reads the head of a request and drops it.
+    fn open(&self, protocol: Protocol, request: Request, now: Instant) -> Result<(CallOptions, MessageReader), Error> {
+        let (head, body) = request.into_parts();
+        let Shared { service, settings, .. } = &*self.0;
+        let options = CallOptions {
+            credentials: metadata::token(&head, protocol).unwrap_or_else(|| (settings.http_credentials)(&head)),
+            deadline: metadata::timeout(&head)?.map(|timeout| now + timeout),
+            requires_leader: metadata::requires_leader(&head, protocol),
+        };
+        Ok((options, MessageReader::new(Arc::clone(service), protocol, body, settings.body_timeout)))
+    }
+
+    async fn handle(
+        &self,
+        record: &mut CallRecord,
+        mut caller: Caller,
+        CallOptions { credentials, deadline: asked, requires_leader }: CallOptions,
+        (protocol, mut reader): (Protocol, MessageReader),
+    ) -> Result<HandlerReply, Error> {
+        let (Shared { service, settings, .. }, method) = (&*self.0, record.method);
+        let in_flight = GaugeGuard::new(settings.in_flight.clone());
+        let deadline = service.deadline(asked.map(|asked| asked.saturating_duration_since(record.started)));
+        let permit = service.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
+        if requires_leader && service.leader().is_none() {
+            return Err(Error::NO_LEADER);
+        }
+        let value_bytes_max = settings.value_bytes_max;
+        let call =
+            |deadline| Arc::new(Call { service: Arc::clone(service), caller, deadline, method, value_bytes_max });
+        let handler = match &method.handler {
+            Handler::Unary(handler) => handler,
+            Handler::Stream(handler) => {
+                drop((permit, in_flight));
+                let mut interruption = self.interruption(method, asked, requires_leader);
+                let messages = tokio::select! {
+                    biased;
+                    messages = handler(call(deadline), requests(method, protocol, reader)) => messages?,
+                    error = &mut interruption => return Err(error),
+                };
+                return Ok(HandlerReply::Stream(messages, interruption));
+            }
+        };
+        let request = decode(method, protocol, reader.only().await?)?;
+        let is_range = method.path == RANGE;
+        if request.len() > REQUEST_BYTES_MAX && !is_range {
+            return Err(Error::REQUEST_TOO_LARGE);
+        }
+        record.note_request(&request);
+        // The default timeout does not include the time that the request took to arrive.
+        let deadline = if asked.is_some() { deadline } else { service.deadline(None) };
+        if asked.is_some_and(|asked| asked <= clock::now()) {
+            return Err(Error::DEADLINE_EXCEEDED);
+        }
+        // The response of a method that may change something can't be rejected, so its memory is reserved first.
+        let reservation = match method.kind {
+            RequestKind::Data if !is_range => Some(service.reserve_response_by(deadline).await?),
+            _ => None,
+        };
+        let response = if method.is_waiting {
+            drop((permit, in_flight));
+            reader.release();
+            tokio::select! {
+                biased;
+                response = handler(call(deadline), request) => response?,
+                // Not for lack of a leader: that error would say that nothing was written.
+                error = self.interruption(method, asked, false) => return Err(error),
+            }
+        } else {
+            handler(call(deadline), request).await?
+        };
+        Ok(HandlerReply::Unary(match reservation {
+            Some(reservation) => reservation.answer(response),
+            None if is_range || method.kind == RequestKind::AdminRead => service.admission().answer(response)?,
+            None => response,
+        }))
+    }
+
+    /// Completes when a call that is still open must end.
+    fn interruption(
+        &self,
+        method: &Method,
+        deadline: Option<Instant>,
+        needs_leader: bool,
+    ) -> BoxFuture<'static, Error> {
+        let shared = Arc::clone(&self.0);
+        // A download has an end, so it gets the drain timeout as other requests do.
+        let ends_at_shutdown = method.kind != RequestKind::Snapshot;
+        Box::pin(async move {
+            let overdue = async {
+                match deadline {
+                    Some(deadline) => tokio::time::sleep_until(deadline).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = shared.settings.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
+                () = overdue => Error::DEADLINE_EXCEEDED,
+                () = leader_lost(&shared.service), if needs_leader => Error::NO_LEADER,
+            }
+        })
+    }
+}
+
+async fn leader_lost(service: &Service) {
+    let mut misses = 0;
+    while misses < 4 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        misses = if service.leader().is_some() { 0 } else { misses + 1 };
+    }
+}
+
+/// A request message as protocol buffers.
+fn decode(method: &Method, protocol: Protocol, message: Bytes) -> Result<Bytes, Error> {
+    match protocol {
+        Protocol::Grpc => Ok(message),
+        Protocol::Gateway => json::to_protobuf(&json::descriptor(method.path)?.input(), &message),
+    }
+}
+
+/// The request messages of a method with a stream of responses. They end after an error.
+fn requests(method: &'static Method, protocol: Protocol, reader: MessageReader) -> Messages<Bytes> {
+    let next = move |reader: Option<MessageReader>| async move {
+        let mut reader = reader?;
+        let is_single = protocol == Protocol::Gateway
+            && json::descriptor(method.path).is_ok_and(|descriptor| !descriptor.is_client_streaming());
+        let message = if is_single { reader.only().await } else { reader.next().await.transpose()? };
+        let message = message.and_then(|message| decode(method, protocol, message));
+        let reader = (message.is_ok() && !is_single).then_some(reader);
+        Some((message, reader))
+    };
+    stream::unfold(Some(reader), next).fuse().boxed()
+}

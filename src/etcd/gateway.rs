@@ -1,0 +1,170 @@
+//! etcd's JSON gateway under `/v3/`, with `/version` and `/health`.
+//!
+//! It calls the same handlers as gRPC. A stream is sent as one line of JSON for each message. Each line is one HTTP
+//! chunk, because some clients parse chunks and not lines.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::{HeaderValue, StatusCode};
+use prost_reflect::MessageDescriptor;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::dispatch::{FrontEnd, Reply};
+use super::error::Error;
+use super::methods::{Messages, Method};
+use super::reader::Protocol;
+use super::{VERSION, json};
+use crate::host;
+
+const VERSION_PATH: &str = "/version";
+const HEALTH_PATH: &str = "/health";
+
+/// A larger response is converted on a blocking thread.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
+
+/// The path after `/v3/`. Older clients use `/v3beta/`.
+fn strip_version(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+pub(super) fn accepts(path: &str) -> bool {
+    is_probe(path) || strip_version(path).is_some()
+}
+
+pub(super) fn is_probe(path: &str) -> bool {
+    matches!(path, VERSION_PATH | HEALTH_PATH)
+}
+
+pub(super) fn find_method(path: &str) -> Option<&'static Method> {
+    Method::find_in_gateway(strip_version(path)?)
+}
+
+pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) -> Response {
+    let path = request.uri().path();
+    if is_probe(path) {
+        return match *request.method() {
+            http::Method::GET | http::Method::HEAD if path == VERSION_PATH => version(),
+            http::Method::GET | http::Method::HEAD => {
+                let mut parameters = request.uri().query().unwrap_or_default().split('&');
+                let is_local = parameters.any(|parameter| parameter == "serializable=true");
+                health(front_end, is_local).await
+            }
+            _ => method_not_allowed(front_end, "GET, HEAD"),
+        };
+    }
+    let Some(method) = find_method(path) else {
+        return error_response(&front_end.reject(None, Error::fixed(Code::NotFound, "Not Found")));
+    };
+    if request.method() != http::Method::POST {
+        return method_not_allowed(front_end, "POST");
+    }
+    call(front_end, method, request, ip).await.unwrap_or_else(|error| error_response(&error))
+}
+
+async fn call(front_end: &FrontEnd, method: &'static Method, request: Request, ip: IpAddr) -> Result<Response, Error> {
+    let output = json::descriptor(method.path)?.output();
+    let body = match front_end.call(method, Protocol::Gateway, request, ip).await? {
+        Reply::Unary(message) => convert(output, message, ["", ""]).await?.into(),
+        Reply::Stream(messages) => lines(output, messages),
+    };
+    Ok(response(StatusCode::OK, body))
+}
+
+/// JSON that keeps its message, and with it the message's share of the memory for responses, until it is sent.
+struct Converted {
+    text: Vec<u8>,
+    _message: Bytes,
+}
+
+impl AsRef<[u8]> for Converted {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+/// A message as JSON between two texts.
+async fn convert(
+    output: MessageDescriptor,
+    message: Bytes,
+    [before, after]: [&'static str; 2],
+) -> Result<Bytes, Error> {
+    let is_small = message.len() <= INLINE_BYTES_MAX;
+    let write = move || {
+        let mut text = Vec::with_capacity(message.len() * 3 / 2 + 128);
+        text.extend_from_slice(before.as_bytes());
+        json::write(&output, message.clone(), &mut text)?;
+        text.extend_from_slice(after.as_bytes());
+        Ok(Bytes::from_owner(Converted { text, _message: message }))
+    };
+    let failed = |error| Error::new(Code::Internal, format!("quorate: can't encode the response: {error}"));
+    if is_small { write() } else { host::spawn_blocking(write).await.map_err(failed)? }
+}
+
+/// The body of a streamed response. An error is its last line.
+fn lines(output: MessageDescriptor, messages: Messages<Bytes>) -> Body {
+    Body::from_stream(stream::unfold(Some((output, messages)), |state| async move {
+        let (output, mut messages) = state?;
+        let line = match messages.next().await? {
+            Ok(message) => convert(output.clone(), message, ["{\"result\":", "}\n"]).await,
+            Err(error) => Err(error),
+        };
+        Some(match line {
+            Ok(line) => (Ok::<_, Infallible>(line), Some((output, messages))),
+            Err(error) => (Ok(format!("{}\n", stream_error(&error)).into()), None),
+        })
+    }))
+}
+
+/// Has the fields of etcd 3.5 and the `code` of etcd 3.6.
+fn stream_error(error: &Error) -> Value {
+    let (code, status) = (error.code as i32, error.http_status());
+    json!({"error": {
+        "grpc_code": code, "code": code, "message": error.message,
+        "http_code": status.as_u16(), "http_status": status.canonical_reason(),
+    }})
+}
+
+fn response(status: StatusCode, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+pub(super) fn error_response(error: &Error) -> Response {
+    let body = json!({"error": error.message, "message": error.message, "code": error.code as i32});
+    response(error.http_status(), body.to_string())
+}
+
+fn method_not_allowed(front_end: &FrontEnd, allowed: &'static str) -> Response {
+    let mut response = error_response(&front_end.reject(None, Error::fixed(Code::Unimplemented, "Method Not Allowed")));
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+fn version() -> Response {
+    let (minor, _) = VERSION.rsplit_once('.').unwrap_or_default();
+    response(StatusCode::OK, format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{minor}.0"}}"#))
+}
+
+/// Healthy means that linearizable reads are served; with `is_local`, that the process responds.
+async fn health(front_end: &FrontEnd, is_local: bool) -> Response {
+    let service = front_end.service();
+    let reason = match () {
+        () if is_local => None,
+        () if service.leader().is_none() => Some("RAFT NO LEADER".to_owned()),
+        () => service.ready(service.deadline(None)).await.err().map(|error| format!("RANGE ERROR:{error}")),
+    };
+    let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let body = json!({"health": reason.is_none().to_string(), "reason": reason.unwrap_or_default()});
+    response(status, body.to_string())
+}

@@ -1,0 +1,106 @@
+//! Metrics of etcd's API, by method. Calls through the JSON gateway count as calls of their gRPC method.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use tonic::Code;
+
+use super::methods::Method;
+
+/// Upper bounds of the latency histogram, in seconds.
+const SECONDS: [f64; 16] =
+    [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];
+
+/// The names of the status codes by number, as in etcd's metrics.
+const CODES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+pub(super) const fn code_name(code: Code) -> &'static str {
+    CODES[code as usize]
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabels {
+    method: &'static str,
+    code: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct MethodLabels {
+    method: &'static str,
+}
+
+/// The series of one method. Each is created when it is first used.
+#[derive(Default)]
+struct MethodSeries {
+    requests: [OnceLock<Counter>; CODES.len()],
+    duration: OnceLock<Histogram>,
+}
+
+/// The metrics of etcd's API.
+pub(crate) struct Metrics {
+    requests: Family<RequestLabels, Counter>,
+    durations: Family<MethodLabels, Histogram>,
+    /// By the index of the method, and one more for unknown methods.
+    series: Vec<MethodSeries>,
+    pub(super) streams: Gauge,
+}
+
+impl Metrics {
+    /// Registers the metrics as `grpc_…`.
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self {
+            requests: Family::default(),
+            durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
+            series: (0..=Method::all().len()).map(|_| MethodSeries::default()).collect(),
+            streams: Gauge::default(),
+        };
+        let registry = registry.sub_registry_with_prefix("grpc");
+        registry.register("requests", "completed calls of etcd's API, by method and code", metrics.requests.clone());
+        let help = "time from receiving the headers of a unary call to its response";
+        registry.register("request_duration_seconds", help, metrics.durations.clone());
+        registry.register("streams", "streams of etcd's API that are open", metrics.streams.clone());
+        // An alert on the rate of failures sees the first one only if the series existed before.
+        for method in ["etcdserverpb.KV/Put", "etcdserverpb.KV/DeleteRange", "etcdserverpb.KV/Txn"] {
+            let code = code_name(Code::Unavailable);
+            drop(metrics.requests.get_or_create_owned(&RequestLabels { method, code }));
+            drop(metrics.durations.get_or_create_owned(&MethodLabels { method }));
+        }
+        metrics
+    }
+
+    /// Counts a completed call. A stream has no duration.
+    pub(super) fn count(&self, method: Option<&Method>, code: Code, took: Option<Duration>) {
+        let series = &self.series[method.map_or(Method::all().len(), |method| method.index)];
+        let method = method.map_or("unknown", Method::name);
+        let labels = || RequestLabels { method, code: code_name(code) };
+        series.requests[code as usize].get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();
+        if let Some(took) = took {
+            let duration = series.duration.get_or_init(|| self.durations.get_or_create_owned(&MethodLabels { method }));
+            duration.observe(took.as_secs_f64());
+        }
+    }
+}

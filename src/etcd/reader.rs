@@ -1,0 +1,177 @@
+//! Splits a request body into messages, with limits on their size, their memory and the time that one takes to arrive.
+//!
+//! Memory is reserved as bytes arrive, not as a length declares. A stream may be silent between messages for any time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::{Buf, Bytes};
+use http_body_util::BodyExt;
+use tonic::Code;
+
+use super::error::Error;
+use super::grpc::PREFIX_BYTES;
+use super::json::JsonScanner;
+use crate::clock::{self, Instant};
+use crate::service::{Permit, Service};
+
+/// etcd's limit for a message on the wire: its limit for a request, and 512 KiB.
+pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The limit for a message in JSON, which base64 and field names make larger.
+const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+
+const INTERRUPTED: Error = Error::fixed(Code::Cancelled, "quorate: the request body was interrupted");
+const TOO_SLOW: Error = Error::fixed(Code::DeadlineExceeded, "quorate: a request message did not arrive in time");
+const COMPRESSED: Error = Error::fixed(Code::Internal, "grpc: compressed flag set with identity or empty encoding");
+
+/// How messages are delimited and encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    /// Protocol buffers, each after a prefix with its length.
+    Grpc,
+    /// JSON objects, one after the other.
+    Gateway,
+}
+
+/// Reads the messages of one request.
+pub(super) struct MessageReader {
+    service: Arc<Service>,
+    protocol: Protocol,
+    body: Body,
+    /// The rest of the last frame of the body.
+    unread: Bytes,
+    timeout: Duration,
+    /// The memory of the last message.
+    permit: Option<Permit>,
+}
+
+/// A message whose end has not arrived yet.
+#[derive(Default)]
+struct PartialMessage {
+    /// Never a slice of the connection's read buffer: a stored value would keep all of that buffer in memory.
+    bytes: Vec<u8>,
+    prefix: [u8; PREFIX_BYTES],
+    prefix_len: usize,
+    scanner: JsonScanner,
+}
+
+impl MessageReader {
+    /// `timeout` is how long a message may take to arrive.
+    pub(super) const fn new(service: Arc<Service>, protocol: Protocol, body: Body, timeout: Duration) -> Self {
+        Self { service, protocol, body, unread: Bytes::new(), timeout, permit: None }
+    }
+
+    /// The message of a method that takes one. Returns only once the client has ended the request.
+    pub(super) async fn only(&mut self) -> Result<Bytes, Error> {
+        let deadline = Some(clock::now() + self.timeout);
+        let message = self.read(deadline).await?;
+        let permit = self.permit.take();
+        let is_single = self.read(deadline).await?.is_none();
+        self.permit = permit;
+        match (message, self.protocol) {
+            (Some(message), _) if is_single => Ok(message),
+            (None, Protocol::Gateway) => Ok(Bytes::from_static(b"{}")),
+            _ => Err(self.malformed("quorate: this method takes exactly one request message")),
+        }
+    }
+
+    /// The next message of a stream; `None` at the end of the request.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        let message = self.read(None).await;
+        self.permit = None;
+        message
+    }
+
+    /// Frees the memory that is reserved for the last message.
+    pub(super) fn release(&mut self) {
+        self.permit = None;
+    }
+
+    async fn read(&mut self, mut deadline: Option<Instant>) -> Result<Option<Bytes>, Error> {
+        let mut partial = PartialMessage::default();
+        loop {
+            if !self.unread.is_empty() && self.consume(&mut partial)? {
+                return Ok(Some(partial.bytes.into()));
+            }
+            let has_begun = partial.prefix_len > 0 || !partial.bytes.is_empty();
+            if has_begun {
+                deadline.get_or_insert_with(|| clock::now() + self.timeout);
+            }
+            let frame = match (futures::poll!(self.body.frame()), deadline) {
+                (std::task::Poll::Ready(frame), _) => frame,
+                (_, Some(deadline)) => {
+                    Box::pin(tokio::time::timeout_at(deadline, self.body.frame())).await.map_err(|_| TOO_SLOW)?
+                }
+                (_, None) => self.body.frame().await,
+            };
+            match frame {
+                Some(frame) => self.unread = frame.map_err(|_| INTERRUPTED)?.into_data().unwrap_or_default(),
+                None if has_begun => return Err(self.malformed("unexpected EOF")),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Moves unread bytes into the message. Returns whether the message is complete.
+    fn consume(&mut self, partial: &mut PartialMessage) -> Result<bool, Error> {
+        let (count, size_max, is_complete) = match self.protocol {
+            Protocol::Grpc => {
+                let count = self.unread.len().min(PREFIX_BYTES - partial.prefix_len);
+                self.unread.copy_to_slice(&mut partial.prefix[partial.prefix_len..][..count]);
+                partial.prefix_len += count;
+                if partial.prefix_len < PREFIX_BYTES {
+                    return Ok(false);
+                }
+                let size = declared_size(partial.prefix)?;
+                let missing = size - partial.bytes.len();
+                (missing.min(self.unread.len()), size, missing <= self.unread.len())
+            }
+            Protocol::Gateway => {
+                if partial.bytes.is_empty() {
+                    self.unread.advance(self.unread.len() - self.unread.trim_ascii_start().len());
+                }
+                let end = partial.scanner.find_end(&self.unread)?;
+                (end.unwrap_or(self.unread.len()), JSON_BYTES_MAX, end.is_some())
+            }
+        };
+        let size = partial.bytes.len() + count;
+        if size > size_max {
+            return Err(too_large(size, size_max));
+        }
+        if size > partial.bytes.capacity() {
+            let capacity = if is_complete { size } else { (2 * size).min(size_max) };
+            match &mut self.permit {
+                Some(permit) => permit.grow(capacity.saturating_sub(permit.size()))?,
+                None => self.permit = Some(self.service.admission().bytes.enter(capacity)?),
+            }
+            partial.bytes.reserve_exact(capacity - partial.bytes.len());
+        }
+        partial.bytes.extend_from_slice(&self.unread[..count]);
+        self.unread.advance(count);
+        if self.unread.is_empty() {
+            self.unread = Bytes::new();
+        }
+        Ok(is_complete)
+    }
+
+    const fn malformed(&self, message: &'static str) -> Error {
+        match self.protocol {
+            Protocol::Grpc => Error::fixed(Code::Internal, message),
+            Protocol::Gateway => Error::fixed(Code::InvalidArgument, message),
+        }
+    }
+}
+
+fn declared_size([is_compressed, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {
+    match u32::from_be_bytes(size) as usize {
+        size if size > MESSAGE_BYTES_MAX => Err(too_large(size, MESSAGE_BYTES_MAX)),
+        _ if is_compressed != 0 => Err(COMPRESSED),
+        size => Ok(size),
+    }
+}
+
+pub(super) fn too_large(size: usize, limit: usize) -> Error {
+    Error::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({size} vs. {limit})"))
+}

@@ -1,0 +1,153 @@
+//! Sends all HTTP/2 frames that are ready with one system call.
+//!
+//! `h2` writes and flushes after every data frame of some size, which is one system call for each response. Here those
+//! writes fill a buffer, and [`BatchingStream::drive`] sends it once the connection has nothing more to add. No timer is
+//! involved.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use hyper::rt::{Read, ReadBufCursor, Write};
+use parking_lot::Mutex;
+
+/// The most bytes that wait for the socket. The writer waits when the buffer is full.
+const BATCH_BYTES_MAX: usize = 64 * 1024;
+
+/// A stream whose writes are sent by [`Self::drive`]. Clones share the stream; all of them are used by one task.
+pub(in crate::listener) struct BatchingStream<S>(Arc<Mutex<Batch<S>>>);
+
+struct Batch<S> {
+    stream: S,
+    unsent: BytesMut,
+    /// Whether bytes were written since the stream was last flushed.
+    is_dirty: bool,
+}
+
+impl<S: Write + Unpin> Batch<S> {
+    fn poll_send_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let sent = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.unsent))?;
+        self.unsent.advance(sent);
+        Poll::Ready(if sent == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
+    }
+
+    fn poll_send_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            ready!(self.poll_send_some(cx))?;
+        }
+        // An idle connection keeps no buffer.
+        self.unsent = BytesMut::new();
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        self.is_dirty = false;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Write + Unpin> BatchingStream<S> {
+    pub(in crate::listener) fn new(stream: S) -> Self {
+        Self(Arc::new(Mutex::new(Batch { stream, unsent: BytesMut::new(), is_dirty: false })))
+    }
+
+    /// Runs the connection that writes to this stream, and sends what it has written.
+    pub(in crate::listener) async fn drive<F: Future>(&self, mut connection: Pin<&mut F>) -> io::Result<F::Output> {
+        let mut has_yielded = false;
+        poll_fn(|cx| {
+            if let Poll::Ready(output) = connection.as_mut().poll(cx) {
+                return Poll::Ready(Ok(output));
+            }
+            let mut batch = self.0.lock();
+            if batch.is_dirty && !has_yielded {
+                // Tasks that are ready to run add their responses first.
+                has_yielded = true;
+                cx.waker().wake_by_ref();
+            } else if batch.is_dirty {
+                ready!(batch.poll_send_all(cx))?;
+                has_yielded = false;
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl<S> Clone for BatchingStream<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<S: Read + Unpin> Read for BatchingStream<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_read(cx, buffer)
+    }
+}
+
+impl<S: Write + Unpin> Write for BatchingStream<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut batch = self.0.lock();
+        if batch.unsent.len() == BATCH_BYTES_MAX {
+            ready!(batch.poll_send_some(cx))?;
+        }
+        let fits = bytes.len().min(BATCH_BYTES_MAX - batch.unsent.len());
+        batch.unsent.extend_from_slice(&bytes[..fits]);
+        batch.is_dirty = true;
+        Poll::Ready(Ok(fits))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut batch = self.0.lock();
+        if batch.is_dirty {
+            ready!(batch.poll_send_all(cx))?;
+        }
+        Pin::new(&mut batch.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    /// Records the size of each write.
+    #[derive(Default)]
+    struct Writes(Vec<usize>);
+
+    impl Write for Writes {
+        fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            self.0.push(bytes.len());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn frames_that_are_flushed_one_by_one_share_a_write() {
+        let stream = BatchingStream::new(Writes::default());
+        let mut writer = stream.clone();
+        let connection = pin!(async {
+            for _ in 0..65 {
+                poll_fn(|cx| Pin::new(&mut writer).poll_write(cx, &[0; 1_024])).await.unwrap();
+                poll_fn(|cx| Pin::new(&mut writer).poll_flush(cx)).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        let mut driving = pin!(stream.drive(connection));
+        assert!(futures::poll!(&mut driving).is_pending() && futures::poll!(&mut driving).is_pending());
+        assert_eq!(stream.0.lock().stream.0, [BATCH_BYTES_MAX, 1_024]);
+    }
+}

@@ -179,6 +179,7 @@ class Bench:
     @contextlib.contextmanager
     def load(self, lab, names=None, **options):
         """Clients at work on some nodes; what they saw is judged when it ends, unless something failed before."""
+        options.setdefault("protocol", getattr(self.options, "protocol", "http"))
         load = Load(self.binary, lab.folder, lab.urls(names), self.random.randrange(1 << 32), **options)
         with load:
             yield load

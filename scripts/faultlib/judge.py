@@ -33,7 +33,7 @@ class Load:
     """A running `quorate workload` with its history. A history that was found right is removed, others stay."""
 
     def __init__(self, binary, folder, urls, seed, clients=8, rate=300, keys=50, mix="default", deadline_ms=1000,
-                 seconds=LOAD_SECONDS_MAX, value_bytes=0):
+                 seconds=LOAD_SECONDS_MAX, value_bytes=0, protocol="http"):
         self.binary = binary
         self.history = folder / f"history-{next(NUMBERS)}.jsonl"
         self.command = [
@@ -41,6 +41,7 @@ class Load:
             "--duration", f"{seconds}s", "--keys", keys, "--mix", mix, "--rate", rate, "--seed", seed % (1 << 32),
             "--deadline", f"{deadline_ms}ms", "--final-timeout", f"{FINAL_SECONDS_MAX}s", "--output", "json",
             *(["--value-size", value_bytes] if value_bytes else []),
+            *(["--protocol", protocol] if protocol != "http" else []),
         ]
         self.child = None
 
@@ -82,6 +83,8 @@ class Load:
             raise Failure(f"quorate workload did not end within {seconds} s")
         if self.child.returncode == 3:
             raise Violation(f"after the faults were healed, not every key could be read: {err[-1000:]} {out[-500:]}")
+        if self.child.returncode == 4 and "the watch check failed" in err:
+            raise Violated(err[-1500:], "violated")
         if self.child.returncode != 0:
             raise Failure(f"quorate workload ended with {self.child.returncode}: {err[-1500:]}")
         return json.loads(out.strip().splitlines()[-1])

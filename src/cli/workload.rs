@@ -1,7 +1,7 @@
 //! `workload`: runs mixed operations against a cluster, and records a history for `check-history`.
 //!
 //! After a signal the file is still complete. An existing file is never overwritten, and a write error ends the run. An
-//! invalid response is exit code 4.
+//! invalid response or a wrong watch event is exit code 4.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -20,7 +20,7 @@ use super::output::Format;
 use super::run_server::signal;
 use crate::config::{Size, Span, wait};
 use crate::workload::history::{Operation, Writer};
-use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, Summary};
+use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
 
 /// How often progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,6 +51,9 @@ pub(super) struct WorkloadCommand {
     /// Mix of operations
     #[arg(long, value_name = "MIX", value_enum, default_value_t = MixName::Default)]
     mix: MixName,
+    /// Protocol of the clients; 'etcd' and 'mixed' also run one watcher per node, and check its events
+    #[arg(long, value_name = "PROTOCOL", value_enum, default_value_t = ProtocolName::Http)]
+    protocol: ProtocolName,
     /// Total operations per second of all clients [default: each client pauses 2 ms between operations]
     #[arg(long, value_name = "RATE")]
     rate: Option<u64>,
@@ -80,6 +83,17 @@ enum MixName {
     Registers,
 }
 
+/// The protocol that clients speak.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ProtocolName {
+    /// Quorate's HTTP API
+    Http,
+    /// etcd's gRPC API
+    Etcd,
+    /// Either one, chosen at random for each operation
+    Mixed,
+}
+
 impl WorkloadCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         if self.duration.0.is_zero() {
@@ -89,7 +103,13 @@ impl WorkloadCommand {
         let config = self.config(global);
         let signals = signal()?;
         let (sink, notes) = mpsc::channel(NOTES_MAX);
-        let recording = Recording::start_with(global.access()?, &config, sink).map_err(|error| match error {
+        let protocol = match self.protocol {
+            ProtocolName::Http => RecordingProtocol::Http,
+            ProtocolName::Etcd => RecordingProtocol::Etcd,
+            ProtocolName::Mixed => RecordingProtocol::Mixed,
+        };
+        let recording = Recording::start_with_protocol(protocol, global.access()?, &config, sink);
+        let recording = recording.map_err(|error| match error {
             Error::Usage(message) => Failure::usage(message),
             other => Failure::unavailable(other.to_string()),
         })?;
@@ -100,12 +120,12 @@ impl WorkloadCommand {
         let line = progress_line(self.duration.0);
         load(&recording, self.duration.0, signals, &line, &writing).await;
         line.set_message("reading all keys");
-        let summary = recording.finish(signal()?).await;
+        let (summary, watches) = recording.finish_with_watchers(signal()?).await;
         line.finish_and_clear();
         let written =
             writing.join().map_err(|_| Failure::unavailable("the thread that writes the history panicked"))?;
         written.map_err(|error| unwritable(&self.history, &error))?;
-        self.print(global, &summary)
+        self.print(global, &summary, &watches)
     }
 
     fn config(&self, global: &Global) -> RecordingConfig {
@@ -127,7 +147,7 @@ impl WorkloadCommand {
         }
     }
 
-    fn print(&self, global: &Global, summary: &Summary) -> Result<(), Failure> {
+    fn print(&self, global: &Global, summary: &Summary, watches: &WatchReport) -> Result<(), Failure> {
         let name = self.history.display().to_string();
         // Where the history itself goes to standard output, nothing else may.
         if !is_standard_output(&self.history) {
@@ -136,9 +156,12 @@ impl WorkloadCommand {
                 Format::Json => {
                     let mut report = json!(summary);
                     report["history"] = json!(name);
+                    if watches.watchers > 0 {
+                        report["watches"] = json!(watches);
+                    }
                     out.json(&report)?;
                 }
-                Format::Text => out.text(&text_of(&name, summary))?,
+                Format::Text => out.text(&text_of(&name, summary, watches))?,
             }
             out.finish()?;
         }
@@ -149,6 +172,9 @@ impl WorkloadCommand {
                 summary.malformed
             )));
         }
+        if !watches.violations.is_empty() {
+            return Err(Failure::integrity(format!("the watch check failed: {}", watches.violations.join("; "))));
+        }
         if summary.done == 0 {
             return Err(Failure::unavailable("no operation was answered; are the endpoints right, and the nodes up?"));
         }
@@ -157,6 +183,12 @@ impl WorkloadCommand {
                 "{} of {} keys could not be read from any node at the end; {name} is complete, but does not show their \
                  final values",
                 summary.keys_without_final_read, summary.keys
+            )));
+        }
+        if watches.lagging > 0 {
+            return Err(Failure::unavailable(format!(
+                "{} of {} watchers had not received the last acknowledged write at the end",
+                watches.lagging, watches.watchers
             )));
         }
         Ok(())
@@ -236,7 +268,7 @@ fn progress_line(duration: Duration) -> ProgressBar {
     line
 }
 
-fn text_of(name: &str, summary: &Summary) -> String {
+fn text_of(name: &str, summary: &Summary, watches: &WatchReport) -> String {
     let mut text = format!(
         "{name}: {} operations in {:.1} s: {} done, {} refused, {} of unknown outcome\n",
         summary.operations, summary.elapsed_seconds, summary.done, summary.refused, summary.unknown
@@ -251,5 +283,11 @@ fn text_of(name: &str, summary: &Summary) -> String {
         "  longest time without an acknowledged write {} ms; {} keys, {} of them not read at the end\n",
         summary.longest_gap_ms, summary.keys, summary.keys_without_final_read
     );
+    if watches.watchers > 0 {
+        text += &format!(
+            "  {} watchers checked {} events and {} progress notifications on {} streams\n",
+            watches.watchers, watches.events, watches.progress_notifications, watches.streams
+        );
+    }
     text
 }

@@ -129,6 +129,14 @@ impl ClientTls {
         (*self.0).clone()
     }
 
+    /// The same settings for a client that speaks only HTTP/2, as gRPC does.
+    #[must_use]
+    pub fn for_http2(&self) -> Self {
+        let mut config = self.config();
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Self(Arc::new(config))
+    }
+
     /// Encrypts a connection to a host.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 
 mod connection;
 mod echo;
+mod grpc;
 pub mod history;
 mod plan;
 mod recording;
@@ -22,7 +23,7 @@ use std::time::Duration;
 pub use echo::{ECHO_BYTES, serve_echo};
 pub use recording::{
     DEADLINE_MAX, LastAcknowledged, Mix, NOTES_MAX, RECORDED_KEYS_MAX, RECORDED_VALUE_BYTES_MAX, Recording,
-    RecordingConfig, Summary,
+    RecordingConfig, RecordingProtocol, Summary, WatchReport,
 };
 pub use requests::Protocol;
 pub use stats::{Latency, Progress, Report};

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate::workload::RecordingProtocol;
 use tokio::time::Instant;
 
 use crate::crashes::{RESUME_SLACK, RESUME_WITHIN};
@@ -27,8 +28,12 @@ struct Scene {
 
 impl Scene {
     async fn start(nodes: usize) -> Self {
+        Self::with_protocol(RecordingProtocol::Http, nodes).await
+    }
+
+    async fn with_protocol(protocol: RecordingProtocol, nodes: usize) -> Self {
         let (cluster, links) = Links::start_far(&Settings::default(), nodes, Duration::ZERO).await;
-        let mut registers = Registers::start(&cluster.endpoints());
+        let mut registers = Registers::with_protocol(protocol, &cluster.endpoints());
         let load = Load::start(&cluster.endpoints(), WRITERS);
         registers.acknowledged(PUTS).await;
         Self { cluster, links, registers, load }
@@ -79,6 +84,24 @@ async fn killed_leaders_leave_a_history_of_a_single_copy() {
         scene.links.know(&scene.cluster);
         scene.heal().await;
     }
+    scene.judge().await;
+}
+
+/// Clients use etcd's protocol for half of their operations, and gRPC watchers move from node to node.
+#[apply(concurrent_test!)]
+async fn etcd_clients_and_watchers_see_a_single_copy_when_leaders_are_killed_and_cut_off() {
+    let mut scene = Scene::with_protocol(RecordingProtocol::Mixed, 3).await;
+    let (leader, _) = scene.leader().await;
+    let killed_at = Instant::now();
+    scene.cluster.nodes[leader].kill();
+    scene.resumes("a killed leader", killed_at).await;
+    scene.cluster.nodes[leader].start();
+    scene.links.know(&scene.cluster);
+    scene.heal().await;
+    let (leader, others) = scene.leader().await;
+    scene.links.part(&[leader], &others);
+    scene.resumes("a leader that is cut off", Instant::now()).await;
+    scene.heal().await;
     scene.judge().await;
 }
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate::workload::history::{self, Action, Answer, Consistency, Get, GetAnswer, Operation, Outcome, Violation};
-use quorate::workload::{Access, News, RATE_MAX, Recording, RecordingConfig};
+use quorate::workload::{Access, News, RATE_MAX, Recording, RecordingConfig, RecordingProtocol};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -41,17 +41,27 @@ impl Registers {
     }
 
     pub(crate) fn start_with(access: Access, endpoints: &[String]) -> Self {
-        Self::start_as(access, endpoints, |config| config)
+        Self::start_as(RecordingProtocol::Http, access, endpoints, |config| config)
+    }
+
+    /// With watchers, unless the protocol is HTTP.
+    pub(crate) fn with_protocol(protocol: RecordingProtocol, endpoints: &[String]) -> Self {
+        Self::start_as(protocol, Access::default(), endpoints, |config| config)
     }
 
     /// A crowd that never rests: only then do rounds overlap, fill up, and tell each other's commits.
     pub(crate) fn at_full_speed(endpoints: &[String]) -> Self {
         let crowd =
             |config| RecordingConfig { clients: 64, keys: 64, rate: Some(RATE_MAX), deadline: 10 * DEADLINE, ..config };
-        Self::start_as(Access::default(), endpoints, crowd)
+        Self::start_as(RecordingProtocol::Http, Access::default(), endpoints, crowd)
     }
 
-    fn start_as(access: Access, endpoints: &[String], adapt: fn(RecordingConfig) -> RecordingConfig) -> Self {
+    fn start_as(
+        protocol: RecordingProtocol,
+        access: Access,
+        endpoints: &[String],
+        adapt: fn(RecordingConfig) -> RecordingConfig,
+    ) -> Self {
         let (sink, mut notes) = mpsc::channel(quorate::workload::NOTES_MAX);
         let config = RecordingConfig {
             endpoints: endpoints.to_vec(),
@@ -63,7 +73,7 @@ impl Registers {
             final_timeout: PATIENCE,
             ..RecordingConfig::default()
         };
-        let recording = Recording::start_with(access, &adapt(config), sink).unwrap();
+        let recording = Recording::start_with_protocol(protocol, access, &adapt(config), sink).unwrap();
         let notes = tokio::spawn(async move {
             let mut all = Vec::new();
             while let Some(operation) = notes.recv().await {
@@ -132,9 +142,11 @@ impl Registers {
     pub(crate) async fn judgement(self, cluster: &Cluster) -> Result<history::Summary, Violation> {
         let nodes = self.recording.head().nodes;
         let ended = self.recording.elapsed();
-        let summary = self.recording.finish(std::future::pending()).await;
+        let (summary, watches) = self.recording.finish_with_watchers(std::future::pending()).await;
         let mut operations = self.notes.await.unwrap();
-        println!("{summary:?}");
+        println!("{summary:?} {watches:?}");
+        assert!(watches.violations.is_empty() && watches.lagging == 0, "{watches:?}");
+        assert!(watches.events >= 50 * watches.watchers, "too few events to check: {watches:?}");
         assert_eq!(summary.keys_without_final_read, 0, "keys that no node told at the end");
         for endpoint in cluster.endpoints() {
             let node = nodes.iter().position(|node| *node == endpoint).unwrap() as u32;

@@ -3,6 +3,7 @@
 //! Every started operation is recorded with its outcome. After a failure the client backs off, then continues with a
 //! new operation.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,19 +13,22 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::etcd_exchange::{self, NextPage};
 use super::exchange::{self, refused, unknown};
 use super::generator::ActionGenerator;
-use super::{LastAcknowledged, RecordingContext};
-use crate::clock;
+use super::watch_checker::RevisionDigest;
+use super::{LastAcknowledged, RecordingContext, RecordingProtocol};
 use crate::workload::connection::{Connection, ExchangeError};
+use crate::workload::grpc;
 use crate::workload::history::{Action, List, Nanos, Operation, Outcome, Response};
 use crate::workload::plan::Endpoint;
+use crate::{clock, etcd_proto};
 
 /// How long after its deadline a client still waits for a response.
 const RESPONSE_SLACK: Duration = Duration::from_secs(4);
 
 /// How long a connection may take to come about.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backoff after the first failure. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -46,6 +50,8 @@ pub(super) struct Client {
     home: usize,
     /// By node, as far as there is one.
     connections: Vec<Option<Connection>>,
+    /// The gRPC connections, by node.
+    channels: BTreeMap<usize, etcd_proto::Client>,
     random: SmallRng,
     failures: u32,
 }
@@ -53,14 +59,20 @@ pub(super) struct Client {
 /// The outcome of an operation, with its id and the cursor of the next page.
 pub(super) struct FinishedOperation {
     pub(super) outcome: Outcome,
-    cursor: Option<String>,
+    cursor: Option<Cursor>,
     id: u64,
+}
+
+/// Where a listing continues. All its pages use the protocol of the first.
+pub(super) enum Cursor {
+    Http(String),
+    Etcd(NextPage),
 }
 
 impl Client {
     pub(super) fn new(shared: Arc<RecordingContext>, number: u32, home: usize) -> Self {
         let random = SmallRng::seed_from_u64(shared.config.seed.wrapping_add(1 + u64::from(number)));
-        Self { shared, number, home, connections: Vec::new(), random, failures: 0 }
+        Self { shared, number, home, connections: Vec::new(), channels: BTreeMap::new(), random, failures: 0 }
     }
 
     /// Runs until it is stopped.
@@ -90,7 +102,7 @@ impl Client {
     async fn work(&mut self, generator: &mut ActionGenerator, mut action: Action, node: usize) -> bool {
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
-            let Some(ended) = self.perform(action.clone(), cursor.as_deref(), node).await else { return false };
+            let Some(ended) = self.perform(action.clone(), cursor.as_ref(), node).await else { return false };
             if let Outcome::Done(answer) = &ended.outcome {
                 generator.learn(&action, answer);
             }
@@ -126,14 +138,14 @@ impl Client {
     /// Sends one operation and records it; `None` if the recording's sink is closed.
     pub(super) async fn perform(
         &mut self,
-        action: Action,
-        cursor: Option<&str>,
+        mut action: Action,
+        cursor: Option<&Cursor>,
         node: usize,
     ) -> Option<FinishedOperation> {
         let shared = self.shared.clone();
         let id = shared.ids.fetch_add(1, Ordering::Relaxed);
         let (sent, called) = (clock::now(), shared.elapsed());
-        let (outcome, cursor) = self.exchange(&action, cursor, node).await;
+        let (outcome, cursor) = self.exchange(&mut action, cursor, node).await;
         let returned = shared.elapsed();
         match &outcome {
             Outcome::Done(_) => self.failures = 0,
@@ -146,6 +158,9 @@ impl Client {
         };
         if changed {
             shared.acknowledged(LastAcknowledged { acknowledged: 0, sent, answered: clock::now() });
+        }
+        if shared.protocol != RecordingProtocol::Http {
+            shared.changes.lock().extend(RevisionDigest::of_write(&action, &outcome));
         }
         shared.counters.lock().count(&action, &outcome);
         let operation = Operation {
@@ -161,7 +176,67 @@ impl Client {
         Some(FinishedOperation { outcome, cursor, id })
     }
 
-    async fn exchange(&mut self, action: &Action, cursor: Option<&str>, node: usize) -> (Outcome, Option<String>) {
+    async fn exchange(
+        &mut self,
+        action: &mut Action,
+        cursor: Option<&Cursor>,
+        node: usize,
+    ) -> (Outcome, Option<Cursor>) {
+        let (http_cursor, next_page) = match cursor {
+            Some(Cursor::Http(cursor)) => (Some(cursor.as_str()), None),
+            Some(Cursor::Etcd(page)) => (None, Some(page)),
+            None => (None, None),
+        };
+        let uses_etcd = match self.shared.protocol {
+            RecordingProtocol::Http => false,
+            RecordingProtocol::Mixed if cursor.is_none() => self.random.random(),
+            RecordingProtocol::Etcd | RecordingProtocol::Mixed => http_cursor.is_none(),
+        };
+        if uses_etcd {
+            etcd_exchange::restrict(action);
+            let (outcome, next) = self.exchange_grpc(action, next_page, node).await;
+            return (outcome, next.map(Cursor::Etcd));
+        }
+        let (outcome, next) = self.exchange_http(action, http_cursor, node).await;
+        (outcome, next.map(Cursor::Http))
+    }
+
+    async fn exchange_grpc(
+        &mut self,
+        action: &Action,
+        page: Option<&NextPage>,
+        node: usize,
+    ) -> (Outcome, Option<NextPage>) {
+        let mut client = match self.channels.remove(&node) {
+            Some(client) => client,
+            None => match timeout(CONNECT_TIMEOUT, grpc::connect(&self.shared.endpoint(node))).await {
+                Ok(Ok(client)) => client,
+                Ok(Err(_)) => return (refused("connect_failed"), None),
+                Err(_) => return (refused("connect_timeout"), None),
+            },
+        };
+        let deadline = self.shared.config.deadline;
+        if let Ok(value) = format!("{}m", deadline.as_millis()).parse() {
+            client.metadata.insert("grpc-timeout", value);
+        }
+        // Half of the requests fail at once without a leader, as those of Kubernetes do.
+        if self.random.random() {
+            grpc::require_leader(&mut client);
+        } else {
+            client.metadata.remove("hasleader");
+        }
+        match timeout(deadline + RESPONSE_SLACK, etcd_exchange::send(&client, action, page)).await {
+            Ok(Ok(answered)) => {
+                self.channels.insert(node, client);
+                answered
+            }
+            // The next operation connects first, so that a node that is down does not leave its outcome unknown.
+            Ok(Err(status)) => (etcd_exchange::failure(&status), None),
+            Err(_) => (unknown("timeout"), None),
+        }
+    }
+
+    async fn exchange_http(&mut self, action: &Action, cursor: Option<&str>, node: usize) -> (Outcome, Option<String>) {
         let endpoint = self.shared.endpoint(node);
         let deadline = self.shared.config.deadline;
         let request = match exchange::request(action, cursor, &endpoint, deadline) {

@@ -4,24 +4,30 @@
 //! refused or unknown. Keys are private to the recording. Few are active at a time, so that clients contend, and they
 //! are replaced before they have too many operations to check. At the end every key is read linearizably.
 //!
-//! [`crate::workload::history`] checks the result. Faults must be injected externally.
+//! [`crate::workload::history`] checks the result. With etcd's protocol there are also watchers, which are checked
+//! here ([`WatchReport`]). Faults must be injected externally.
 
 mod client;
 mod counters;
+mod etcd_exchange;
 mod exchange;
 mod final_reads;
 mod generator;
 mod keys;
+mod watch_checker;
+mod watchers;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 pub use counters::Summary;
+pub use watchers::WatchReport;
 
 use super::Credentials;
 use super::Error;
@@ -32,6 +38,7 @@ use crate::types::limits::KEY_BYTES_MAX;
 use client::Client;
 use counters::Counters;
 use keys::KeySpace;
+use watchers::Watchers;
 
 /// The most keys that a recording uses at a time.
 pub const RECORDED_KEYS_MAX: u64 = 100_000;
@@ -56,6 +63,19 @@ pub enum Mix {
     Default,
     /// Puts and linearizable gets alone.
     Registers,
+}
+
+/// The protocol that the clients of a recording speak.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecordingProtocol {
+    /// Quorate's HTTP API.
+    #[default]
+    Http,
+    /// etcd's gRPC API.
+    Etcd,
+    /// Either one, chosen at random for each operation.
+    Mixed,
 }
 
 /// What to record.
@@ -122,6 +142,7 @@ pub struct Recording {
     stop: watch::Sender<bool>,
     last_acknowledged: watch::Receiver<LastAcknowledged>,
     clients: JoinSet<()>,
+    watchers: Watchers,
     /// The number of the next client.
     next_client: u32,
 }
@@ -130,6 +151,7 @@ pub struct Recording {
 #[derive(Debug)]
 struct RecordingContext {
     config: RecordingConfig,
+    protocol: RecordingProtocol,
     access: Credentials,
     nodes: RwLock<Vec<(String, Endpoint)>>,
     keys: KeySpace,
@@ -138,6 +160,8 @@ struct RecordingContext {
     sink: mpsc::Sender<Operation>,
     last_acknowledged: watch::Sender<LastAcknowledged>,
     counters: Mutex<Counters>,
+    /// The changes that watchers must receive. Empty if there are no watchers.
+    changes: Mutex<Vec<watch_checker::RevisionDigest>>,
 }
 
 impl RecordingContext {
@@ -169,6 +193,19 @@ impl Recording {
         config: &RecordingConfig,
         sink: mpsc::Sender<Operation>,
     ) -> Result<Self, Error> {
+        Self::start_with_protocol(RecordingProtocol::Http, access, config, sink)
+    }
+
+    /// Like [`Self::start_with`], with a protocol. Unless that is HTTP, one watcher starts at each node.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_with_protocol(
+        protocol: RecordingProtocol,
+        access: Credentials,
+        config: &RecordingConfig,
+        sink: mpsc::Sender<Operation>,
+    ) -> Result<Self, Error> {
         check(config)?;
         let name = format!("{:016x}", rand::random::<u64>());
         let keys = KeySpace::new(format!("{}{name}/", config.key_prefix), config.keys);
@@ -177,6 +214,7 @@ impl Recording {
             watch::channel(LastAcknowledged { acknowledged: 0, sent: now, answered: now });
         let shared = Arc::new(RecordingContext {
             config: config.clone(),
+            protocol,
             access,
             nodes: RwLock::default(),
             keys,
@@ -185,13 +223,18 @@ impl Recording {
             sink,
             last_acknowledged: news_in,
             counters: Mutex::new(Counters::new(now)),
+            changes: Mutex::default(),
         });
         let since_epoch = Duration::from_millis(clock::wall().get());
         let started = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_epoch).to_string();
         let (stop, _) = watch::channel(false);
-        let mut new = Self { shared, started, stop, last_acknowledged, clients: JoinSet::new(), next_client: 0 };
+        let (clients, watchers) = (JoinSet::new(), Watchers::new());
+        let mut new = Self { shared, started, stop, last_acknowledged, clients, watchers, next_client: 0 };
         for endpoint in &config.endpoints {
             new.add_endpoint(endpoint)?;
+        }
+        if protocol != RecordingProtocol::Http {
+            new.watchers.start(&new.shared);
         }
         for client in 0..config.clients {
             new.add_client(client % config.endpoints.len());
@@ -261,15 +304,22 @@ impl Recording {
 
     /// Stops each client after its current operation, then reads all keys until that is done, `cut_short` completes, or
     /// `final_timeout` passes. Then closes the sink.
-    pub async fn finish(mut self, cut_short: impl Future<Output = ()>) -> Summary {
+    pub async fn finish(self, cut_short: impl Future<Output = ()>) -> Summary {
+        self.finish_with_watchers(cut_short).await.0
+    }
+
+    /// Like [`Self::finish`], and checks what the watchers received. They get `final_timeout` to catch up.
+    pub async fn finish_with_watchers(mut self, cut_short: impl Future<Output = ()>) -> (Summary, WatchReport) {
         self.stop.send_replace(true);
         // A client ends by returning; a panic is shown by the hook of its thread.
         while self.clients.join_next().await.is_some() {}
         self.shared.counters.lock().load_ended(clock::now());
-        let unread = final_reads::read_all(&self.shared, self.next_client, cut_short).await;
+        let cut_short = cut_short.shared();
+        let unread = final_reads::read_all(&self.shared, self.next_client, cut_short.clone()).await;
+        let report = self.watchers.finish(&self.shared, cut_short).await;
         let mut summary = self.summary();
         summary.keys_without_final_read = unread;
-        summary
+        (summary, report)
     }
 }
 

@@ -1,0 +1,41 @@
+//! Opens gRPC connections to etcd's API, in plaintext or with TLS.
+
+use std::io;
+
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tonic::metadata::MetadataValue;
+
+use super::plan::Endpoint;
+use crate::etcd_proto::Client;
+use crate::tls::{ClientTls, Stream};
+
+/// Connects at once. If the connection breaks, the next call opens a new one. A call is never retried.
+pub(super) async fn connect(endpoint: &Endpoint) -> io::Result<Client> {
+    let (host, port, tls) = (endpoint.host.clone(), endpoint.port, endpoint.tls.as_ref().map(ClientTls::for_http2));
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let connector = tower::service_fn(move |_| {
+        let (host, tls) = (host.clone(), tls.clone());
+        async move {
+            let stream = TcpStream::connect((host.as_str(), port)).await?;
+            stream.set_nodelay(true)?;
+            let stream: Stream = match tls {
+                Some(tls) => tls.connect(&host, stream).await?,
+                None => stream.into(),
+            };
+            io::Result::Ok(TokioIo::new(stream))
+        }
+    });
+    let url = format!("{scheme}://{}", endpoint.authority.to_str().map_err(io::Error::other)?);
+    let target = tonic::transport::Endpoint::from_shared(url).map_err(io::Error::other)?;
+    let mut client = Client::new(target.connect_with_connector(connector).await.map_err(io::Error::other)?);
+    if let Some(token) = endpoint.authorization.as_ref().and_then(|value| value.as_bytes().strip_prefix(b"Bearer ")) {
+        client.metadata.insert("token", MetadataValue::try_from(token).map_err(io::Error::other)?);
+    }
+    Ok(client)
+}
+
+/// Makes calls fail, and streams end, while the node has no leader.
+pub(super) fn require_leader(client: &mut Client) {
+    client.metadata.insert("hasleader", MetadataValue::from_static("true"));
+}

@@ -7,6 +7,7 @@ use std::io;
 use ring::digest::{Context, SHA256};
 
 /// A digest in the making.
+#[derive(Clone)]
 pub(crate) struct Sha256(Context);
 
 impl Sha256 {

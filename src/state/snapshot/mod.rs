@@ -33,6 +33,14 @@ pub use format::{BLOCK_BYTES_MAX, BLOCK_TARGET_BYTES, FORMAT_VERSION, HEADER_BYT
 pub use reader::{SnapshotReader, inspect, verify, verify_stream};
 pub use writer::write;
 
+/// `etcdctl snapshot save` accepts only a multiple of this many bytes, followed by their SHA-256.
+const ETCD_SECTOR_BYTES: u64 = 512;
+
+/// How many zeros follow a snapshot of this size when it is sent to an etcd client, before the SHA-256.
+pub(crate) const fn etcd_padding(file_bytes: u64) -> usize {
+    (file_bytes.next_multiple_of(ETCD_SECTOR_BYTES) - file_bytes) as usize
+}
+
 /// The header of a snapshot, which identifies its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {

@@ -289,7 +289,7 @@ impl<R: Read> SnapshotReader<R> {
         }
     }
 
-    /// Verifies the footer against everything that was read, and that no bytes follow it.
+    /// Verifies the footer against everything that was read, and that the file ends after it.
     fn end(&mut self, head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
         let damaged = |what: &str| SnapshotError::damaged(at_byte, what);
         if head.flags != 0 {
@@ -313,7 +313,7 @@ impl<R: Read> SnapshotReader<R> {
             return Err(damaged(&what));
         }
         self.totals.check(&self.meta).map_err(|what| damaged(&format!("header and records differ: {what}")))?;
-        if !self.source.is_at_end()? {
+        if !self.source.ends_here()? {
             return Err(SnapshotError::damaged(self.source.at, "trailing bytes after the end of the snapshot"));
         }
         self.summary = Some(SnapshotSummary {
@@ -507,10 +507,16 @@ impl<R: Read> Source<R> {
         Ok(())
     }
 
-    fn is_at_end(&mut self) -> Result<bool, SnapshotError> {
-        let mut byte = Vec::new();
-        self.stream.by_ref().take(1).read_to_end(&mut byte).map_err(|source| self.failed(source))?;
-        Ok(byte.is_empty())
+    /// Whether nothing follows, or only the zeros and the SHA-256 that end a file from `etcdctl snapshot save`.
+    fn ends_here(&mut self) -> Result<bool, SnapshotError> {
+        let (padding, mut rest) = (super::etcd_padding(self.at), Vec::new());
+        self.stream.by_ref().take(padding as u64 + 33).read_to_end(&mut rest).map_err(|source| self.failed(source))?;
+        let Some((zeros, digest)) = rest.split_last_chunk::<32>() else { return Ok(rest.is_empty()) };
+        let is_digest_right = |mut sha256: Sha256| {
+            sha256.update(zeros);
+            sha256.finalize() == *digest
+        };
+        Ok(zeros == vec![0; padding] && self.sha256.clone().is_none_or(is_digest_right))
     }
 
     fn failed(&self, source: io::Error) -> SnapshotError {

@@ -36,6 +36,21 @@ pub struct Member {
     pub wish: DesiredRole,
 }
 
+/// The beginning of the placeholder name of an unstarted member. No [`Name`](super::Name) has a parenthesis.
+const UNSTARTED: &str = "(unstarted-";
+
+impl Member {
+    /// A member that is added before its node runs, as etcd's clients do it.
+    pub(crate) fn unstarted(id: NodeId, peer_addr: String, wish: DesiredRole) -> Self {
+        Self { name: format!("{UNSTARTED}{id})"), peer_addr, wish, ..Self::default() }
+    }
+
+    /// Whether no node has joined as this member yet. Such a member never votes.
+    pub(crate) fn is_unstarted(&self) -> bool {
+        self.name.starts_with(UNSTARTED)
+    }
+}
+
 /// A pending change of a member's role. It is replicated, so that a new leader continues it after a failover.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredRole {

@@ -24,10 +24,10 @@ use crate::types::{DesiredRole, Member, NodeId};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stands for the id that would be given, where nothing is.
-const NO_ID: NodeId = NodeId::new(u64::MAX);
+pub(super) const NO_ID: NodeId = NodeId::new(u64::MAX);
 
 /// The id that belongs to an entry of the log: no two entries that were ever committed have one index.
-const fn id_of(index: u64) -> NodeId {
+pub(super) const fn id_of(index: u64) -> NodeId {
     NodeId::new(FIRST_IDS + index)
 }
 
@@ -40,7 +40,7 @@ pub(super) enum AddPlan {
 }
 
 /// Who answered at the address of a new member.
-enum ProbedNode {
+pub(super) enum ProbedNode {
     /// A node without identity.
     Empty(Member),
     /// A node that has an id of this cluster, and never was a member.
@@ -99,7 +99,7 @@ impl Membership {
     }
 
     /// Asks the node who it is.
-    async fn dial_back(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
+    pub(super) async fn dial_back(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.transfers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
@@ -142,7 +142,7 @@ impl Membership {
     }
 
     /// A program that does not know what stands in the log would end.
-    async fn check_level(&self, new: &NewMember) -> Result<(), MemberError> {
+    pub(super) async fn check_level(&self, new: &NewMember) -> Result<(), MemberError> {
         let level = self.raft().reader().applied().level;
         if level == Level::FIRST {
             return Ok(());
@@ -175,6 +175,11 @@ impl Membership {
 
     async fn give_identity(&self, new: &NewMember, deadline: Instant) -> Result<NodeId, MemberError> {
         let id = id_of(self.raft().fresh_index(deadline).await?);
+        self.assign_id(new, id).await
+    }
+
+    /// Has an empty node write this id into its directory.
+    pub(super) async fn assign_id(&self, new: &NewMember, id: NodeId) -> Result<NodeId, MemberError> {
         let identity = Identity { cluster: self.transfers.cluster, id, name: new.name.clone(), has_log: false };
         let answer = bootstrap::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
         match answer {
@@ -210,7 +215,7 @@ impl Membership {
         patch: &MemberPatch,
     ) -> Result<(), MemberError> {
         let Some(new) = &patch.peer_addr else { return Ok(()) };
-        if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new) {
+        if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new || member.is_unstarted()) {
             return Ok(());
         }
         let found = match bootstrap::ask(&*self.transfers.transport, new, &Request::Probe).await {

@@ -20,6 +20,7 @@ mod plan;
 mod reconciler;
 mod removal;
 mod steps;
+mod unstarted;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -284,7 +285,13 @@ impl Membership {
         }
         let Ok(_turn) = self.turn.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
+        if let Change::Add(new) = change
+            && let Some(id) = unstarted::waiting_for(&roster, new)
+        {
+            return self.start_member(&roster, id, new, options, deadline).await;
+        }
         let (id, plan) = match change {
+            Change::Add(new) if new.name.is_empty() => self.add_unstarted(&roster, new, options, deadline).await?,
             Change::Add(new) => match self.adding(&roster, new, options, deadline).await? {
                 adding::AddPlan::Already(id, plan) => (Some(id), plan),
                 adding::AddPlan::New(id, plan) => (id, plan),
@@ -418,9 +425,10 @@ impl Membership {
         loop {
             let roster = raft.roster();
             let wish = roster.members.get(&id).map(|member| member.wish);
+            let is_unstarted = roster.members.get(&id).is_some_and(Member::is_unstarted);
             let is_so = match change {
                 Change::Remove(_) => wish.is_none(),
-                Change::Add(_) | Change::Update(..) => wish == Some(DesiredRole::Stay),
+                Change::Add(_) | Change::Update(..) => is_unstarted || wish == Some(DesiredRole::Stay),
             };
             if roster.position >= changed.position && roster.is_settled() && is_so {
                 return true;

@@ -35,7 +35,7 @@ impl Change {
 /// A node that shall become a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMember {
-    /// Its name; the node must have been started with it.
+    /// Its name; the node must have been started with it. Empty to add an unstarted member, whose node does not run yet.
     pub name: String,
     /// `host:port` of its peer listener.
     pub peer_addr: String,
@@ -226,6 +226,14 @@ impl Plan {
         Ok(Self::with(members, voters))
     }
 
+    /// Gives an unstarted member the name and addresses of its node.
+    pub(super) fn starting(roster: &Roster, id: NodeId, member: Member) -> Result<Self, Refusal> {
+        check_unique(roster, id, &member, &BTreeSet::new())?;
+        let mut members = roster.members.clone();
+        members.insert(id, member);
+        Ok(Self::with(members, roster.voters.clone()))
+    }
+
     /// Everything stays as it is.
     pub(super) fn unchanged(roster: &Roster) -> Self {
         Self::with(roster.members.clone(), roster.voters.clone())
@@ -261,6 +269,8 @@ impl Plan {
         for (id, member) in &members {
             match member.wish {
                 DesiredRole::Stay => {}
+                // Its node may never come, so no quorum may depend on it.
+                DesiredRole::Vote { .. } if member.is_unstarted() => {}
                 DesiredRole::Vote { replaces } => {
                     voters_at_last.insert(*id);
                     if let Some(old) = replaces {
@@ -309,6 +319,9 @@ impl Plan {
 
 fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refusal> {
     let mut member = find(roster, id)?.clone();
+    if member.is_unstarted() && patch.name.is_some() {
+        return Err(Refusal::Conflict(format!("member {id} is unstarted; it gets the name of the node that joins")));
+    }
     let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
     for (field, new) in [
         (&mut member.name, &patch.name),
@@ -348,7 +361,12 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
     voters.remove(&id);
     check_left(&voters, member)?;
-    members.insert(id, Member { wish: DesiredRole::Leave, ..member.clone() });
+    if member.is_unstarted() {
+        // There is no node to notify.
+        members.remove(&id);
+    } else {
+        members.insert(id, Member { wish: DesiredRole::Leave, ..member.clone() });
+    }
     // Nobody can take its place any more.
     for other in members.values_mut().filter(|other| other.wish == DesiredRole::Vote { replaces: Some(id) }) {
         other.wish = DesiredRole::Vote { replaces: None };
@@ -384,7 +402,7 @@ fn check_unique(roster: &Roster, id: NodeId, member: &Member, earlier: &BTreeSet
             let name = &member.name;
             return Err(Refusal::Conflict(format!("{name} is the name of member {other} already; choose another")));
         }
-        if was.is_none() && theirs.peer_addr == member.peer_addr {
+        if was.is_none_or(Member::is_unstarted) && theirs.peer_addr == member.peer_addr {
             let (address, name) = (&member.peer_addr, &theirs.name);
             return Err(Refusal::Conflict(format!("{address} is the address of {name} (member {other}) already")));
         }

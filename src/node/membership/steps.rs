@@ -140,7 +140,7 @@ fn promote(roster: &Roster, facts: &LeaderView) -> Option<Step> {
     for (id, member) in ready {
         let DesiredRole::Vote { replaces } = member.wish else { continue };
         // The leader can't take its own vote; it hands over first (`reconciler`).
-        if replaces == Some(facts.me) {
+        if replaces == Some(facts.me) || member.is_unstarted() {
             continue;
         }
         let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());

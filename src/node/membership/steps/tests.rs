@@ -191,3 +191,10 @@ fn a_node_that_runs_under_its_old_id_after_all_has_the_new_one_taken_out() {
     neither.others.insert(id(3), silent(5));
     assert_eq!(next_step(&roster, &neither, &never()), None);
 }
+
+#[test]
+fn an_unstarted_member_gets_no_vote_whoever_answers_at_its_address() {
+    let mut roster = roster();
+    roster.members.insert(id(4), Member::unstarted(id(4), "h4".into(), DesiredRole::Vote { replaces: None }));
+    assert_eq!(next_step(&roster, &facts(), &never()), None);
+}

@@ -13,10 +13,10 @@ use super::context::Api;
 use super::path;
 use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
-use crate::state::{Grant, Token, User};
+use crate::state::{Token, User};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, Invalid, NewTokenReply, NewTokenRequest, Problem, RightInfo, RoleInfo, RolesReply,
-    SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+    AuthReply, EnableAuthRequest, Invalid, NewTokenReply, NewTokenRequest, Problem, RoleDetails, RoleDetailsReply,
+    RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 
 const USERS: &str = "/v1/auth/users/";
@@ -188,27 +188,26 @@ pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Fail
     json(StatusCode::OK, &user_info(name, &api.service().remove_user(call.request(api, name)?).await?))
 }
 
-fn role_info(name: &str, grants: &[Grant]) -> RoleInfo {
-    RoleInfo { name: name.to_owned(), rights: grants.iter().map(RightInfo::from).collect() }
-}
-
 /// List roles
 #[utoipa::path(get, path = "/v1/auth/roles", tag = "users", responses(
-    (status = 200, description = "by name", body = RolesReply),
+    (status = 200, description = "by name", body = RoleDetailsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let roles = api.service().roles(call.request(api, ())?).await?;
-    json(StatusCode::OK, &RolesReply { roles: roles.iter().map(|(name, grants)| role_info(name, grants)).collect() })
+    json(
+        StatusCode::OK,
+        &RoleDetailsReply { roles: roles.iter().map(|(name, grants)| RoleDetails::new(name, grants)).collect() },
+    )
 }
 
 /// Get a role
 #[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name"),
 ), responses(
-    (status = 200, description = "the current state on this node", body = RoleInfo),
+    (status = 200, description = "the current state on this node", body = RoleDetails),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -216,17 +215,18 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let name = name(call, ROLES);
-    json(StatusCode::OK, &role_info(name, &api.service().role(call.request(api, name)?).await?))
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().role(call.request(api, name)?).await?))
 }
 
 /// Create or change a role
 ///
-/// The change applies at once to all users with the role, and to their open watches.
+/// The change applies at once to all users with the role, and to their open watches. It replaces both `rights` and
+/// `ranges`. Permissions on single keys and ranges require format level 9.
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
-), request_body(content = SetRoleRequest), responses(
+), request_body(content = RoleRights), responses(
     BodyErrorResponses,
-    (status = 200, description = "the state after the change", body = RoleInfo),
+    (status = 200, description = "the state after the change", body = RoleDetails),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict", body = Problem, content_type = "application/problem+json"),
@@ -236,17 +236,17 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
     call.query(&[])?;
     call.reject_idempotency_key()?;
     let held = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
-    let SetRoleRequest { rights } =
+    let rights: RoleRights =
         body::object(&held.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
-    let (name, grants) = (name(call, ROLES), rights.into_iter().map(Grant::from).collect());
-    json(StatusCode::OK, &role_info(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
+    let (name, grants) = (name(call, ROLES), rights.into_grants());
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
 }
 
 /// Delete a role and remove it from its users
 #[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name"),
 ), responses(
-    (status = 200, description = "deleted; its last state", body = RoleInfo),
+    (status = 200, description = "deleted; its last state", body = RoleDetails),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
@@ -255,7 +255,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 pub(super) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let name = name(call, ROLES);
-    json(StatusCode::OK, &role_info(name, &api.service().remove_role(call.request(api, name)?).await?))
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().remove_role(call.request(api, name)?).await?))
 }
 
 fn token_info(id: String, token: Token) -> TokenInfo {

@@ -17,7 +17,10 @@ use crate::config::{InvalidValue, Name, Span, wait};
 use crate::service::NewToken;
 use crate::state::Grant;
 use crate::types::{UserName, WallTime};
-use crate::wire::{NewTokenReply, NewTokenRequest, RightInfo, SetRoleRequest, SetUserRequest, SignInRequest};
+use crate::wire::{
+    NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RoleRights, Selector, SetUserRequest,
+    SignInRequest,
+};
 
 /// Manage authentication and RBAC: users, roles and tokens
 ///
@@ -134,14 +137,21 @@ pub(super) enum RoleCommand {
 /// cluster administration.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:"
+    after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:\n  \
+                  quorate auth role set shard --key write:shards/leader --range read:users/a users/n"
 )]
 pub(super) struct SetRole {
     /// Role name
     name: Name,
     /// All permissions of the role: read, write, watch, lock or admin, each with a key prefix
-    #[arg(value_name = "RIGHT:PREFIX", required = true)]
+    #[arg(value_name = "RIGHT:PREFIX", required_unless_present_any = ["keys", "ranges"])]
     rights: Vec<RightArgument>,
+    /// A permission on exactly one key; can be repeated
+    #[arg(long = "key", value_name = "RIGHT:KEY")]
+    keys: Vec<RightArgument>,
+    /// A permission on the keys from START to before END; an empty END means no end. Can be repeated
+    #[arg(long = "range", num_args = 2, value_names = ["RIGHT:START", "END"])]
+    ranges: Vec<String>,
 }
 
 /// Remove a role, also from the users who have it
@@ -245,12 +255,33 @@ fn list(names: &[String]) -> String {
     if names.is_empty() { "-".to_owned() } else { names.join(", ") }
 }
 
-fn rights(all: &[RightInfo]) -> String {
-    let shown = |info: &RightInfo| {
-        let right = crate::state::Right::from(info.right);
-        format!("{right}:{}", readable(&info.prefix))
+/// The permissions of a role, as the arguments that set them.
+fn rights(role: &RoleDetails) -> String {
+    let shown = |right, bytes: &[u8]| format!("{}:{}", crate::state::Right::from(right), readable(bytes));
+    let on_range = |RangeRight { right, keys }: &RangeRight| match keys {
+        Selector::Prefix(prefix) => shown(*right, prefix),
+        Selector::Key(key) => format!("--key {}", shown(*right, key)),
+        Selector::Range { start, end } => match end.as_ref().filter(|end| !end.is_empty()) {
+            Some(end) => format!("--range {} {}", shown(*right, start), readable(end)),
+            None => format!("--range {} ''", shown(*right, start)),
+        },
     };
-    if all.is_empty() { "-".to_owned() } else { all.iter().map(shown).collect::<Vec<_>>().join(" ") }
+    let on_prefixes = role.rights.iter().map(|info| shown(info.right, &info.prefix));
+    let all: Vec<_> = on_prefixes.chain(role.ranges.iter().map(on_range)).collect();
+    if all.is_empty() { "-".to_owned() } else { all.join(" ") }
+}
+
+impl SetRole {
+    fn into_request(self) -> Result<RoleRights, Failure> {
+        let on_key = |RightArgument(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
+        let mut ranges: Vec<_> = self.keys.into_iter().map(on_key).collect();
+        for pair in self.ranges.chunks_exact(2) {
+            let RightArgument(info) = pair[0].parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
+            let keys = Selector::Range { start: info.prefix, end: Some(pair[1].clone().into()) };
+            ranges.push(RangeRight { right: info.right, keys });
+        }
+        Ok(RoleRights { rights: self.rights.into_iter().map(|right| right.0).collect(), ranges })
+    }
 }
 
 fn until(expires_unix_ms: Option<u64>) -> String {
@@ -345,17 +376,17 @@ impl RoleCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
         match self {
-            Self::Set(SetRole { name, rights: all }) => {
-                let request = SetRoleRequest { rights: all.into_iter().map(|right| right.0).collect() };
-                let reply = client.set_role(&name, &request).await?.value;
-                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply.rights)))
+            Self::Set(command) => {
+                let name = command.name.clone();
+                let reply = client.put_role(&name, &command.into_request()?).await?.value;
+                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
             }
             Self::Remove(RemoveRole { name }) => {
                 print_result(global, &client.remove_role(&name).await?.value, &format!("removed the role {name}"))
             }
             Self::List(ListRoles {}) => {
-                let reply = client.roles().await?.value;
-                let rows = reply.roles.iter().map(|role| vec![role.name.clone(), rights(&role.rights)]);
+                let reply = client.role_details().await?.value;
+                let rows = reply.roles.iter().map(|role| vec![role.name.clone(), rights(role)]);
                 table(global, &reply, &["NAME", "RIGHTS"], rows.collect())
             }
         }

@@ -10,8 +10,8 @@ use super::{Client, Error, Response};
 use crate::clock;
 use crate::types::{Name, UserName};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleInfo, RolesReply, SetRoleRequest, SetUserRequest,
-    SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleDetails, RoleDetailsReply, RoleInfo, RoleRights,
+    RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
 
 const AUTH: &str = "/v1/auth";
@@ -133,7 +133,23 @@ impl Client {
         self.call(Call::write(Method::DELETE, user_path(name))).await?.json()
     }
 
-    /// All roles.
+    /// All roles, with their permissions on prefixes, single keys and ranges.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn role_details(&self) -> Result<Response<RoleDetailsReply>, Error> {
+        self.call(Call::read(Method::GET, format!("{AUTH}/roles"))).await?.json()
+    }
+
+    /// Like [`Self::set_role`], also with permissions on single keys and ranges.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn put_role(&self, name: &Name, rights: &RoleRights) -> Result<Response<RoleDetails>, Error> {
+        self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), rights)?).await?.json()
+    }
+
+    /// All roles, with their permissions on prefixes.
     ///
     /// # Errors
     /// [`Error`].

@@ -34,7 +34,7 @@ use crate::state::{Credential, Denial, KeySpan, Permission, Principal, Token, Us
 use crate::types::{UserName, WallTime};
 
 /// The prefix of this cluster's tokens. It lets secret scanners find them.
-const TOKEN_START: &str = "quorate_";
+pub(super) const TOKEN_START: &str = "quorate_";
 
 /// Every JWT begins with this: `{"` and a letter, in base64.
 const JWT_START: &str = "eyJ";
@@ -62,10 +62,13 @@ const WRONG_EVERY: Duration = Duration::from_secs(2);
 const FAILURES_MAX: usize = 10_000;
 
 /// How long a verified password is cached.
-const CACHE_TTL: Duration = Duration::from_secs(300);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(300);
 
 /// The most verified passwords in the cache, which holds their digests.
-const CACHE_ENTRIES_MAX: usize = 1_000;
+pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
+
+/// The bcrypt costs that are verified. etcd's default is 10, and each step doubles the time: 14 takes about a second.
+const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=14;
 
 /// The credentials of a request, not verified yet.
 #[derive(Default)]
@@ -187,7 +190,7 @@ impl NewToken {
 }
 
 /// The user of a token, if the token is valid.
-fn by_token(users: &Users, text: &str) -> Option<Principal> {
+pub(super) fn by_token(users: &Users, text: &str) -> Option<Principal> {
     let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
     let token = users.token(id)?;
     let is_right = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
@@ -206,13 +209,30 @@ fn hash(password: &str) -> Result<String, String> {
 /// Verified for a user without a password, so that the rejection takes as long as for a wrong one.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
 
+/// Whether this is a bcrypt hash, as etcd stores them, that a password can be verified against.
+pub(crate) fn is_supported_bcrypt(hash: &str) -> bool {
+    hash.is_ascii() && hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| BCRYPT_COSTS.contains(&parts.get_cost()))
+}
+
+/// Identifies a user's password and its stored hash in the caches.
+pub(super) fn cache_key(user: &str, password: &str, stored: Option<&str>) -> [u8; 32] {
+    let add = |digest: Sha256, part: &str| digest.chain_update(part.len().to_le_bytes()).chain_update(part);
+    [user, password, stored.unwrap_or_default()].into_iter().fold(Sha256::new(), add).finalize().into()
+}
+
 fn is_right(password: &str, hash: &str) -> bool {
+    if is_supported_bcrypt(hash) {
+        return bcrypt::verify(password, hash).unwrap_or(false);
+    }
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
 impl Passwords {
     /// Runs a hash computation on a blocking thread, within the concurrency limit.
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
         let internal = |error: &dyn std::fmt::Display| ServiceError::Internal(error.to_string());
         let _queued = self.queue.enter(1)?;
         let permit = Arc::clone(&self.hashers).acquire_owned().await.map_err(|error| internal(&error))?;
@@ -235,11 +255,7 @@ impl Passwords {
             return Ok(false);
         }
         let stored = users.user(user).and_then(|user| user.password.clone());
-        let digest: [u8; 32] = {
-            let parts = [user.as_bytes(), password.as_bytes(), stored.as_deref().unwrap_or_default().as_bytes()];
-            let add = |digest: Sha256, part: &[u8]| digest.chain_update(part.len().to_le_bytes()).chain_update(part);
-            parts.into_iter().fold(Sha256::new(), add).finalize().into()
-        };
+        let digest = cache_key(user, &password, stored.as_deref());
         let now = clock::now();
         if self.verified.lock().get(&digest).is_some_and(|until| now < *until) {
             return Ok(true);
@@ -268,7 +284,7 @@ impl Passwords {
 }
 
 /// Inserts into a map of at most `most` entries. Evicts expired entries first, then an arbitrary one.
-fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
+pub(super) fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
     all: &mut HashMap<K, V>,
     most: usize,
     key: K,
@@ -422,6 +438,16 @@ mod tests {
         assert!(stored.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{stored}");
         assert!(is_right("correct horse", &stored) && !is_right("correct horsf", &stored) && !is_right("", ""));
         assert_ne!(hash("correct horse").unwrap(), stored, "each has a salt of its own");
+    }
+
+    #[test]
+    fn a_bcrypt_hash_is_verified_unless_its_cost_is_too_high() {
+        let stored = bcrypt::hash_with_result("short", 4).unwrap().format_for_version(bcrypt::Version::TwoA);
+        assert!(is_right("short", &stored) && !is_right("shore", &stored));
+        // Verifying this one would take days.
+        let costly = stored.replacen("$04$", "$31$", 1);
+        assert!(!is_supported_bcrypt(&costly) && !is_right("short", &costly));
+        assert!(!is_supported_bcrypt("$2a$10$short") && !is_supported_bcrypt(&"ü".repeat(30)));
     }
 
     #[test]

@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
+use super::{Caller, Credentials, Freshness, NewToken, Request, Service, ServiceError, is_supported_bcrypt};
 use crate::clock::Instant;
 use crate::node::Node;
-use crate::state::{ADMIN_ROLE, Denial, Grant, KeySpan, Level, Permission, Principal, Token, User, UserChange, Users};
+use crate::state::{
+    ADMIN_ROLE, Denial, KeyScope, KeySpan, Level, Permission, Principal, ScopedGrant, Token, User, UserChange,
+    UserEdit, Users,
+};
 
 /// The shortest password, in characters.
 const PASSWORD_CHARS_MIN: usize = 8;
@@ -19,7 +22,7 @@ const PASSWORD_CHARS_MIN: usize = 8;
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 /// The default lifetime of a token from a sign-in.
-const SIGN_IN_TTL: Duration = Duration::from_secs(12 * 60 * 60);
+pub(super) const SIGN_IN_TTL: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// The longest lifetime of a token that expires.
 const TOKEN_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
@@ -50,6 +53,13 @@ pub(crate) struct SetUser<'a> {
     pub(crate) name: &'a str,
     pub(crate) roles: Option<Vec<String>>,
     pub(crate) password: Option<String>,
+}
+
+/// A password to set.
+pub(crate) enum NewPassword {
+    Plain(String),
+    /// Hashed by the client, as etcd stores it.
+    Bcrypt(String),
 }
 
 /// Creates a token.
@@ -87,12 +97,12 @@ fn user_in(users: &Users, name: &str) -> Result<User, ServiceError> {
     users.user(name).cloned().ok_or_else(|| unknown("user", name))
 }
 
-fn admin_grants() -> Vec<Grant> {
-    vec![Grant { right: Permission::Admin, prefix: Bytes::new() }]
+fn admin_grants() -> Vec<ScopedGrant> {
+    vec![ScopedGrant { right: Permission::Admin, scope: KeyScope::Prefix(Bytes::new()) }]
 }
 
-fn role_in(users: &Users, name: &str) -> Result<Vec<Grant>, ServiceError> {
-    let grants = if name == ADMIN_ROLE { Some(admin_grants()) } else { users.role(name).map(<[Grant]>::to_vec) };
+fn role_in(users: &Users, name: &str) -> Result<Vec<ScopedGrant>, ServiceError> {
+    let grants = if name == ADMIN_ROLE { Some(admin_grants()) } else { users.role_grants(name) };
     grants.ok_or_else(|| unknown("role", name))
 }
 
@@ -166,19 +176,71 @@ impl Service {
     pub(crate) async fn set_user(&self, request: Request<SetUser<'_>>) -> Result<User, ServiceError> {
         let Request { caller, deadline, operation: SetUser { name, roles, password } } = request;
         let password = match password {
-            Some(text) if text.chars().count() < PASSWORD_CHARS_MIN || text.len() > PASSWORD_BYTES_MAX => {
-                return Err(invalid(format!(
-                    "a password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} \
-                        bytes"
-                )));
-            }
-            Some(text) => Some(self.hash_password(text).await?),
+            Some(text) => Some(self.stored_password(NewPassword::Plain(text)).await?),
             None => None,
         };
         let requested = User { roles: roles.clone().unwrap_or_default(), password: password.clone() };
         self.change_users(&caller, UserChange::SetUser { name: name.to_owned(), roles, password }, deadline).await?;
         // The change is committed even if this node has not applied it yet.
         Ok(user_in(&self.node.users(), name).unwrap_or(requested))
+    }
+
+    /// Checks a new password, and returns the hash to store.
+    pub(crate) async fn stored_password(&self, password: NewPassword) -> Result<String, ServiceError> {
+        match password {
+            NewPassword::Plain(text)
+                if text.chars().count() < PASSWORD_CHARS_MIN || text.len() > PASSWORD_BYTES_MAX =>
+            {
+                Err(invalid(format!(
+                    "a password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} \
+                        bytes"
+                )))
+            }
+            NewPassword::Plain(text) => self.hash_password(text).await,
+            NewPassword::Bcrypt(hash) if is_supported_bcrypt(&hash) => Ok(hash),
+            NewPassword::Bcrypt(_) => Err(invalid("a hashed password must be a bcrypt hash with a cost of 4 to 14")),
+        }
+    }
+
+    /// Makes one edit of users and roles.
+    pub(crate) async fn edit_users(&self, request: Request<UserEdit>) -> Result<(), ServiceError> {
+        self.change_users(&request.caller, UserChange::Edit(request.operation), request.deadline).await.map(drop)
+    }
+
+    /// Whether authentication is enabled, after every acknowledged change. Anyone can find that out by a request.
+    pub(crate) async fn is_auth_enabled(&self, deadline: Instant) -> Result<bool, ServiceError> {
+        self.node.read(Freshness::default().options(deadline)).await?;
+        Ok(self.node.auth_enabled(deadline).await?)
+    }
+
+    /// A linearizable read of a user's roles, by an administrator or by that user.
+    pub(crate) async fn roles_of_user(&self, request: Request<&str>) -> Result<Vec<String>, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
+        let users = self.read_own(&caller, deadline, |_| caller.user() == Some(name)).await?;
+        Ok(user_in(&users, name)?.roles)
+    }
+
+    /// A linearizable read of a role's permissions, by an administrator or by a user who has the role.
+    pub(crate) async fn grants_of_role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
+        let has_role = |users: &Users| users.roles_of(&caller.principal).any(|role| role == name);
+        role_in(&self.read_own(&caller, deadline, has_role).await?, name)
+    }
+
+    /// The current users, if the caller is an administrator or asks about itself.
+    async fn read_own(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        is_own: impl FnOnce(&Users) -> bool,
+    ) -> Result<Users, ServiceError> {
+        self.node.read(Freshness::default().options(deadline)).await?;
+        let users = self.node.applied_users()?;
+        caller.check(&users)?;
+        if !is_own(&users) {
+            self.check_admin(caller)?;
+        }
+        Ok(users)
     }
 
     /// Removes a user with all tokens, and returns the user.
@@ -189,29 +251,36 @@ impl Service {
     }
 
     /// All roles, by name.
-    pub(crate) async fn roles(&self, request: Request<()>) -> Result<BTreeMap<String, Vec<Grant>>, ServiceError> {
+    pub(crate) async fn roles(&self, request: Request<()>) -> Result<BTreeMap<String, Vec<ScopedGrant>>, ServiceError> {
         self.authorize_admin_read(&request.caller, request.deadline).await?;
         let users = self.node.users();
-        let declared = users.roles().map(|(name, grants)| (name.to_owned(), grants.to_vec()));
+        let declared = users.roles().map(|(name, _)| (name.to_owned(), users.role_grants(name).unwrap_or_default()));
         Ok(declared.chain([(ADMIN_ROLE.to_owned(), admin_grants())]).collect())
     }
 
     /// The permissions of the role with this name.
-    pub(crate) async fn role(&self, request: Request<&str>) -> Result<Vec<Grant>, ServiceError> {
+    pub(crate) async fn role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
         self.authorize_admin_read(&request.caller, request.deadline).await?;
         role_in(&self.node.users(), request.operation)
     }
 
     /// Creates or changes a role, and returns its permissions.
-    pub(crate) async fn set_role(&self, request: Request<(&str, Vec<Grant>)>) -> Result<Vec<Grant>, ServiceError> {
+    pub(crate) async fn set_role(
+        &self,
+        request: Request<(&str, Vec<ScopedGrant>)>,
+    ) -> Result<Vec<ScopedGrant>, ServiceError> {
         let Request { caller, deadline, operation: (name, grants) } = request;
-        let change = UserChange::SetRole { name: name.to_owned(), grants: grants.clone() };
+        // Permissions on prefixes alone need no format level 9.
+        let change = match grants.iter().map(ScopedGrant::on_prefix).collect() {
+            Some(grants) => UserChange::SetRole { name: name.to_owned(), grants },
+            None => UserChange::Edit(UserEdit::SetRole { name: name.to_owned(), grants: grants.clone() }),
+        };
         self.change_users(&caller, change, deadline).await?;
         Ok(role_in(&self.node.users(), name).unwrap_or(grants))
     }
 
     /// Removes a role, also from its users, and returns its permissions.
-    pub(crate) async fn remove_role(&self, request: Request<&str>) -> Result<Vec<Grant>, ServiceError> {
+    pub(crate) async fn remove_role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
         let Request { caller, deadline, operation: name } = request;
         let before = self.change_users(&caller, UserChange::RemoveRole { name: name.to_owned() }, deadline).await?;
         Ok(role_in(&before, name).unwrap_or_default())

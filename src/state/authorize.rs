@@ -16,7 +16,7 @@ use super::rejection::Rejection;
 use super::schema::Applied;
 use super::store::Store;
 use super::txn::TxnAbort;
-use super::users::{Denial, LeaseLookup, UserChange, Users};
+use super::users::{Denial, LeaseLookup, UserChange, UserEdit, Users};
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
@@ -109,7 +109,7 @@ impl Users {
         };
         let is_own = |user: &str| principal.user() == Some(user);
         match change {
-            UserChange::AddToken { token, .. } => {
+            UserChange::AddToken { token, .. } | UserChange::Edit(UserEdit::AddSession { token, .. }) => {
                 let outlives = self.expiry(principal).is_some_and(|limit| token.expires.is_none_or(|at| at > limit));
                 if is_own(&token.user) && !outlives { Ok(()) } else { Err(refusal) }
             }

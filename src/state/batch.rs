@@ -49,6 +49,7 @@ impl Operation {
             Self::Compact(_) => 3,
             Self::Quota(_) => 4,
             Self::Expire { .. } => 6,
+            Self::Users(super::UserChange::Edit(_)) => KIND_OF_LEVEL_NINE,
             Self::Users(_) => 7,
             Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
             Self::Mirror(_) => 8,
@@ -185,7 +186,7 @@ impl Batch {
             if (kind == users_kind || kind == KIND_OF_LEVEL_NINE)
                 && len <= COMMAND_BYTES_MAX
                 && let Ok(command) = postcard::from_bytes::<Command>(bytes)
-                && matches!(command.operation, Operation::Users(super::UserChange::TurnOn { .. }))
+                && matches!(&command.operation, Operation::Users(change) if change.enables_auth())
             {
                 return true;
             }

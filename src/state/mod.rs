@@ -40,6 +40,7 @@ mod responses;
 mod rows;
 mod scan;
 mod schema;
+mod scopes;
 pub mod snapshot;
 mod store;
 mod sweep;
@@ -82,10 +83,12 @@ pub use record::{Change, VersionedRecord};
 pub use rejection::Rejection;
 pub(crate) use responses::ResponseUsage;
 pub use schema::Applied;
+pub use scopes::{KeyScope, ScopedGrant};
 pub use timeline::Timeline;
 pub use txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 pub use txn_limits::TxnSize;
-pub use users::{ADMIN_ROLE, Denial, Token, User, UserChange, Users};
+pub(crate) use users::SESSION_PREFIX;
+pub use users::{ADMIN_ROLE, Denial, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
 
 // Former names, kept for compatibility.

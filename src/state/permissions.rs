@@ -18,6 +18,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::{CompareTarget, Txn, TxnOp};
+use super::scopes::ScopedGrant;
 use crate::types::{KeyRange, LeaseId, Selector};
 
 /// An RBAC permission.
@@ -180,12 +181,16 @@ impl<'a> From<&'a KeyRange> for KeySpan<'a> {
 pub(super) struct Coverage([BTreeMap<Bytes, Option<Bytes>>; Permission::ALL.len()]);
 
 impl Coverage {
-    pub(super) fn of(grants: &[Grant]) -> Self {
+    #[cfg(test)]
+    fn of(grants: &[Grant]) -> Self {
+        Self::of_scoped(&grants.iter().map(ScopedGrant::from).collect::<Vec<_>>())
+    }
+
+    pub(super) fn of_scoped(grants: &[ScopedGrant]) -> Self {
         Self(Permission::ALL.map(|right| {
             let ranges = grants.iter().filter(|grant| grant.right.implies(right));
-            // A prefix is shorter than a key may be, which is seen to where it is granted.
-            let mut ranges: Vec<KeyRange> =
-                ranges.filter_map(|grant| KeyRange::prefix(grant.prefix.clone()).ok()).collect();
+            // Scopes are validated when they are granted.
+            let mut ranges: Vec<KeyRange> = ranges.filter_map(|grant| grant.scope.covered()).collect();
             ranges.sort_by(|one, other| one.start().cmp(other.start()));
             let mut coverage: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
             for range in ranges {

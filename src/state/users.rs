@@ -4,11 +4,13 @@
 //! memory. Authentication is disabled until [`UserChange::TurnOn`], which also creates the first administrator. Of two
 //! concurrent attempts, one is rejected.
 //!
-//! A password is stored only as its argon2id hash, and a token as its SHA-256. While authentication is enabled, at
-//! least one administrator can always sign in. Users, roles and tokens are bounded in number and size.
+//! A password is stored only as its argon2id hash (bcrypt if it came from etcd), and a token as its SHA-256. While
+//! authentication is enabled, at least one administrator can always sign in. Users, roles and tokens are bounded in
+//! number and size.
 //!
 //! A claim mapping is stored as a user with a reserved name (see [`UserName`]), and has only roles.
 
+mod edits;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +20,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use self::edits::RoleRangesKey;
+pub(crate) use self::edits::SESSION_PREFIX;
+pub use self::edits::{UserEdit, swap_root_role};
 use super::caller::CLAIM_MAPPINGS_MAX;
 use super::command::{Principal, Txn};
 use super::internal::{self, InternalChanges, InternalKey};
@@ -25,6 +30,7 @@ use super::level::Level;
 use super::permissions::{Coverage, Grant, KeySpan, Permission, claim_lease, covers};
 use super::rejection::Rejection;
 use super::schema::Applied;
+use super::scopes::ScopedGrant;
 use super::store::RecordSpace;
 use super::txn::TxnAbort;
 use crate::storage::Error;
@@ -38,7 +44,7 @@ pub const ADMIN_ROLE: &str = "admin";
 pub struct User {
     /// The roles, which grant the permissions.
     pub roles: Vec<String>,
-    /// The hash of the password, as argon2 writes it; `None` if the user has no password.
+    /// The hash of the password, as argon2 or bcrypt writes it; `None` if the user has no password.
     pub password: Option<String>,
 }
 
@@ -113,9 +119,16 @@ pub enum UserChange {
         /// Its id.
         id: String,
     },
+    /// An edit that depends on the current state. From [`Level::CHECKED_APPLY`] on.
+    Edit(UserEdit),
 }
 
 impl UserChange {
+    /// Whether this change enables authentication.
+    pub(crate) const fn enables_auth(&self) -> bool {
+        matches!(self, Self::TurnOn { .. } | Self::Edit(UserEdit::Enable { .. }))
+    }
+
     /// The lowest format level that accepts this change.
     pub(crate) fn required_level(&self) -> Level {
         match self {
@@ -124,6 +137,7 @@ impl UserChange {
             {
                 Level::CHECKED_APPLY
             }
+            Self::Edit(_) => Level::CHECKED_APPLY,
             _ => Level::USERS,
         }
     }
@@ -135,6 +149,7 @@ impl UserChange {
         match self {
             Self::TurnOn { id, token } | Self::AddToken { id, token } => of_token(id, token),
             Self::TurnOff => 0,
+            Self::Edit(edit) => edit.payload_len(),
             Self::SetRole { name, grants } => name.len() + grants.iter().map(|grant| grant.prefix.len()).sum::<usize>(),
             Self::SetUser { name, roles, password } => {
                 let roles = roles.iter().flatten().map(String::len).sum::<usize>();
@@ -205,12 +220,19 @@ pub(super) trait LeaseLookup {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Role {
     grants: Arc<Vec<Grant>>,
+    /// The permissions on single keys and ranges.
+    ranges: Arc<Vec<ScopedGrant>>,
     coverage: Arc<Coverage>,
 }
 
-impl From<Vec<Grant>> for Role {
-    fn from(grants: Vec<Grant>) -> Self {
-        Self { coverage: Arc::new(Coverage::of(&grants)), grants: Arc::new(grants) }
+impl Role {
+    fn new(grants: Vec<Grant>, ranges: Vec<ScopedGrant>) -> Self {
+        let role = Self { grants: Arc::new(grants), ranges: Arc::new(ranges), coverage: Arc::default() };
+        Self { coverage: Arc::new(Coverage::of_scoped(&role.all_grants())), ..role }
+    }
+
+    fn all_grants(&self) -> Vec<ScopedGrant> {
+        self.grants.iter().map(ScopedGrant::from).chain(self.ranges.iter().cloned()).collect()
     }
 }
 
@@ -275,7 +297,13 @@ impl Users {
         self.0.users.iter().map(|(name, user)| (name.as_str(), user))
     }
 
-    /// The permissions of a role; `None` if it does not exist.
+    /// All permissions of a role, on prefixes, keys and ranges; `None` if it does not exist.
+    #[must_use]
+    pub fn role_grants(&self, name: &str) -> Option<Vec<ScopedGrant>> {
+        self.0.roles.get(name).map(Role::all_grants)
+    }
+
+    /// The permissions of a role on prefixes; `None` if it does not exist.
     #[must_use]
     pub fn role(&self, name: &str) -> Option<&[Grant]> {
         self.0.roles.get(name).map(|role| &role.grants[..])
@@ -448,15 +476,19 @@ impl Users {
                     user.roles.push(ADMIN_ROLE.to_owned());
                 }
                 changes.put(InternalKey::User(&token.user), user);
-                tables.add_token(id, token, at, changes)?;
+                tables.add_token(id, token, at, level, changes)?;
             }
             UserChange::TurnOff => {
                 tables.is_on = false;
                 changes.set(InternalKey::UsersAsked, None);
             }
-            UserChange::SetRole { name, grants } => tables.set_role(name, grants, changes)?,
+            UserChange::SetRole { name, grants } => {
+                tables.set_role(name, &grants.iter().map(ScopedGrant::from).collect::<Vec<_>>(), changes)?;
+            }
             UserChange::RemoveRole { name } => {
-                tables.roles.remove(name).ok_or_else(|| unknown("role", name))?;
+                if !tables.roles.remove(name).ok_or_else(|| unknown("role", name))?.ranges.is_empty() {
+                    changes.set(RoleRangesKey(name), None);
+                }
                 changes.set(InternalKey::Role(name), None);
                 for (user, has) in Arc::make_mut(&mut tables.users) {
                     if has.roles.iter().any(|role| role == name) {
@@ -466,14 +498,15 @@ impl Users {
                 }
             }
             UserChange::SetUser { name, roles, password } => {
-                tables.set_user(valid_user_name(name, level)?, roles.as_ref(), password.as_ref(), changes)?;
+                tables.set_user(valid_user_name(name, level)?, roles.as_ref(), password.as_ref(), level, changes)?;
             }
             UserChange::RemoveUser { name } => {
                 Arc::make_mut(&mut tables.users).remove(name).ok_or_else(|| unknown("user", name))?;
                 changes.set(InternalKey::User(name), None);
                 tables.drop_tokens(changes, |_, token| token.user == *name);
             }
-            UserChange::AddToken { id, token } => tables.add_token(id, token, at, changes)?,
+            UserChange::AddToken { id, token } => tables.add_token(id, token, at, level, changes)?,
+            UserChange::Edit(edit) => tables.edit(edit, at, changes)?,
             UserChange::RemoveToken { id } => {
                 tables.tokens.remove(id).ok_or_else(|| unknown("token", id))?;
                 changes.set(InternalKey::Token(id), None);
@@ -514,8 +547,9 @@ pub(super) fn apply(
     change: &UserChange,
     at: WallTime,
 ) -> Result<Result<(), Rejection>, Error> {
-    if applied.level < Level::USERS {
-        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed: Level::USERS }));
+    let needed = if matches!(change, UserChange::Edit(_)) { Level::CHECKED_APPLY } else { Level::USERS };
+    if applied.level < needed {
+        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
     }
     let (mut changes, level) = (InternalChanges::default(), applied.level);
     if let Err(denial) = applied.users.apply(change, level, at, &mut changes) {
@@ -541,9 +575,14 @@ pub(super) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Users, E
         found.into_iter().map(named).collect()
     }
     let roles: BTreeMap<String, Vec<Grant>> = all(space, internal::ROLE, at)?;
+    let mut ranges: BTreeMap<String, Vec<ScopedGrant>> = all(space, RoleRangesKey::KIND, at)?;
+    let role = |(name, grants): (String, _)| {
+        let role = Role::new(grants, ranges.remove(&name).unwrap_or_default());
+        (name, role)
+    };
     Ok(Users(Arc::new(UserTables {
         is_on: internal::get_as(space, InternalKey::UsersAsked, at)?.unwrap_or(false),
-        roles: roles.into_iter().map(|(name, grants)| (name, grants.into())).collect(),
+        roles: roles.into_iter().map(role).collect(),
         users: Arc::new(all(space, internal::USER, at)?),
         tokens: all(space, internal::TOKEN, at)?,
     })))

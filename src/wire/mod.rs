@@ -16,6 +16,7 @@ mod members;
 mod operation;
 mod problem;
 mod quotas;
+mod roles;
 mod selector;
 pub(crate) mod size;
 pub(crate) mod spelling;
@@ -52,6 +53,7 @@ pub use operation::{
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
 pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
+pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RoleRights};
 pub use selector::Selector;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub use txn::TxnRequest;

@@ -2,7 +2,7 @@
 //!
 //! Leaves out: sending them (`users`), and checking the results (`invariants::access`).
 
-use quorate::state::{Grant, Permission, UserChange};
+use quorate::state::{Grant, KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -201,6 +201,33 @@ fn admin(random: &mut SmallRng, tokens: &[Credential]) -> Request {
         }
         _ => Request::new("GET", pick(random, &["/v1/auth/users", "/v1/syncs"]).into(), Need::Admin),
     }
+}
+
+/// In a request that sets a role, replaces the prefix `a/1` by that key or by a range. That needs format level 9.
+pub(crate) fn with_ranges(request: Request) -> Request {
+    let Some(Effect::Users(UserChange::SetRole { name, grants })) = request.effect.clone() else { return request };
+    let (narrow, wide): (Vec<_>, Vec<_>) = grants.iter().partition(|grant| grant.prefix == "a/1");
+    if narrow.is_empty() {
+        return request;
+    }
+    let (scope, keys) = if request.id.is_multiple_of(2) {
+        (KeyScope::Key("a/1".into()), json!({ "key": "a/1" }))
+    } else {
+        (KeyScope::Range { start: "a/0".into(), end: Some("a/2".into()) }, json!({ "start": "a/0", "end": "a/2" }))
+    };
+    let on_prefix =
+        |grant: &&Grant| json!({ "right": grant.right.name(), "prefix": String::from_utf8_lossy(&grant.prefix) });
+    let on_keys = |grant: &&Grant| {
+        let mut fields = keys.clone();
+        fields["right"] = grant.right.name().into();
+        fields
+    };
+    let (rights, ranges): (Vec<_>, Vec<_>) =
+        (wide.iter().map(on_prefix).collect(), narrow.iter().map(on_keys).collect());
+    let narrow = narrow.into_iter().map(|grant| ScopedGrant { right: grant.right, scope: scope.clone() });
+    let grants = wide.into_iter().map(ScopedGrant::from).chain(narrow).collect();
+    let body = json!({ "rights": rights, "ranges": ranges }).to_string();
+    request.asking(Effect::Users(UserChange::Edit(UserEdit::SetRole { name, grants })), Some(body))
 }
 
 fn set_role(random: &mut SmallRng, name: &str) -> Request {

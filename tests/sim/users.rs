@@ -127,6 +127,7 @@ impl World {
             let Some(&place) = running.get(random.random_range(0..running.len().max(1))) else { return };
             *sent += 1;
             let request = requests::draw(random, *sent, place, tokens);
+            let request = if has_mappings { requests::with_ranges(request) } else { request };
             let with_claims = (has_mappings && random.random_bool(0.5)).then(|| {
                 *sent += 1;
                 requests::draw_with_claims(random, *sent, place, tokens)

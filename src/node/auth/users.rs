@@ -59,7 +59,7 @@ impl AuthState {
         if raft.reader().applied().level < Level::USERS {
             level.raise(submitter, Level::USERS, deadline).await?;
         }
-        let enables_auth = matches!(change, UserChange::TurnOn { .. });
+        let enables_auth = change.enables_auth();
         submitter.command(Operation::Users(change), deadline).await?;
         if enables_auth {
             return self.persist_enabling(raft, deadline).await;

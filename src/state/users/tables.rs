@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{ADMIN_ROLE, Denial, Token, UserTables, unknown, valid_name};
+use super::edits::{RoleRangesKey, SESSION_PREFIX};
+use super::{ADMIN_ROLE, Denial, Role, Token, UserTables, unknown, valid_name};
 use crate::state::internal::{InternalChanges, InternalKey};
-use crate::state::permissions::Grant;
+use crate::state::level::Level;
+use crate::state::scopes::{KeyScope, ScopedGrant};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{UserName, WallTime};
 
@@ -34,6 +36,10 @@ fn mapping_with_credentials() -> Denial {
     Denial::Invalid("a claim mapping can't have a password or a token; give them to a user".to_owned())
 }
 
+fn is_session(id: &str, level: Level) -> bool {
+    level >= Level::CHECKED_APPLY && id.starts_with(SESSION_PREFIX)
+}
+
 fn check_number(kind: &str, number: usize, most: usize) -> Result<(), Denial> {
     if number < most {
         Ok(())
@@ -46,13 +52,15 @@ impl UserTables {
     pub(super) fn set_role(
         &mut self,
         name: &str,
-        grants: &[Grant],
+        grants: &[ScopedGrant],
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
         if name == ADMIN_ROLE {
             return Err(Denial::Conflict("the role admin has every permission and can't be changed".into()));
         }
-        if grants.len() > GRANTS_MAX || grants.iter().any(|grant| grant.prefix.len() > KEY_BYTES_MAX) {
+        let is_too_long =
+            |grant: &ScopedGrant| matches!(&grant.scope, KeyScope::Prefix(prefix) if prefix.len() > KEY_BYTES_MAX);
+        if grants.len() > GRANTS_MAX || grants.iter().any(is_too_long) {
             let why =
                 format!("a role has at most {GRANTS_MAX} permissions, on prefixes of at most {KEY_BYTES_MAX} bytes");
             return Err(Denial::Invalid(why));
@@ -61,11 +69,24 @@ impl UserTables {
         if !self.roles.contains_key(&name) {
             check_number("roles", self.roles.len(), ROLES_MAX)?;
         }
-        let mut grants = grants.to_vec();
+        let normalized =
+            |grant: &ScopedGrant| Some(ScopedGrant { right: grant.right, scope: grant.scope.clone().normalized()? });
+        let mut grants: Vec<_> = grants.iter().map(normalized).collect::<Option<_>>().ok_or_else(|| {
+            Denial::Invalid(format!(
+                "the key of a permission must have 1 to {KEY_BYTES_MAX} bytes, and a range must end after its start"
+            ))
+        })?;
         grants.sort_unstable();
         grants.dedup();
-        changes.put(InternalKey::Role(&name), &grants);
-        self.roles.insert(name, grants.into());
+        let on_prefixes: Vec<_> = grants.iter().filter_map(ScopedGrant::on_prefix).collect();
+        grants.retain(|grant| grant.on_prefix().is_none());
+        changes.put(InternalKey::Role(&name), &on_prefixes);
+        if !grants.is_empty() {
+            changes.put(RoleRangesKey(&name), &grants);
+        } else if self.roles.get(&name).is_some_and(|role| !role.ranges.is_empty()) {
+            changes.set(RoleRangesKey(&name), None);
+        }
+        self.roles.insert(name, Role::new(on_prefixes, grants));
         Ok(())
     }
 
@@ -74,6 +95,7 @@ impl UserTables {
         name: String,
         roles: Option<&Vec<String>>,
         password: Option<&String>,
+        level: Level,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
         if UserName::is_claim_mapping(&name) {
@@ -108,6 +130,9 @@ impl UserTables {
             user.password = Some(password.clone());
         }
         changes.put(InternalKey::User(&name), user);
+        if password.is_some() {
+            self.drop_tokens(changes, |id, token| token.user == name && is_session(id, level));
+        }
         Ok(())
     }
 
@@ -117,6 +142,7 @@ impl UserTables {
         id: &str,
         token: &Token,
         at: WallTime,
+        level: Level,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
         self.drop_tokens(changes, |_, token| !token.is_valid_at(at));
@@ -134,8 +160,9 @@ impl UserTables {
             return Err(Denial::Conflict(format!("the token {id} already exists")));
         }
         check_number("tokens", self.tokens.len(), TOKENS_MAX)?;
-        let own = self.tokens.iter().filter(|(_, other)| other.user == token.user);
-        if own.clone().count() >= USER_TOKENS_MAX {
+        // Session tokens have a limit of their own, so that no other sign-in evicts one.
+        let own = self.tokens.iter().filter(|(id, other)| other.user == token.user && !is_session(id, level));
+        if !is_session(&id, level) && own.clone().count() >= USER_TOKENS_MAX {
             // Evict the token that expires first, so that repeated sign-ins keep working.
             let first = own.filter_map(|(id, other)| Some((other.expires?, id.clone()))).min();
             let (_, first) = first.ok_or_else(|| {

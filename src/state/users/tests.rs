@@ -1,10 +1,12 @@
 //! Tests of user and role commands, and of authorization in the state machine.
 
+mod edits;
+
 use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
 use crate::state::{
-    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, Operation, Outcome, Reply, StateConfig,
-    StateMachine, TxnOp, load,
+    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Operation, Outcome, Reply,
+    StateConfig, StateMachine, TxnOp, load,
 };
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;
@@ -275,7 +277,7 @@ fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec
     (Principal::authenticated(user, Credential::MappedJwt { expires: WallTime::new(1), mappings }), subjects)
 }
 
-/// A million requests by callers with random permissions, against the plain meaning of a prefix.
+/// A million requests by callers with random permissions, against the plain meaning of prefixes, keys and ranges.
 #[test]
 fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     use rand::rngs::SmallRng;
@@ -288,16 +290,23 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         (0..random.random_range(least..4)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]).collect()
     };
     // What each user was granted, as plainly as it can be told.
-    let mut granted: Vec<Vec<(Permission, String)>> = Vec::new();
+    let mut granted: Vec<Vec<(Permission, KeyScope)>> = Vec::new();
     let mut tables = UserTables { is_on: true, ..UserTables::default() };
     for user in 0..USERS {
-        let grants = (0..random.random_range(0..4))
-            .map(|_| (Permission::ALL[random.random_range(0..Permission::ALL.len())], text(&mut random, 0)));
-        let grants: Vec<(Permission, String)> = grants.collect();
-        let roles = grants.iter().enumerate().map(|(at, (right, prefix))| {
+        let grants = (0..random.random_range(0..6)).map(|_| {
+            let (one, other) = (text(&mut random, 1).into(), text(&mut random, 1).into());
+            let scope = match random.random_range(0..6) {
+                0 => KeyScope::Key(one),
+                1 | 2 => KeyScope::Range { end: Some(other).filter(|end| *end > one), start: one },
+                _ => KeyScope::Prefix(text(&mut random, 0).into()),
+            };
+            (Permission::ALL[random.random_range(0..Permission::ALL.len())], scope)
+        });
+        let grants: Vec<(Permission, KeyScope)> = grants.collect();
+        let roles = grants.iter().enumerate().map(|(at, (right, scope))| {
             let name = format!("{user}-{at}");
-            let grant = Grant { right: *right, prefix: prefix.clone().into() };
-            tables.roles.insert(name.clone(), vec![grant].into());
+            let grant = ScopedGrant { right: *right, scope: scope.clone().normalized().unwrap() };
+            tables.roles.insert(name.clone(), Role::new(Vec::new(), vec![grant]));
             name
         });
         let roles = roles.collect();
@@ -307,15 +316,23 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         granted.push(grants);
     }
     let users = Users(Arc::new(tables));
-    let may = |granted: &[&(Permission, String)], right: Permission, key: &str| {
-        granted.iter().any(|(has, prefix)| {
+    let may = |granted: &[&(Permission, KeyScope)], right: Permission, key: &str| {
+        granted.iter().any(|(has, scope)| {
             let implies = match has {
                 Permission::Admin => true,
                 Permission::Read => right == Permission::Read || right == Permission::Watch,
                 Permission::Write => right == Permission::Write || right == Permission::Lock,
                 Permission::Watch | Permission::Lock => right == *has,
             };
-            implies && key.starts_with(prefix.as_str())
+            let key = key.as_bytes();
+            implies
+                && match scope {
+                    KeyScope::Prefix(prefix) => key.starts_with(prefix),
+                    KeyScope::Key(one) => key == &one[..],
+                    KeyScope::Range { start, end } => {
+                        &start[..] <= key && end.as_ref().is_none_or(|end| key < &end[..])
+                    }
+                }
         })
     };
     let (mut allowed, mut refused) = (0, 0);

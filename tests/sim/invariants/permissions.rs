@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::state::{Grant, Permission, UserChange};
+use quorate::state::{KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
 
 use crate::jwt;
 use crate::requests::{Credential, Need};
@@ -14,7 +14,7 @@ use crate::requests::{Credential, Need};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Permissions {
     is_enabled: bool,
-    roles: BTreeMap<String, Vec<Grant>>,
+    roles: BTreeMap<String, Vec<ScopedGrant>>,
     /// The roles of each user.
     users: BTreeMap<String, Vec<String>>,
     /// The user of each token, and the wall time at which it expires.
@@ -30,7 +30,13 @@ impl Permissions {
                 self.tokens.insert(id.clone(), (token.user.clone(), u64::MAX));
             }
             UserChange::TurnOff => self.is_enabled = false,
-            UserChange::SetRole { name, grants } => drop(self.roles.insert(name.clone(), grants.clone())),
+            UserChange::SetRole { name, grants } => {
+                self.roles.insert(name.clone(), grants.iter().map(ScopedGrant::from).collect());
+            }
+            UserChange::Edit(UserEdit::SetRole { name, grants }) => {
+                drop(self.roles.insert(name.clone(), grants.clone()))
+            }
+            UserChange::Edit(edit) => unreachable!("no HTTP request makes the edit {edit:?}"),
             UserChange::RemoveRole { name } => {
                 self.roles.remove(name);
                 self.users.values_mut().for_each(|roles| roles.retain(|role| role != name));
@@ -95,7 +101,16 @@ impl Permissions {
             Need::OwnerOrAdmin(owner) => name == *owner,
             Need::Keys(right, keys) => roles.iter().filter_map(|role| self.roles.get(role)).flatten().any(|grant| {
                 let includes = grant.right == *right || (grant.right, *right) == (Permission::Read, Permission::Watch);
-                includes && keys.as_bytes().starts_with(&grant.prefix)
+                // No key or range that is granted here holds a whole prefix, or its start.
+                let keys = keys.as_bytes();
+                includes
+                    && match &grant.scope {
+                        KeyScope::Prefix(prefix) => keys.starts_with(prefix),
+                        KeyScope::Key(key) => keys == &key[..],
+                        KeyScope::Range { start, end } => {
+                            &start[..] <= keys && end.as_ref().is_none_or(|end| keys < &end[..])
+                        }
+                    }
             }),
         }
     }

@@ -256,9 +256,37 @@ impl Generator {
         Token { user: self.name(), digest: [0xFF; 32], expires, note: self.name() }
     }
 
+    fn scope(&mut self) -> KeyScope {
+        match self.below(3) {
+            0 => KeyScope::Prefix(self.bytes()),
+            1 => KeyScope::Key(self.bytes()),
+            _ => KeyScope::Range { start: self.bytes(), end: self.maybe(Self::bytes) },
+        }
+    }
+
+    fn user_edit(&mut self, name: String) -> UserEdit {
+        let right = self.pick(&Permission::ALL);
+        match self.below(10) {
+            0 => UserEdit::Enable { user: name },
+            1 => UserEdit::AddUser { name, password: self.maybe(Self::name) },
+            2 => UserEdit::SetPassword { user: name, password: self.name() },
+            3 => UserEdit::GrantRole { user: name, role: self.name() },
+            4 => UserEdit::RevokeRole { user: name, role: self.name() },
+            5 => UserEdit::AddRole { name },
+            6 => UserEdit::SetRole { name, grants: self.several(3, |this| ScopedGrant { right, scope: this.scope() }) },
+            7 => UserEdit::Grant { role: name, scope: self.scope(), rights: self.several(2, |_| right) },
+            8 => UserEdit::Revoke { role: name, scope: self.scope() },
+            _ => {
+                let after = self.maybe(|this| format!("{SESSION_PREFIX}{}", this.name()));
+                UserEdit::AddSession { id: format!("{SESSION_PREFIX}{name}"), token: self.token(), after }
+            }
+        }
+    }
+
     fn user_change(&mut self) -> UserChange {
         let name = self.name();
-        match self.below(10) {
+        match self.below(16) {
+            10.. => UserChange::Edit(self.user_edit(name)),
             0 => UserChange::TurnOn { id: name, token: self.token() },
             1 => UserChange::TurnOff,
             2 | 3 => {

@@ -1,0 +1,129 @@
+//! Sign-in for etcd's clients, which sign in once for each connection.
+//!
+//! All sign-ins of a user share one *session token*, on every node. They thus need no write, and never evict a token.
+//! The token's secret is derived from the password and the token's id with argon2id. Only its digest is replicated, so
+//! a snapshot discloses no token, and is no help in guessing the password.
+//!
+//! A token is handed out while it has [`SIGN_IN_TTL`] left. After that a sign-in adds the next one, and the previous
+//! one stays valid until it expires.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use argon2::Argon2;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+
+use super::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_START, by_token, cache_key, insert_bounded};
+use super::users::SIGN_IN_TTL;
+use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
+use crate::clock::{self, Instant};
+use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
+use crate::types::WallTime;
+
+/// The id and the secret that were last derived from one password. Its lock makes concurrent sign-ins share that work.
+type Derived = Arc<tokio::sync::Mutex<Option<(String, String)>>>;
+
+/// The recently derived secrets, by the digest of user and password.
+#[derive(Default)]
+pub(super) struct Sessions(Mutex<HashMap<[u8; 32], (Instant, Derived)>>);
+
+impl Sessions {
+    fn entry(&self, key: [u8; 32]) -> Derived {
+        let (mut all, now) = (self.0.lock(), clock::now());
+        if let Some((_, derived)) = all.get(&key).filter(|(until, _)| now < *until) {
+            return Arc::clone(derived);
+        }
+        let derived = Derived::default();
+        let entry = (now + CACHE_TTL, Arc::clone(&derived));
+        insert_bounded(&mut all, CACHE_ENTRIES_MAX, key, entry, |(until, _)| *until > now);
+        derived
+    }
+}
+
+impl Service {
+    /// Exchanges a user name and a password for the user's session token; `None` while authentication is disabled.
+    ///
+    /// etcd's clients can't be given a token. So while authentication is disabled, the setup secret as the password is
+    /// returned as the token.
+    pub(crate) async fn open_session(
+        &self,
+        request: Request<(String, String)>,
+    ) -> Result<Option<String>, ServiceError> {
+        let Request { mut caller, deadline, operation: (user, password) } = request;
+        if !self.is_auth_enabled(deadline).await? {
+            return Ok(self.is_setup_secret(&Credentials::Token(password.clone())).then_some(password));
+        }
+        self.node.require_level(Level::CHECKED_APPLY)?;
+        let users = self.node.applied_users()?;
+        let stored = users.user(&user).and_then(|user| user.password.as_deref());
+        let derived = self.sessions.entry(cache_key(&user, &password, stored));
+        let derived = tokio::time::timeout_at(deadline, derived.lock()).await;
+        let derived = &mut *derived.map_err(|_| ServiceError::DeadlinePassed)?;
+        let credentials = Credentials::Password { user: user.clone(), password: password.clone() };
+        self.authenticate(&mut caller, credentials, deadline).await?;
+        let wanted = WallTime::new(clock::wall().get().saturating_add(SIGN_IN_TTL.as_millis() as u64));
+        if let Some(token) = self.newest_session(&user, &password, wanted, derived).await? {
+            return Ok(Some(token));
+        }
+        self.add_session(&caller, &user, &password, derived, deadline).await?;
+        // A sign-in through another node may have come first.
+        let token = self.newest_session(&user, &password, clock::wall(), derived).await?;
+        Ok(Some(token.ok_or(ServiceError::DeadlinePassed)?))
+    }
+
+    /// The user's newest session token, if it is derived from this password and is valid until `wanted`.
+    async fn newest_session(
+        &self,
+        user: &str,
+        password: &str,
+        wanted: WallTime,
+        derived: &mut Option<(String, String)>,
+    ) -> Result<Option<String>, ServiceError> {
+        let users = self.node.applied_users()?;
+        let Some((id, _)) = users.newest_session(user).filter(|(_, token)| token.is_valid_at(wanted)) else {
+            return Ok(None);
+        };
+        let text = format!("{TOKEN_START}{id}_{}", self.session_secret(id, password, derived).await?);
+        Ok(by_token(&users, &text).map(|_| text))
+    }
+
+    async fn add_session(
+        &self,
+        caller: &Caller,
+        user: &str,
+        password: &str,
+        derived: &mut Option<(String, String)>,
+        deadline: Instant,
+    ) -> Result<(), ServiceError> {
+        let users = self.node.applied_users()?;
+        caller.check(&users)?;
+        let after = users.newest_session(user).map(|(id, _)| id.to_owned());
+        let random = NewToken::new(user, Some(2 * SIGN_IN_TTL), None, "etcd clients".to_owned())?;
+        let id = format!("{SESSION_PREFIX}{}", random.id);
+        let token =
+            Token { digest: Sha256::digest(self.session_secret(&id, password, derived).await?).into(), ..random.token };
+        let change = UserChange::Edit(UserEdit::AddSession { id, token, after });
+        Ok(self.node.on_behalf_of(caller.principal.clone()).change_users(change, deadline).await?)
+    }
+
+    async fn session_secret(
+        &self,
+        id: &str,
+        password: &str,
+        derived: &mut Option<(String, String)>,
+    ) -> Result<String, ServiceError> {
+        if let Some((_, secret)) = derived.as_ref().filter(|(known, _)| known == id) {
+            return Ok(secret.clone());
+        }
+        let (salt, password) = (id.to_owned(), password.to_owned());
+        let derive = move || {
+            let mut secret = [0; 32];
+            Argon2::default().hash_password_into(password.as_bytes(), salt.as_bytes(), &mut secret).map(|()| secret)
+        };
+        let secret = self.passwords.run(derive).await?.map_err(|error| ServiceError::Internal(error.to_string()))?;
+        Ok(derived.insert((id.to_owned(), URL_SAFE_NO_PAD.encode(secret))).1.clone())
+    }
+}

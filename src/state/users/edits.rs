@@ -1,0 +1,269 @@
+//! Changes of users and roles that depend on the current state, such as "add unless it exists". From format level 9 on.
+//!
+//! Each is decided when it is applied, so concurrent edits of one user or role never overwrite each other.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{ADMIN_ROLE, Denial, Token, User, UserTables, Users, unknown, valid_user_name};
+use crate::state::internal::{InternalChanges, InternalKey, RecordKey};
+use crate::state::level::Level;
+use crate::state::permissions::Permission;
+use crate::state::scopes::{KeyScope, ScopedGrant};
+use crate::types::WallTime;
+
+/// The ids of session tokens begin with this. All sign-ins of one user through etcd's API share a session token.
+pub(crate) const SESSION_PREFIX: &str = "session-";
+
+/// The most session tokens of one user. Two overlap in normal operation; more need a clock that jumps.
+pub(super) const SESSIONS_MAX: usize = 4;
+
+/// etcd's name for [`ADMIN_ROLE`].
+const ROOT_ROLE: &str = "root";
+
+/// Translates a role name between etcd and Quorate, in either direction. `root` and `admin` swap, so that a role which
+/// is an ordinary one on one side never becomes the administrator's on the other.
+#[must_use]
+pub fn swap_root_role(name: &str) -> &str {
+    match name {
+        ROOT_ROLE => ADMIN_ROLE,
+        ADMIN_ROLE => ROOT_ROLE,
+        other => other,
+    }
+}
+
+/// An edit of users and roles. Variants are only added at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum UserEdit {
+    /// Enables authentication, unless it is enabled. The user keeps its password and loses its tokens.
+    Enable {
+        /// An existing user with the role [`ADMIN_ROLE`].
+        user: String,
+    },
+    /// Creates a user that does not exist.
+    AddUser {
+        /// Its name.
+        name: String,
+        /// The hash of its password, from argon2 or bcrypt.
+        password: Option<String>,
+    },
+    /// Changes the password of an existing user.
+    SetPassword {
+        /// The user.
+        user: String,
+        /// The hash of the password.
+        password: String,
+    },
+    /// Gives a role to a user.
+    GrantRole {
+        /// The user.
+        user: String,
+        /// The role.
+        role: String,
+    },
+    /// Takes a role from a user who has it.
+    RevokeRole {
+        /// The user.
+        user: String,
+        /// The role.
+        role: String,
+    },
+    /// Creates a role that does not exist. Does nothing for [`ADMIN_ROLE`].
+    AddRole {
+        /// Its name.
+        name: String,
+    },
+    /// Creates a role, or replaces its permissions.
+    SetRole {
+        /// Its name.
+        name: String,
+        /// All its permissions.
+        grants: Vec<ScopedGrant>,
+    },
+    /// Replaces the permissions of a role on exactly these keys. Does nothing for [`ADMIN_ROLE`].
+    Grant {
+        /// The role.
+        role: String,
+        /// The keys.
+        scope: KeyScope,
+        /// The permissions.
+        rights: Vec<Permission>,
+    },
+    /// Removes the permissions that a role has on exactly these keys.
+    Revoke {
+        /// The role.
+        role: String,
+        /// The keys.
+        scope: KeyScope,
+    },
+    /// Adds a session token, unless a concurrent sign-in has added one.
+    AddSession {
+        /// Its id, which begins with `session-`.
+        id: String,
+        /// The token.
+        token: Token,
+        /// The id of the user's newest session token, as the proposer saw it.
+        after: Option<String>,
+    },
+}
+
+impl UserEdit {
+    /// Bytes of names, keys and hashes.
+    pub(super) fn payload_len(&self) -> usize {
+        let optional = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+        match self {
+            Self::Enable { user: name } | Self::AddRole { name } => name.len(),
+            Self::AddUser { name, password } => name.len() + optional(password),
+            Self::SetPassword { user, password: other }
+            | Self::GrantRole { user, role: other }
+            | Self::RevokeRole { user, role: other } => user.len() + other.len(),
+            Self::SetRole { name, grants } => {
+                name.len() + grants.iter().map(|grant| grant.scope.payload_len()).sum::<usize>()
+            }
+            Self::Grant { role, scope, rights } => role.len() + scope.payload_len() + rights.len(),
+            Self::Revoke { role, scope } => role.len() + scope.payload_len(),
+            Self::AddSession { id, token, after } => {
+                id.len() + token.user.len() + token.note.len() + token.digest.len() + optional(after)
+            }
+        }
+    }
+}
+
+impl Denial {
+    /// A user or a role can't be added, because it exists.
+    pub(crate) fn exists(kind: &str, name: &str) -> Self {
+        Self::Conflict(format!("the {kind} {name} already exists"))
+    }
+
+    /// A user lacks the role that an edit requires.
+    pub(crate) fn lacks_role(user: &str, role: &str) -> Self {
+        Self::Conflict(format!("the user {user} does not have the role {role}"))
+    }
+
+    /// A role lacks the permission that is to be revoked.
+    pub(crate) fn lacks_grant(role: &str) -> Self {
+        Self::Conflict(format!("the role {role} has no permission on exactly these keys"))
+    }
+}
+
+impl Users {
+    /// The user's session token that expires last, with its id.
+    pub(crate) fn newest_session(&self, user: &str) -> Option<(&str, &Token)> {
+        self.0.sessions(user).pop()
+    }
+}
+
+impl UserTables {
+    /// The user's session tokens, in the order in which they expire.
+    fn sessions(&self, user: &str) -> Vec<(&str, &Token)> {
+        let all = self.tokens.range(SESSION_PREFIX.to_owned()..).take_while(|(id, _)| id.starts_with(SESSION_PREFIX));
+        let mut own: Vec<_> = all.filter(|(_, token)| token.user == user).map(|(id, token)| (&id[..], token)).collect();
+        own.sort_by_key(|(_, token)| token.expires);
+        own
+    }
+
+    fn existing_user(&self, name: &str) -> Result<&User, Denial> {
+        self.users.get(name).ok_or_else(|| unknown("user", name))
+    }
+
+    fn existing_grants(&self, role: &str) -> Result<Vec<ScopedGrant>, Denial> {
+        Ok(self.roles.get(role).ok_or_else(|| unknown("role", role))?.all_grants())
+    }
+
+    pub(super) fn edit(&mut self, edit: &UserEdit, at: WallTime, changes: &mut InternalChanges) -> Result<(), Denial> {
+        const LEVEL: Level = Level::CHECKED_APPLY;
+        match edit {
+            UserEdit::Enable { .. } if self.is_on => Ok(()),
+            UserEdit::Enable { user } => self.enable(user, changes),
+            UserEdit::AddUser { name, .. } if self.users.contains_key(name) => Err(Denial::exists("user", name)),
+            UserEdit::AddUser { name, password } => {
+                self.set_user(valid_user_name(name, LEVEL)?, None, password.as_ref(), LEVEL, changes)
+            }
+            UserEdit::SetPassword { user, password } => {
+                self.existing_user(user)?;
+                self.set_user(user.clone(), None, Some(password), LEVEL, changes)
+            }
+            UserEdit::GrantRole { user, role } => {
+                let others = self.existing_user(user)?.roles.iter().filter(|other| *other != role);
+                let roles = others.chain([role]).cloned().collect();
+                self.set_user(user.clone(), Some(&roles), None, LEVEL, changes)
+            }
+            UserEdit::RevokeRole { user, role } => {
+                let mut roles = self.existing_user(user)?.roles.clone();
+                let index = roles.iter().position(|other| other == role);
+                roles.remove(index.ok_or_else(|| Denial::lacks_role(user, role))?);
+                self.set_user(user.clone(), Some(&roles), None, LEVEL, changes)
+            }
+            UserEdit::AddRole { name } | UserEdit::Grant { role: name, .. } if name == ADMIN_ROLE => Ok(()),
+            UserEdit::AddRole { name } if self.roles.contains_key(name) => Err(Denial::exists("role", name)),
+            UserEdit::AddRole { name } => self.set_role(name, &[], changes),
+            UserEdit::SetRole { name, grants } => self.set_role(name, grants, changes),
+            UserEdit::Grant { role, scope, rights } => {
+                let mut grants = self.existing_grants(role)?;
+                grants.retain(|grant| grant.scope != *scope);
+                let granted = Permission::ALL.into_iter().filter(|right| rights.contains(right));
+                grants.extend(granted.map(|right| ScopedGrant { right, scope: scope.clone() }));
+                self.set_role(role, &grants, changes)
+            }
+            UserEdit::Revoke { role, scope } => {
+                let mut grants = self.existing_grants(role)?;
+                let before = grants.len();
+                grants.retain(|grant| grant.scope != *scope);
+                if grants.len() == before {
+                    Err(Denial::lacks_grant(role))
+                } else {
+                    self.set_role(role, &grants, changes)
+                }
+            }
+            UserEdit::AddSession { id, token, after } => self.add_session(id, token, after.as_deref(), at, changes),
+        }
+    }
+
+    fn enable(&mut self, user: &str, changes: &mut InternalChanges) -> Result<(), Denial> {
+        if !self.existing_user(user)?.roles.iter().any(|role| role == ADMIN_ROLE) {
+            return Err(Denial::lacks_role(user, ADMIN_ROLE));
+        }
+        self.is_on = true;
+        changes.put(InternalKey::UsersAsked, &true);
+        // Anyone could create a token for this user while authentication was disabled.
+        self.drop_tokens(changes, |id, token| token.user == user || id.starts_with(SESSION_PREFIX));
+        Ok(())
+    }
+
+    fn add_session(
+        &mut self,
+        id: &str,
+        token: &Token,
+        after: Option<&str>,
+        at: WallTime,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
+        if !id.starts_with(SESSION_PREFIX) || token.expires.is_none() {
+            return Err(Denial::Invalid(format!(
+                "a session token must expire, and its id begin with {SESSION_PREFIX}"
+            )));
+        }
+        let sessions = self.sessions(&token.user);
+        if sessions.last().is_some_and(|(newest, _)| Some(*newest) != after) {
+            return Ok(());
+        }
+        let surplus = (sessions.len() + 1).saturating_sub(SESSIONS_MAX);
+        let oldest: Vec<String> = sessions[..surplus].iter().map(|(id, _)| (*id).to_owned()).collect();
+        self.drop_tokens(changes, |id, _| oldest.iter().any(|old| old == id));
+        self.add_token(id, token, at, Level::CHECKED_APPLY, changes)
+    }
+}
+
+/// The key of a role's permissions on single keys and ranges. Its permissions on prefixes are in [`InternalKey::Role`].
+pub(super) struct RoleRangesKey<'a>(pub(super) &'a str);
+
+impl RoleRangesKey<'_> {
+    pub(super) const KIND: u8 = 0x1C;
+}
+
+impl RecordKey for RoleRangesKey<'_> {
+    fn into_bytes(self) -> Bytes {
+        [&[Self::KIND], self.0.as_bytes()].concat().into()
+    }
+}

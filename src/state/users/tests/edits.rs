@@ -1,0 +1,121 @@
+//! Tests of the edits of format level 9.
+
+use super::*;
+use crate::state::KeyScope;
+use crate::state::users::edits::SESSIONS_MAX;
+
+impl Machine {
+    fn at_level_nine() -> Self {
+        let mut machine = Self::new();
+        machine.run(Principal::System, Operation::Raise(Level::CHECKED_APPLY)).unwrap();
+        machine
+    }
+
+    fn edit(&mut self, edit: UserEdit) -> Result<(), Denial> {
+        self.change(UserChange::Edit(edit))
+    }
+
+    /// The users as a node would load them from a snapshot.
+    fn reloaded(&self) -> Users {
+        let (pinned, copy) = (self.machine.pin(), Arc::new(MemoryEngine::new()));
+        load(&*copy, pinned.applied(), pinned.records()).unwrap();
+        StateMachine::open(copy, StateConfig::default()).unwrap().applied().users.clone()
+    }
+}
+
+fn session(user: &str, number: u64, after: Option<u64>) -> UserEdit {
+    let id = |number| format!("{SESSION_PREFIX}{number}");
+    let token = Token { expires: Some(WallTime::new(5_000 + number)), ..token(user) };
+    UserEdit::AddSession { id: id(number), token, after: after.map(id) }
+}
+
+#[test]
+fn an_edit_needs_level_nine() {
+    let edit = Operation::Users(UserChange::Edit(UserEdit::AddRole { name: "r".into() }));
+    let refused = Rejection::LevelTooLow { level: Level::USERS, needed: Level::CHECKED_APPLY };
+    assert_eq!(Machine::new().run(Principal::System, edit), Err(refused));
+}
+
+#[test]
+fn grants_on_keys_are_stored_and_do_not_outlive_their_role() {
+    let mut machine = Machine::at_level_nine();
+    let (name, scope) = (|| "r".to_owned(), KeyScope::Key("k".into()));
+    for clearing in [
+        UserChange::SetRole { name: name(), grants: Vec::new() },
+        UserChange::Edit(UserEdit::Revoke { role: name(), scope: scope.clone() }),
+        UserChange::RemoveRole { name: name() },
+    ] {
+        let grants = vec![ScopedGrant { right: Permission::Read, scope: scope.clone() }];
+        machine.edit(UserEdit::SetRole { name: name(), grants: grants.clone() }).unwrap();
+        assert_eq!(machine.reloaded().role_grants("r"), Some(grants));
+        machine.change(clearing).unwrap();
+        machine.change(UserChange::SetRole { name: name(), grants: Vec::new() }).unwrap();
+        assert_eq!(machine.reloaded().role_grants("r"), Some(Vec::new()));
+    }
+}
+
+#[test]
+fn enabling_needs_an_administrator_who_can_sign_in() {
+    let mut machine = Machine::at_level_nine();
+    let root = || "root".to_owned();
+    machine.edit(UserEdit::AddUser { name: root(), password: None }).unwrap();
+    machine.edit(UserEdit::GrantRole { user: root(), role: ADMIN_ROLE.into() }).unwrap();
+    machine.change(UserChange::AddToken { id: "planted".into(), token: token("root") }).unwrap();
+    assert!(matches!(machine.edit(UserEdit::Enable { user: root() }), Err(Denial::Conflict(_))));
+    machine.edit(UserEdit::SetPassword { user: root(), password: "hash".into() }).unwrap();
+    machine.edit(UserEdit::Enable { user: root() }).unwrap();
+    let users = machine.reloaded();
+    assert!(users.auth_enabled() && users.tokens().count() == 0);
+    assert_eq!(users.user("root").unwrap().password.as_deref(), Some("hash"));
+}
+
+#[test]
+fn of_concurrent_sessions_one_is_added_and_their_number_is_bounded() {
+    let mut machine = Machine::at_level_nine();
+    machine.turn_on();
+    machine.edit(UserEdit::AddUser { name: "ada".into(), password: Some("hash".into()) }).unwrap();
+    let sessions = |machine: &Machine| machine.reloaded().tokens().filter(|(_, token)| token.user == "ada").count();
+    let ada = Principal::authenticated("ada", Credential::password("hash"));
+    let mut sign_in = |edit| machine.run(ada.clone(), Operation::Users(UserChange::Edit(edit)));
+    assert!(matches!(sign_in(session("root", 1, None)), Err(Rejection::Denied(Denial::NotAllowed { .. }))));
+    sign_in(session("ada", 1, None)).unwrap();
+    sign_in(session("ada", 2, None)).unwrap();
+    assert_eq!(sessions(&machine), 1);
+    machine.edit(session("ada", 2, Some(1))).unwrap();
+    assert_eq!(sessions(&machine), 2, "the previous one stays valid");
+    for number in 3..9 {
+        machine.edit(session("ada", number, Some(number - 1))).unwrap();
+    }
+    assert_eq!(sessions(&machine), SESSIONS_MAX);
+    machine.change(UserChange::SetUser { name: "ada".into(), roles: None, password: Some("new".into()) }).unwrap();
+    assert_eq!(sessions(&machine), 0);
+}
+
+#[test]
+fn the_bytes_of_edits_stay_readable() {
+    let (user, role) = (|| "u".to_owned(), || "r".to_owned());
+    let range = KeyScope::Range { start: "a".into(), end: Some("c".into()) };
+    let edits = [
+        UserEdit::Enable { user: user() },
+        UserEdit::AddUser { name: user(), password: Some("h".into()) },
+        UserEdit::SetPassword { user: user(), password: "h".into() },
+        UserEdit::GrantRole { user: user(), role: role() },
+        UserEdit::RevokeRole { user: user(), role: role() },
+        UserEdit::AddRole { name: role() },
+        UserEdit::SetRole { name: role(), grants: vec![ScopedGrant { right: Permission::Write, scope: range }] },
+        UserEdit::Grant { role: role(), scope: KeyScope::Key("k".into()), rights: vec![Permission::Write] },
+        UserEdit::Revoke { role: role(), scope: KeyScope::Prefix("p".into()) },
+        session("u", 2, Some(1)),
+    ];
+    let commands = edits.map(|edit| Command {
+        proposed_at: WallTime::new(300),
+        principal: Principal::System,
+        request: None,
+        operation: Operation::Users(UserChange::Edit(edit)),
+    });
+    let stored = golden::check("commands-v5-user-edits", [("batch", Batch::encode(&commands).as_bytes().to_vec())]);
+    // Format, number of commands, and a kind that programs before level 9 recognize as newer.
+    assert_eq!(stored["batch"][..3], [5, 10, 9]);
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands.to_vec()));
+    assert!(Batch::encode(&commands[..1]).enables_auth() && !Batch::encode(&commands[1..]).enables_auth());
+}

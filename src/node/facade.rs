@@ -26,7 +26,7 @@ use super::{Node, kv};
 use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::Fatal;
+use crate::raft::{Fatal, Roster};
 use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
 use crate::tls::NodeTls;
 use crate::transport::PeerHandler;
@@ -254,6 +254,11 @@ impl Node {
     #[must_use]
     pub fn member(&self, id: NodeId) -> Member {
         self.0.context.find_member(id)
+    }
+
+    /// The members in this node's log. Cheap.
+    pub(crate) fn roster(&self) -> Result<Roster, ReadError> {
+        Ok(self.0.context.raft().map_err(ReadError::NotReady)?.roster())
     }
 
     /// The leader's view of the cluster, or this node's own if no leader responds.

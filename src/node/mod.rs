@@ -41,6 +41,7 @@ pub use archiving::{
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub use cluster::format_level::FormatLevels;
+pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};

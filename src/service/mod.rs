@@ -18,9 +18,12 @@ mod jwt;
 mod leases;
 mod limits;
 mod locks;
+mod maintenance;
+mod members;
 mod monitoring;
 mod read_only;
 mod request;
+mod sessions;
 mod setup;
 mod syncs;
 mod users;
@@ -30,7 +33,7 @@ mod write_limit;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-pub(crate) use access::{Caller, Credentials, NewToken};
+pub(crate) use access::{Caller, Credentials, NewToken, is_supported_bcrypt};
 pub(crate) use admin::SetQuota;
 pub(crate) use admission::{Admission, OverloadReason, Permit};
 pub(crate) use admit::RequestKind;
@@ -40,10 +43,11 @@ pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
 pub(crate) use locks::{Claim, HeldLock, LockError};
+pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use request::{Freshness, Request, Write};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
-pub(crate) use users::{CreateToken, EnableAuth, SetUser, SignIn};
+pub(crate) use users::{CreateToken, EnableAuth, NewPassword, SetUser, SignIn};
 pub(crate) use watch::{Watch, WatchStatus, WatchUpdate, Watcher};
 
 use self::admit::Client;
@@ -94,6 +98,7 @@ pub(crate) struct Service {
     limits: Limits,
     admission: Admission,
     passwords: access::Passwords,
+    sessions: sessions::Sessions,
     auditor: OnceLock<Arc<audit::Auditor>>,
     jwts: OnceLock<JwtKeys>,
     /// Limits the log lines about rejected JWTs.
@@ -111,6 +116,7 @@ impl Service {
             limits,
             admission,
             passwords: access::Passwords::default(),
+            sessions: sessions::Sessions::default(),
             auditor: OnceLock::new(),
             jwts: OnceLock::new(),
             jwt_log_throttle: EventThrottle::default(),

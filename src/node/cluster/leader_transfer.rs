@@ -31,7 +31,7 @@ pub(in crate::node) const TRANSFER: u8 = 0xF2;
 const VERSION: u8 = 1;
 
 /// A target may lack this many entries of the leader's log: those on their way to it under load, and a few more.
-pub(in crate::node) const LAG_ENTRIES_MAX: u64 = 64;
+pub(crate) const LAG_ENTRIES_MAX: u64 = 64;
 
 /// Pause before another look for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -1,0 +1,54 @@
+//! Hashes of the whole store. They are for administrators: the difference of two hashes confirms a guessed value.
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Freshness, Request, Service, ServiceError};
+use crate::node::ReadError;
+use crate::types::{KeyRange, Revision};
+
+/// A hash is computed in steps of at most this many keys and bytes, so that other scans get their turn.
+const STEP_KEYS: usize = 10_000;
+const STEP_BYTES: usize = 16 * 1024 * 1024;
+
+/// The hash of all keys and values at one revision. It is the same on every member.
+pub(crate) struct KeysHash {
+    pub(crate) hash: u64,
+    pub(crate) revision: Revision,
+    /// History below this revision is compacted.
+    pub(crate) compacted: Revision,
+}
+
+impl Service {
+    /// Authorizes an admin request that changes nothing.
+    pub(crate) async fn authorize_maintenance(&self, request: Request<()>) -> Result<(), ServiceError> {
+        self.authorize_admin_read(&request.caller, request.deadline).await
+    }
+
+    /// The hash of this node's whole state, with history and internal records, and the revision of that state.
+    pub(crate) async fn state_hash(&self, request: Request<()>) -> Result<(u128, Revision), ServiceError> {
+        let status = self.node.status_without_sizes();
+        self.authorize_maintenance(request).await?;
+        let hash = u128::from_str_radix(&status.state_hash, 16);
+        Ok((hash.map_err(|_| ReadError::NotReady("it is starting".to_owned()))?, status.revision))
+    }
+
+    /// Hashes all keys and values at a revision; at the newest by default.
+    pub(crate) async fn keys_hash(&self, request: Request<Option<Revision>>) -> Result<KeysHash, ServiceError> {
+        let Request { caller, deadline, operation: at_revision } = request;
+        let read = self.node.read(Freshness { at_revision, ..Freshness::default() }.options(deadline)).await;
+        // An error names revisions, so it is authorized too.
+        self.check_admin(&caller)?;
+        let view = read?.view;
+        let (mut hasher, mut rest) = (Box::new(Xxh3::new()), Some(KeyRange::all()));
+        while let Some(range) = rest {
+            let view = view.clone();
+            let step =
+                move || view.digest(&range, 0, STEP_KEYS, STEP_BYTES).map_err(|error| ReadError::from(error).into());
+            let digest = self.scan::<_, ServiceError>(Some(deadline), step).await?;
+            hasher.update(&digest.hash.to_le_bytes());
+            rest = digest.last.and_then(|last| KeyRange::new([last.as_ref(), &[0_u8][..]].concat(), None).ok());
+        }
+        let compacted = self.node.status_without_sizes().compacted_revision;
+        Ok(KeysHash { hash: hasher.digest(), revision: view.revision(), compacted })
+    }
+}

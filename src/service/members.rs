@@ -1,0 +1,92 @@
+//! The list of members and their changes, with the rules that etcd's clients expect.
+//!
+//! A member that is being removed is no longer listed. A learner is promoted only if it has caught up.
+
+use std::time::Duration;
+
+use super::{Caller, Freshness, Request, Service, ServiceError};
+use crate::clock;
+use crate::node::{Change, ChangeOptions, LAG_ENTRIES_MAX, MemberError, MemberPatch};
+use crate::types::{DesiredRole, Member, NodeId};
+
+/// The pause before a change is tried again while another is in progress.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// A member, as this node knows it.
+pub(crate) struct ListedMember {
+    pub(crate) id: NodeId,
+    pub(crate) member: Member,
+    /// Whether it has no vote, and gets none unless it is promoted.
+    pub(crate) is_learner: bool,
+}
+
+/// Why a member is not promoted.
+pub(crate) enum PromoteError {
+    NotFound,
+    NotLearner,
+    NotCaughtUp,
+}
+
+impl Service {
+    /// The members. Without `is_linearizable` no other node is asked.
+    pub(crate) async fn members(&self, request: Request<bool>) -> Result<Vec<ListedMember>, ServiceError> {
+        let Request { caller, deadline, operation: is_linearizable } = request;
+        if is_linearizable {
+            self.node.read(Freshness::default().options(deadline)).await?;
+        }
+        self.local_members(&caller)
+    }
+
+    fn local_members(&self, caller: &Caller) -> Result<Vec<ListedMember>, ServiceError> {
+        let roster = self.node.roster()?;
+        self.check_known(caller)?;
+        let staying = roster.members.into_iter().filter(|(_, member)| member.wish != DesiredRole::Leave);
+        let listed = |(id, member): (NodeId, Member)| {
+            let is_learner = !roster.voters.contains(&id) && member.wish == DesiredRole::Stay;
+            ListedMember { id, member, is_learner }
+        };
+        Ok(staying.map(listed).collect())
+    }
+
+    /// Changes a member, after any change in progress has ended. Returns its id, and the members after the change.
+    pub(crate) async fn change_member(
+        &self,
+        request: Request<Change>,
+    ) -> Result<(Option<NodeId>, Vec<ListedMember>), ServiceError> {
+        let Request { caller, deadline, operation: change } = request;
+        let outcome = loop {
+            let operation = (&change, ChangeOptions::default());
+            match self.change_members(Request { caller: caller.clone(), deadline, operation }).await {
+                Err(ServiceError::Member(MemberError::Busy)) if clock::now() + 2 * BUSY_PAUSE < deadline => {
+                    tokio::time::sleep(BUSY_PAUSE).await;
+                }
+                outcome => break outcome?,
+            }
+        };
+        // The change is made, also if this node was removed by it and knows no members any more.
+        let mut members = self.local_members(&caller).unwrap_or_default();
+        members.retain(|listed| change != Change::Remove(listed.id));
+        Ok((outcome.id, members))
+    }
+
+    /// Gives a learner a vote. Returns the members after the change.
+    pub(crate) async fn promote_member(
+        &self,
+        request: Request<NodeId>,
+    ) -> Result<Result<Vec<ListedMember>, PromoteError>, ServiceError> {
+        let Request { caller, deadline, operation: id } = request;
+        self.authorize_change(&caller, deadline).await?;
+        match self.local_members(&caller)?.iter().find(|listed| listed.id == id) {
+            None => return Ok(Err(PromoteError::NotFound)),
+            Some(listed) if !listed.is_learner => return Ok(Err(PromoteError::NotLearner)),
+            Some(_) => {}
+        }
+        let cluster = self.cluster(&caller).await?;
+        let learner = cluster.members.iter().find(|status| status.id == id && status.reachable);
+        if learner.and_then(|status| status.lag_entries).is_none_or(|lag| lag > LAG_ENTRIES_MAX) {
+            return Ok(Err(PromoteError::NotCaughtUp));
+        }
+        let operation = Change::Update(id, MemberPatch { votes: Some(true), ..MemberPatch::default() });
+        Ok(Ok(self.change_member(Request { caller, deadline, operation }).await?.1))
+    }
+}

@@ -1,7 +1,124 @@
 //! etcd's KV service: translates its messages to operations of the service.
+//!
+//! Requests that only read run on a pinned view. All others become one transaction in the log.
 
-use super::methods::Method;
+mod check;
+mod request;
+mod response;
+
+use std::sync::Arc;
+
+use futures::future;
+use tonic::Code;
+
+use super::call::Call;
+use super::error::Error;
+use super::methods::{Messages, Method};
+use crate::etcd_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
+};
+use crate::node::Consistency;
+use crate::service::{Access, RequestKind, Write};
+use crate::state::{KeySpan, OpReply, Permission, Txn, TxnOp, TxnReply};
+use crate::types::Revision;
 
 pub(super) fn methods() -> Vec<Method> {
-    vec![]
+    vec![
+        Method::unary("/etcdserverpb.KV/Range", &["/v3/kv/range"], RequestKind::Data, range),
+        Method::stream("/etcdserverpb.KV/RangeStream", &[], RequestKind::Data, range_stream),
+        Method::unary("/etcdserverpb.KV/Put", &["/v3/kv/put"], RequestKind::Data, put),
+        Method::unary("/etcdserverpb.KV/DeleteRange", &["/v3/kv/deleterange"], RequestKind::Data, delete_range),
+        Method::unary("/etcdserverpb.KV/Txn", &["/v3/kv/txn"], RequestKind::Data, txn),
+        Method::unary("/etcdserverpb.KV/Compact", &["/v3/kv/compaction"], RequestKind::AdminChange, compact),
+    ]
+}
+
+impl Call {
+    /// Makes a store at revision 0 take revision 1, where an empty etcd starts. A handler calls it before it writes or reports
+    /// a revision. It changes nothing unless the caller is authenticated and has one of the permissions on the keys.
+    pub(super) async fn ensure_ready(&self, wanted: Option<(&[Permission], KeySpan<'_>)>) -> Result<(), Error> {
+        self.ensure_ready_for(wanted.map_or(Access::Any, |(permissions, keys)| Access::Keys(permissions, keys))).await
+    }
+
+    async fn ensure_ready_for(&self, access: Access<'_>) -> Result<(), Error> {
+        if self.service.has_first_revision() {
+            return Ok(());
+        }
+        // The deadline of a stream may have passed long ago.
+        Ok(Box::pin(self.service.take_first_revision(self.stream_request(access))).await?)
+    }
+
+    async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
+        self.ensure_ready_for(Access::Txn(&txn)).await?;
+        let bytes = txn.size().bytes;
+        let write = Write { txn, bytes, offsite: false, name: None, keeps_level: false };
+        Ok(self.service.write(self.request(write)).await?)
+    }
+
+    async fn write_one(&self, operation: TxnOp) -> Result<(OpReply, Revision), Error> {
+        let mut reply = self.write_txn(Txn { success: vec![operation], ..Txn::default() }).await?;
+        Ok((reply.responses.pop().ok_or(response::MISMATCH)?, reply.revision))
+    }
+}
+
+const fn consistency(is_serializable: bool) -> Consistency {
+    if is_serializable { Consistency::Stale } else { Consistency::Linearizable }
+}
+
+async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Error> {
+    check::range(&range)?;
+    let consistency = consistency(range.serializable);
+    let query = request::query(range)?;
+    call.ensure_ready(Some((&[Permission::Read], (&query.selector).into()))).await?;
+    let (result, newest) = call.service.query(call.request((query, consistency))).await?;
+    Ok(response::range(call.header(newest), result))
+}
+
+/// Kubernetes falls back to Range when it gets this code.
+fn range_stream(_: Arc<Call>, _: Messages<RangeRequest>) -> future::Ready<Result<Messages<bytes::Bytes>, Error>> {
+    future::err(Error::fixed(Code::Unimplemented, "RangeStream is not supported; use Range with a limit"))
+}
+
+async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
+    check::put(&put, call.value_bytes_max)?;
+    let (reply, revision) = call.write_one(request::put(put)?).await?;
+    let prev_kv =
+        if let OpReply::Updated { previous, .. } = reply { Some(response::key_value(previous)) } else { None };
+    Ok(PutResponse { header: call.header(revision), prev_kv })
+}
+
+async fn delete_range(call: Arc<Call>, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+    check::key(&delete.key)?;
+    let (reply, revision) = call.write_one(request::delete(delete)?).await?;
+    response::delete(call.header(revision), reply)
+}
+
+async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
+    check::txn(&txn, call.value_bytes_max)?;
+    let consistency = consistency(is_serializable(&txn));
+    let txn = request::txn(txn)?;
+    let reply = if txn.is_read_only() {
+        call.ensure_ready_for(Access::Txn(&txn)).await?;
+        call.service.query_txn(call.request((txn, consistency))).await?
+    } else {
+        call.write_txn(txn).await?
+    };
+    response::txn(call.header(reply.revision), reply)
+}
+
+/// Whether all operations are serializable ranges. Comparisons alone are linearizable.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure).map(|operation| &operation.request).peekable();
+    operations.peek().is_some()
+        && operations
+            .all(|request| matches!(request, Some(request_op::Request::RequestRange(range)) if range.serializable))
+}
+
+/// Each member frees the disk space in the background, so `physical` has no effect.
+async fn compact(call: Arc<Call>, compact: CompactionRequest) -> Result<CompactionResponse, Error> {
+    let revision = u64::try_from(compact.revision).map_err(|_| Error::COMPACTED)?;
+    call.ensure_ready(None).await?;
+    let newest = call.service.compact_once(call.request(Revision::new(revision))).await?;
+    Ok(CompactionResponse { header: call.header(newest) })
 }

@@ -168,6 +168,11 @@ impl Node {
         self.0.compactor.compact(&self.1, revision, deadline).await
     }
 
+    /// Like [`Self::compact`], but rejects a revision that is already compacted.
+    pub(crate) async fn compact_once(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        self.0.compactor.compact_once(&self.1, revision, deadline).await
+    }
+
     /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
     /// all history is kept.
     pub fn start_auto_compaction(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {

@@ -98,6 +98,13 @@ impl Service {
         Ok(self.authorize_change(&caller, deadline).await?.compact(revision, deadline).await?)
     }
 
+    /// Like [`Self::compact`], but rejects a revision that is already compacted. Returns the newest revision.
+    pub(crate) async fn compact_once(&self, request: Request<Revision>) -> Result<Revision, ServiceError> {
+        let Request { caller, deadline, operation: revision } = request;
+        self.authorize_change(&caller, deadline).await?.compact_once(revision, deadline).await?;
+        Ok(self.node.revision().max(revision))
+    }
+
     /// All quotas, and the bytes stored in all if no quota counts them.
     pub(crate) async fn quotas(&self, request: Request<()>) -> Result<(Quotas, Option<u64>), ServiceError> {
         let quotas = self.node.quotas(request.deadline).await?;

@@ -100,6 +100,8 @@ pub(crate) struct Admission {
     streamed_bytes_max: usize,
     /// Whether a response lacked memory since [`Self::is_memory_short`] was last called.
     lacked_memory: AtomicBool,
+    /// The one result that may be read although the memory for responses is used up.
+    oversized: Limiter,
     /// Answers that are streamed.
     pub(crate) streams: Limiter,
     /// Watches that are open.
@@ -121,6 +123,7 @@ impl Admission {
             streamed: Limiter::new(limits.answer_bytes_max / 2, OverloadReason::AnswerBytes),
             streamed_bytes_max: limits.answer_bytes_max / 2,
             lacked_memory: AtomicBool::new(false),
+            oversized: Limiter::new(1, OverloadReason::AnswerBytes),
             streams: Limiter::new(limits.streams_max, OverloadReason::Streams),
             watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
@@ -151,6 +154,11 @@ impl Admission {
         Ok(ResponseReservation { pass: Some(pass), streamed: None })
     }
 
+    /// Memory for a result whose size is known only once it is read.
+    pub(super) fn result_memory(&self) -> ResultMemory {
+        ResultMemory { answers: self.answers.clone(), oversized: self.oversized.clone(), permits: Vec::new(), bytes: 0 }
+    }
+
     /// Reserves memory for the next part of a stream, waiting in order of arrival. A small part never waits.
     pub(crate) async fn reserve_stream_part(&self, bytes: usize) -> ResponseReservation {
         if bytes <= UNCOUNTED_BYTES_MAX {
@@ -176,6 +184,37 @@ impl Admission {
     /// Bytes of answers that are counted.
     pub(crate) fn answer_bytes(&self) -> usize {
         self.answers.taken()
+    }
+}
+
+/// Counts a growing result against the memory for responses. One result at a time may outgrow that memory, so that a large
+/// range can be read at all.
+pub(super) struct ResultMemory {
+    answers: Limiter,
+    oversized: Limiter,
+    permits: Vec<Permit>,
+    bytes: usize,
+}
+
+impl ResultMemory {
+    /// Whether the result may take this many bytes.
+    pub(super) fn hold(&mut self, bytes: usize) -> bool {
+        if bytes <= self.bytes.max(UNCOUNTED_BYTES_MAX) {
+            return true;
+        }
+        let wanted = bytes + bytes / 4;
+        let (permit, bytes) = match self.answers.enter(wanted - self.bytes) {
+            Ok(permit) => (permit, wanted),
+            Err(_) => {
+                let Ok(permit) = self.oversized.enter(1) else { return false };
+                // Other responses get their memory back.
+                self.permits.clear();
+                (permit, usize::MAX)
+            }
+        };
+        self.permits.push(permit);
+        self.bytes = bytes;
+        true
     }
 }
 

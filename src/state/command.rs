@@ -229,6 +229,7 @@ pub struct Query {
     /// One key or a range.
     pub selector: Selector,
     /// The most records returned, 0 to [`PAGE_RECORDS_MAX`](crate::types::limits::PAGE_RECORDS_MAX); with 0 keys are only counted.
+    /// From [`Level::CHECKED_APPLY`] on it may be any number.
     pub limit: u32,
     /// Whether values are left out: they come back empty.
     pub keys_only: bool,

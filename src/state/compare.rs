@@ -61,7 +61,7 @@ fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOper
 
 impl CompareOperator {
     /// Whether the operator holds, given the ordering of its left and right side.
-    fn allows(self, ordering: Ordering) -> bool {
+    pub(crate) fn allows(self, ordering: Ordering) -> bool {
         match self {
             CompareOperator::Equal => ordering == Ordering::Equal,
             CompareOperator::NotEqual => ordering != Ordering::Equal,

@@ -17,6 +17,7 @@ use super::history;
 use super::internal;
 use super::level::Level;
 use super::long_values::{FileTable, UsageDeltas, ValueWriter};
+use super::machine::may_lack_newest_record;
 use super::overlay::Layer;
 use super::record::VersionedRecord;
 use super::rows::{FileRef, Pointer};
@@ -141,8 +142,8 @@ pub fn fill<E>(
     }
     let hash = applied.removed_hash().wrapping_add(users.hash).wrapping_add(internal.hash);
     let newest = users.newest;
-    // Compaction may have removed the newest change, if that was a delete; nothing else explains its absence.
-    let complete = newest == applied.revision || (newest < applied.revision && applied.compacted >= applied.revision);
+    let may_lack_newest = may_lack_newest_record(applied.revision, applied.compacted, applied.level);
+    let complete = newest == applied.revision || (newest < applied.revision && may_lack_newest);
     if hash != applied.hash || !complete || internal.newest > applied.internal.revision() {
         return Err(LoadError::Mismatch {
             found: hash,

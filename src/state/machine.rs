@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::authorize;
 use super::checkpoint::Checkpointer;
-use super::command::{Command, Operation, Outcome, Reply, Txn, TxnReply};
+use super::command::{Command, Operation, Outcome, Principal, Reply, Txn, TxnReply};
 use super::compaction::CompactionState;
 use super::internal::{self, InternalChanges, InternalKey};
 use super::leases;
@@ -76,7 +76,8 @@ impl Applied {
         self.level = self.level.max(level);
     }
 
-    /// Sets the compacted revision, unless it is already higher.
+    /// Sets the compacted revision, unless it is already higher. From [`Level::CHECKED_APPLY`] on that is a rejection, which
+    /// etcd's clients expect.
     fn compact(&mut self, revision: Revision) -> Result<(), Rejection> {
         if self.level < Level::COMPACTION {
             return Err(Rejection::LevelTooLow { level: self.level, needed: Level::COMPACTION });
@@ -84,11 +85,28 @@ impl Applied {
         if revision > self.revision {
             return Err(Rejection::NotWritten { requested: revision, newest: self.revision });
         }
+        if self.level >= Level::CHECKED_APPLY && self.compacted > Revision::ZERO && revision <= self.compacted {
+            return Err(Rejection::Compacted { requested: revision, oldest: self.compacted });
+        }
         let begins = self.compacted.max(revision);
         self.compacted = begins;
         self.timeline.forget_before(begins);
         Ok(())
     }
+}
+
+impl Command {
+    /// Whether this is the command that makes a store at revision 0 take revision 1, where an empty etcd starts: an empty
+    /// transaction of the cluster itself, without an idempotency key. It has that effect from [`Level::CHECKED_APPLY`] on.
+    fn takes_first_revision(&self, txn: &Txn) -> bool {
+        self.principal == Principal::System && self.request.is_none() && *txn == Txn::default()
+    }
+}
+
+/// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have moved the
+/// revision and the compacted revision ahead together, and the first revision may have been taken without a change.
+pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, level: Level) -> bool {
+    compacted >= revision || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
 }
 
 /// Writes the named backup targets to internal records, if the format level has those.
@@ -160,6 +178,10 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
 
 /// Applies a transaction, unless it is a retry of one that was already applied.
 fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> Result<Outcome, Error> {
+    if applied.revision == Revision::ZERO && applied.level >= Level::CHECKED_APPLY && command.takes_first_revision(txn)
+    {
+        applied.revision = Revision::new(1);
+    }
     if let Some(request) = &command.request
         && let Some(answered) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
     {
@@ -185,7 +207,7 @@ pub(super) fn commit_effects(
     done: TxnEffects,
     at: WallTime,
 ) -> Result<TxnReply, Error> {
-    let TxnEffects { reply, records, internal, usage } = done;
+    let TxnEffects { reply, records, replaced, internal, usage } = done;
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {
@@ -193,7 +215,7 @@ pub(super) fn commit_effects(
         applied.timeline.note(at, reply.revision, bytes);
     }
     if !records.is_empty() {
-        applied.hash = applied.hash.wrapping_add(store.users.insert(records));
+        applied.hash = applied.hash.wrapping_add(store.users.insert_replacing(records, Some(&replaced)));
     }
     internal::change(&store.internal, applied, internal)?;
     Ok(reply)

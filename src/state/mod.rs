@@ -16,6 +16,7 @@ mod compaction;
 mod compare;
 mod compat;
 mod cost;
+mod counts;
 mod gaps;
 mod history;
 mod internal;
@@ -53,6 +54,7 @@ mod users;
 mod value_origins;
 mod version_chain;
 mod view;
+mod view_query;
 
 pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use batch::{Batch, BatchError};
@@ -90,6 +92,7 @@ pub use txn_limits::TxnSize;
 pub(crate) use users::SESSION_PREFIX;
 pub use users::{ADMIN_ROLE, Denial, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
+pub(crate) use view_query::{QueryBudget, QueryError, QueryResult};
 
 // Former names, kept for compatibility.
 #[doc(hidden)]

@@ -58,7 +58,7 @@ impl PinnedState {
         }
         let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
         let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
-        let keys = view.count(&KeyRange::all())?;
+        let keys = view.count_by_reading(&KeyRange::all())?;
         Ok(*self.keys.get_or_init(|| keys))
     }
 

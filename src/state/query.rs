@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::command::{OpReply, Query, SortBy};
+use super::command::{OpReply, Query, RecordMeta, SortBy};
 use super::rejection::Rejection;
 use super::scan::LiveScan;
 use super::store::LiveValue;
@@ -15,9 +15,34 @@ use crate::types::{Revision, Selector};
 
 /// The sort key of a record. All records of one query have the same variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+pub(super) enum Rank {
     Number(u64),
     Bytes(Bytes),
+}
+
+impl Rank {
+    /// Calls `value` only to sort by value.
+    pub(super) fn of<E>(
+        by: SortBy,
+        key: &Bytes,
+        meta: RecordMeta,
+        value: impl FnOnce() -> Result<Bytes, E>,
+    ) -> Result<Self, E> {
+        Ok(match by {
+            SortBy::Key => Self::Bytes(key.clone()),
+            SortBy::Version => Self::Number(meta.version),
+            SortBy::CreateRevision => Self::Number(meta.create_revision.get()),
+            SortBy::ModRevision => Self::Number(meta.mod_revision.get()),
+            SortBy::Value => Self::Bytes(value()?),
+        })
+    }
+
+    pub(super) fn payload_len(&self) -> usize {
+        match self {
+            Self::Number(_) => 0,
+            Self::Bytes(bytes) => bytes.len(),
+        }
+    }
 }
 
 impl TxnContext<'_> {
@@ -28,9 +53,7 @@ impl TxnContext<'_> {
             revision => self.select_at(&query.selector, revision)?,
         };
         let count = found.len() as u64;
-        found.retain(|(_, LiveValue { meta, .. })| {
-            query.modified.contains(meta.mod_revision) && query.created.contains(meta.create_revision)
-        });
+        found.retain(|(_, live)| query.accepts(live));
         let limit = query.limit as usize;
         if limit > 0 {
             found = self.sort(found, query.sort, query.descending)?;
@@ -82,13 +105,7 @@ impl TxnContext<'_> {
         }
         let mut ranked = Vec::with_capacity(found.len());
         for (key, live) in found {
-            let rank = match by {
-                SortBy::Key => Rank::Bytes(key.clone()),
-                SortBy::Version => Rank::Number(live.meta.version),
-                SortBy::CreateRevision => Rank::Number(live.meta.create_revision.get()),
-                SortBy::ModRevision => Rank::Number(live.meta.mod_revision.get()),
-                SortBy::Value => Rank::Bytes(self.read(&key, live.clone())?),
-            };
+            let rank = Rank::of(by, &key, live.meta, || self.read(&key, live.clone()))?;
             ranked.push((rank, (key, live)));
         }
         // Both are stable.

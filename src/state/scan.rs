@@ -64,7 +64,13 @@ impl<'a> LiveScan<'a> {
         Self::over(store, range.into(), at, order, expected)
     }
 
-    fn over(store: &'a RecordSpace, interval: Interval, at: Revision, order: Order, expected: usize) -> Self {
+    pub(super) fn over(
+        store: &'a RecordSpace,
+        interval: Interval,
+        at: Revision,
+        order: Order,
+        expected: usize,
+    ) -> Self {
         Self {
             store,
             at,
@@ -122,7 +128,9 @@ impl<'a> LiveScan<'a> {
                 self.run.end();
                 return Ok(None);
             };
+            let rows_before = self.rows;
             self.fill(rest)?;
+            self.store.note_rows_read(self.rows - rows_before);
         }
     }
 

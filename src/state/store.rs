@@ -7,6 +7,7 @@
 //! overlay *before* the engine therefore finds every applied record, even during a checkpoint. Engine records above the
 //! read revision are ignored. No lock is held during an engine read.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -16,6 +17,7 @@ use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::cache::{CachedRecord, LatestCache};
 use super::command::RecordMeta;
 use super::compaction::{CompactionState, ReadEpoch};
+use super::counts::{CountIndex, PagedCounts};
 use super::gaps::{Gap, Gaps};
 use super::history;
 use super::interval::Interval;
@@ -66,6 +68,9 @@ pub(super) struct RecordSpace {
     pub(super) engine: Arc<dyn Engine>,
     cache: LatestCache,
     layers: RwLock<Overlay>,
+    pub(super) paged_counts: Mutex<PagedCounts>,
+    /// The rows and buckets that ranges have read. It only measures work.
+    rows_read: AtomicU64,
 }
 
 /// Requests to the checkpointer's thread.
@@ -97,6 +102,8 @@ pub(super) struct Overlay {
     complete_after: Option<Revision>,
     /// Under the same lock as the layers, so that it always agrees with them.
     pub(super) gaps: Gaps,
+    /// Under that lock for the same reason.
+    pub(super) counts: CountIndex,
 }
 
 impl Overlay {
@@ -113,6 +120,11 @@ impl Overlay {
     /// The id of the oldest record; `None` if there is none. The overlay has every applied record from there on.
     pub(super) fn first(&self) -> Option<RecordId> {
         self.oldest_first().find_map(Layer::first)
+    }
+
+    /// Whether every record after a revision is in a layer.
+    pub(super) fn has_all_after(&self, revision: Revision) -> bool {
+        self.complete_after.is_some_and(|complete_after| complete_after <= revision)
     }
 
     /// How many records came after a revision; `None` if some of them have moved to the engine.
@@ -239,7 +251,8 @@ impl RecordSpace {
     /// A space with a cache of `cache_bytes`.
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
-        Self { engine, cache, layers: RwLock::new(Overlay::default()) }
+        let (layers, paged_counts) = (RwLock::default(), Mutex::default());
+        Self { engine, cache, layers, paged_counts, rows_read: AtomicU64::new(0) }
     }
 
     fn open_at(&self, revision: Revision) {
@@ -251,7 +264,7 @@ impl RecordSpace {
     /// overlay no longer has all that changed there since.
     pub(super) fn add_gap(&self, start: &Bytes, end: &Bytes, at: Revision, deleted: usize) {
         let mut layers = self.layers.write();
-        if layers.complete_after.is_none_or(|revision| revision > at) {
+        if !layers.has_all_after(at) {
             return;
         }
         let interval = Interval { start: start.clone(), end: Some(end.clone()) };
@@ -274,6 +287,19 @@ impl RecordSpace {
     /// The overlay, to read. Hold it briefly: the writer waits.
     pub(super) fn layers(&self) -> RwLockReadGuard<'_, Overlay> {
         self.layers.read()
+    }
+
+    /// The overlay, to change its indexes. Hold it briefly: readers and the writer wait.
+    pub(super) fn layers_mut(&self) -> RwLockWriteGuard<'_, Overlay> {
+        self.layers.write()
+    }
+
+    pub(super) fn note_rows_read(&self, rows: usize) {
+        self.rows_read.fetch_add(rows as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn rows_read(&self) -> u64 {
+        self.rows_read.load(Ordering::Relaxed)
     }
 
     /// The state of a key at a revision; `None` if it is absent or deleted there.
@@ -360,11 +386,20 @@ impl RecordSpace {
     /// Takes the records of one command, and gives the sum of their hashes. Only the writer calls it. Readers ignore the records
     /// until their revision is published.
     pub(super) fn insert(&self, records: Vec<VersionedRecord>) -> u128 {
+        self.insert_replacing(records, None)
+    }
+
+    /// Like [`Self::insert`]. `replaced` lists, in order, the keys that had a value before. Without it, the count index
+    /// forgets the surroundings of each key.
+    pub(super) fn insert_replacing(&self, records: Vec<VersionedRecord>, replaced: Option<&[Bytes]>) -> u128 {
         // Before the lock: readers wait for that.
         let hashes: Vec<u128> = records.iter().map(VersionedRecord::hash).collect();
         let mut layers = self.layers.write();
         for (count, (record, hash)) in (1_usize..).zip(records.into_iter().zip(&hashes)) {
-            layers.gaps.note(record.key.as_bytes(), record.revision, &record.change);
+            let key = record.key.as_bytes();
+            layers.gaps.note(key, record.revision, &record.change);
+            let existed = replaced.map(|replaced| replaced.binary_search(key).is_ok());
+            layers.counts.note(key, record.revision, &record.change, existed);
             layers.active.insert(record, *hash);
             if count.is_multiple_of(INSERT_STEP) {
                 RwLockWriteGuard::bump(&mut layers);

@@ -51,6 +51,8 @@ pub(super) struct TxnEffects {
     pub(super) reply: TxnReply,
     /// What it changes, by key.
     pub(super) records: Vec<VersionedRecord>,
+    /// The changed keys that had a value before, in order.
+    pub(super) replaced: Vec<Bytes>,
     /// The changes to internal records.
     pub(super) internal: InternalChanges,
     /// The change in quota usage.
@@ -101,7 +103,7 @@ fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Re
     if level < needed && txn.is_extended() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
-    txn.check().map_err(Rejection::Malformed)?;
+    txn.check_at(level).map_err(Rejection::Malformed)?;
     let mut context = TxnContext::new(store, applied);
     context.leases.set_owner(principal, applied);
     let (succeeded, responses) = context.run_branch(txn)?;
@@ -117,6 +119,7 @@ pub(super) struct TxnContext<'a> {
     pub(super) compacted: Revision,
     next: Revision,
     pub(super) changes: BTreeMap<Bytes, Change>,
+    replaced: Vec<Bytes>,
     usage_tracker: UsageTracker<'a>,
     pub(super) leases: LeaseChanges<'a>,
     reply_bytes: usize,
@@ -133,6 +136,7 @@ impl<'a> TxnContext<'a> {
             compacted: applied.compacted,
             next: applied.mirrors.next_revision(applied.revision),
             changes: BTreeMap::new(),
+            replaced: Vec::new(),
             usage_tracker: UsageTracker::new(&store.users, &applied.quotas),
             leases: LeaseChanges::new(store, applied),
             reply_bytes: 0,
@@ -150,7 +154,9 @@ impl<'a> TxnContext<'a> {
         for (sub, (key, change)) in (0u32..).zip(self.changes) {
             records.push(VersionedRecord { key: stored_key(key)?, revision, sub, change });
         }
-        Ok(TxnEffects { reply: TxnReply { succeeded, revision, responses }, records, internal, usage })
+        let mut replaced = self.replaced;
+        replaced.sort_unstable();
+        Ok(TxnEffects { reply: TxnReply { succeeded, revision, responses }, records, replaced, internal, usage })
     }
 }
 
@@ -305,6 +311,7 @@ impl TxnContext<'_> {
 
     /// Records a key's stored size and lease. Call it once, before the transaction changes the key.
     fn replaces(&mut self, key: &Bytes, live: &LiveValue) -> Result<(), Error> {
+        self.replaced.push(key.clone());
         self.leases.replaces(key, live.meta.lease);
         self.usage_tracker.replaces(key, live)
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
 
 use super::command::{Compare, CompareTarget, Operation, Txn, TxnOp};
+use super::level::Level;
 use super::mirrors::{MirrorChange, MirrorStep};
 use super::rejection::Rejection;
 use super::snapshot::BLOCK_BYTES_MAX;
@@ -94,7 +95,7 @@ struct BranchCounts {
 }
 
 impl Txn {
-    /// Whether the transaction needs [`Level::EXTENDED_TXNS`](super::Level::EXTENDED_TXNS). False for everything that
+    /// Whether the transaction needs [`Level::EXTENDED_TXNS`]. False for everything that
     /// the first release supports.
     #[must_use]
     pub fn is_extended(&self) -> bool {
@@ -117,10 +118,16 @@ impl Txn {
     /// # Errors
     /// The reason.
     pub fn check(&self) -> Result<(), String> {
+        self.check_at(Level::FIRST)
+    }
+
+    /// As [`Self::check`], for a cluster at this level. From [`Level::CHECKED_APPLY`] on a query may have any limit, because
+    /// etcd's ranges must never be cut short. The limits on scanned keys and returned bytes still bound it.
+    pub(crate) fn check_at(&self, level: Level) -> Result<(), String> {
         let mut compares = 0;
         let mut branches = [0; 2];
         for (operations, branch) in branches.iter_mut().zip([&self.success, &self.failure]) {
-            let counts = count_branch(branch, 1)?;
+            let counts = count_branch(branch, 1, level)?;
             *operations = counts.operations;
             compares += counts.compares;
         }
@@ -185,7 +192,7 @@ fn compare_bytes(compare: &Compare) -> usize {
 }
 
 /// Counts and validates a branch at the given nesting depth.
-fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> {
+fn count_branch(branch: &[TxnOp], depth: usize, level: Level) -> Result<BranchCounts, String> {
     if depth > TXN_DEPTH_MAX {
         return Err(format!("transactions are nested more than {TXN_DEPTH_MAX} levels deep"));
     }
@@ -193,6 +200,7 @@ fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> 
     for operation in branch {
         let (limit, least) = match operation {
             TxnOp::Get { limit, .. } => (*limit, 1),
+            TxnOp::Query(_) if level >= Level::CHECKED_APPLY => continue,
             TxnOp::Query(query) => (query.limit, 0),
             TxnOp::Put { .. }
             | TxnOp::Delete { .. }
@@ -205,7 +213,7 @@ fn count_branch(branch: &[TxnOp], depth: usize) -> Result<BranchCounts, String> 
                 check_compares(txn)?;
                 all.compares += txn.compares.len();
                 for branch in [&txn.success, &txn.failure] {
-                    let inner = count_branch(branch, depth + 1)?;
+                    let inner = count_branch(branch, depth + 1, level)?;
                     all.operations += inner.operations;
                     all.compares += inner.compares;
                 }

@@ -257,11 +257,22 @@ impl StateView {
         Ok(false)
     }
 
-    /// How many keys a range holds. Blocks on the disk.
+    /// How many keys a range holds. Only the first count of a large range reads all of its keys (`counts`). Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
     pub fn count(&self, range: &KeyRange) -> Result<u64, Error> {
+        self.store.users.count(&range.into(), self.revision)
+    }
+
+    /// How many rows and index entries all ranges of user keys have read since the state was opened. It measures their work.
+    #[must_use]
+    pub fn rows_read(&self) -> u64 {
+        self.store.users.rows_read()
+    }
+
+    /// Like [`Self::count`], but reads every key and leaves nothing in memory.
+    pub(super) fn count_by_reading(&self, range: &KeyRange) -> Result<u64, Error> {
         let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
         let mut count = 0;
         while scan.next()?.is_some() {

@@ -127,6 +127,25 @@ pub(crate) async fn single_node_at_first_level() -> TestNode {
     }
 }
 
+/// A node that was restarted on its data after `before` had used it.
+pub(crate) async fn single_node_restarted_after(before: impl AsyncFnOnce(&TestNode)) -> TestNode {
+    let dir = tempfile::tempdir().unwrap();
+    let (clients, peers) = (bind(), bind());
+    let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
+    let start = async || {
+        let (clients, peers) = (clients.try_clone().unwrap(), peers.try_clone().unwrap());
+        let mut node = run("n1", dir.path(), &first, Timers::default(), FrontEnd::default(), clients, peers);
+        ready(&mut node).await;
+        node
+    };
+    let stopping = start().await;
+    before(&stopping).await;
+    tokio::task::spawn_blocking(move || drop(stopping)).await.unwrap();
+    let mut node = start().await;
+    node._dir = Some(dir);
+    node
+}
+
 pub(crate) async fn cluster(nodes: usize) -> TestCluster {
     cluster_with(nodes, Timers::default()).await
 }

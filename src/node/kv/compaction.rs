@@ -144,7 +144,28 @@ impl Compactor {
         revision: Revision,
         deadline: Instant,
     ) -> Result<Revision, WriteError> {
-        let oldest = self.propose(submitter, revision, deadline).await?;
+        match self.compact_once(submitter, revision, deadline).await {
+            Err(WriteError::Rejected(Rejection::Compacted { oldest, .. })) => Ok(oldest),
+            outcome => outcome,
+        }
+    }
+
+    /// Like [`Self::compact`], but a revision that is already compacted is [`Rejection::Compacted`].
+    pub(in crate::node) async fn compact_once(
+        &self,
+        submitter: &Submitter,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<Revision, WriteError> {
+        let outcome = self.propose(submitter, revision, deadline).await;
+        // Also after an automatic compaction to that revision, a request ends the streamed listings below it.
+        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(Rejection::Compacted { .. }))) {
+            self.announce(revision, deadline).await;
+        }
+        outcome
+    }
+
+    async fn announce(&self, revision: Revision, deadline: Instant) {
         self.manual.0.fetch_max(revision.get(), Ordering::Relaxed);
         // Below this level a member may not understand the notice.
         if self.level.require(Level::COMPACTION).is_ok()
@@ -159,7 +180,6 @@ impl Compactor {
             });
             join_all(calls).await;
         }
-        Ok(oldest)
     }
 
     async fn propose(
@@ -171,7 +191,10 @@ impl Compactor {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         let applied = raft.reader().applied();
         if revision <= applied.compacted {
-            return Ok(applied.compacted);
+            return match applied.compacted {
+                Revision::ZERO => Ok(Revision::ZERO),
+                oldest => Err(Rejection::Compacted { requested: revision, oldest }.into()),
+            };
         }
         if applied.level < Level::COMPACTION {
             // Refused before anything is changed.

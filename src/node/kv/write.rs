@@ -73,8 +73,9 @@ impl Writer {
         txn: &Txn,
         deadline: Instant,
     ) -> Result<(), WriteError> {
-        txn.check().map_err(Rejection::Malformed)?;
-        if raft.reader().applied().level < Level::EXTENDED_TXNS {
+        let level = raft.reader().applied().level;
+        txn.check_at(level).map_err(Rejection::Malformed)?;
+        if level < Level::EXTENDED_TXNS {
             Box::pin(self.level.raise(submitter, Level::EXTENDED_TXNS, deadline)).await?;
         }
         Ok(())

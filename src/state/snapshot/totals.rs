@@ -5,6 +5,7 @@
 
 use super::SnapshotMeta;
 use crate::state::backup_targets::ExtendedState;
+use crate::state::machine::may_lack_newest_record;
 use crate::state::{Change, VersionedRecord};
 use crate::types::{Key, Revision};
 
@@ -109,9 +110,8 @@ impl RecordTotals {
         if compacted > revision {
             return Err(format!("it is compacted up to revision {compacted}, which is above its revision {revision}"));
         }
-        // Each revision leaves a record. Only compaction may take away the record of the newest one (a deletion), and a
-        // restore may move revision and compacted ahead of all records together.
-        if greatest > revision || (greatest < revision && compacted < revision) {
+        let may_lack_newest = may_lack_newest_record(revision, compacted, meta.targets.extended.level);
+        if greatest > revision || (greatest < revision && !may_lack_newest) {
             return Err(format!("its revision is {revision}, but the newest record has revision {greatest}"));
         }
         let ExtendedState { internal, .. } = &meta.targets.extended;

@@ -50,6 +50,16 @@ impl Model {
         Ok(Reply::Txn(TxnReply { succeeded, revision, responses }))
     }
 
+    /// Compacts to a revision that exists.
+    pub(super) fn compact(&mut self, requested: Revision) -> Outcome {
+        let oldest = self.compacted;
+        if self.level >= Level::CHECKED_APPLY && oldest > Revision::ZERO && requested <= oldest {
+            return Err(Rejection::Compacted { requested, oldest });
+        }
+        self.compacted = oldest.max(requested);
+        Ok(Reply::Target)
+    }
+
     /// Ends leases as the leader orders it: no more of them once three keys have gone.
     fn expire(&mut self, ended: &[LeaseId]) {
         let mut naive = Naive::new(&self.states, self.compacted, self.leases.clone());
@@ -127,6 +137,8 @@ enum Step {
     Target(TargetChange),
     /// The leader says that these leases have run out.
     Expire(Vec<LeaseId>),
+    /// An etcd client has sent a request, so an empty store takes revision 1.
+    FirstRevision,
     Checkpoint,
     /// The background sweep looks for gaps.
     Sweep,
@@ -295,6 +307,7 @@ fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         10 => prop::collection::vec(prop_oneof![txns(), wide_txns()], 0..4).prop_map(Step::Entry),
         1 => Just(Step::Blank),
+        2 => Just(Step::FirstRevision),
         1 => any::<u8>().prop_map(Step::Membership),
         1 => (1..=Level::NEWEST.get()).prop_map(Step::Raise),
         5 => target_changes().prop_map(Step::Target),
@@ -421,6 +434,13 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
             let expected: Vec<Outcome> = txns.iter().map(|txn| model.apply(txn)).collect();
             prop_assert_eq!(harness.enter(Entry::Commands(txns.into_iter().map(command).collect())), expected);
         }
+        Step::FirstRevision => {
+            if model.level >= Level::CHECKED_APPLY && model.revision() == Revision::ZERO {
+                model.states.push(Map::new());
+            }
+            let outcome = harness.run(Command { principal: Principal::System, ..command(Txn::default()) });
+            prop_assert_eq!(outcome, model.apply(&Txn::default()));
+        }
         Step::Sweep => harness.sweep(),
         Step::Blank => drop(harness.enter(Entry::Blank)),
         Step::Membership(byte) => drop(harness.enter(Entry::Membership(Bytes::copy_from_slice(&[byte])))),
@@ -461,8 +481,7 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
                 let needed = Level::COMPACTION;
                 prop_assert_eq!(outcome, Err(Rejection::LevelTooLow { level: Level::FIRST, needed }));
             } else {
-                model.compacted = model.compacted.max(revision);
-                prop_assert_eq!(outcome, Ok(Reply::Target));
+                prop_assert_eq!(outcome, model.compact(revision));
                 prop_assert_eq!(harness.machine.applied().compacted, model.compacted);
             }
         }
@@ -511,7 +530,87 @@ fn reads() -> impl Strategy<Value = RangeRead> {
         .prop_map(|(range, order, limit, bytes_max, keys_only)| RangeRead { range, order, limit, bytes_max, keys_only })
 }
 
+/// Deletes and puts the same keys in one transaction, in either order, so that their versions do not show whether they existed.
+fn rewrites() -> impl Strategy<Value = Step> {
+    (0..64u8, any::<bool>()).prop_map(|(number, deletes_first)| {
+        let key = key([b'a' + number / 16, number % 16]);
+        let put = TxnOp::Put { key: key.clone(), value: "v".into(), lease: LeaseId::ZERO };
+        let delete = TxnOp::Delete { selector: Selector::Key(key) };
+        let success = if deletes_first { vec![delete, put] } else { vec![put, delete] };
+        Step::Entry(vec![Txn { success, ..Txn::default() }])
+    })
+}
+
+/// Ranges over the keys of [`churn`].
+fn churned_ranges() -> impl Strategy<Value = KeyRange> {
+    let name = |number: u8| Bytes::from(vec![b'a' + number / 16, number % 16]);
+    let range =
+        move |(first, count): (u8, Option<u8>)| KeyRange::new(name(first), count.map(|count| name(first + count)));
+    let some = (0..64u8, prop::option::of(1..70u8)).prop_map(move |bounds| range(bounds).unwrap());
+    prop_oneof![Just(KeyRange::all()), some]
+}
+
+/// Reads the first pages of a range as Kubernetes does, and checks the count of each.
+fn check_pages(view: &StateView, state: &Map, mut range: KeyRange, limit: u32) -> Result<(), TestCaseError> {
+    for _ in 0..3 {
+        let selector = Selector::Range(range.clone());
+        let mut expected = select(state, &selector);
+        let page = view.query(&Query::plain(selector, limit, false), &mut |_| true).unwrap();
+        prop_assert_eq!((page.count, page.more), (expected.len() as u64, expected.len() > limit as usize));
+        expected.truncate(limit as usize);
+        prop_assert_eq!(&page.records, &expected);
+        let Some(last) = page.records.last().filter(|_| page.more) else { break };
+        range = KeyRange::new([last.key.as_ref(), b"\0"].concat(), range.end().cloned()).unwrap();
+    }
+    Ok(())
+}
+
 proptest! {
+    #[test]
+    fn counts_stay_exact_in_old_and_new_views_while_keys_come_and_go(
+        script in prop::collection::vec(
+            (prop_oneof![5 => churn(), 1 => rewrites()], churned_ranges(), 1..6u32, any::<prop::sample::Index>()),
+            1..50,
+        ),
+    ) {
+        let (mut harness, mut model) = (Harness::new(), Model::new());
+        run(&mut harness, &mut model, Step::Raise(Level::NEWEST.get()))?;
+        let mut views: Vec<StateView> = Vec::new();
+        for (step, range, limit, which) in script {
+            if let Step::Interrupted { .. } = step {
+                views.clear();
+            }
+            run(&mut harness, &mut model, step)?;
+            views.push(harness.machine.reader().view());
+            // An older view first: a bucket that it adds must be right for the newest state too.
+            for view in [which.get(&views[views.len().saturating_sub(6)..]), &views[views.len() - 1]] {
+                let state = &model.states[view.revision().get() as usize];
+                let expected = select(state, &Selector::Range(range.clone())).len() as u64;
+                prop_assert_eq!(view.count(&range).unwrap(), expected, "{:?} at {}", range, view.revision());
+                check_pages(view, state, range.clone(), limit)?;
+            }
+        }
+    }
+
+    #[test]
+    fn a_read_only_transaction_on_a_view_has_the_responses_of_the_log(
+        script in prop::collection::vec((txns(), prop::collection::vec(queries(), 1..4), wide_txns()), 1..12),
+    ) {
+        let mut harness = Harness::new();
+        harness.done(operation(Operation::Raise(Level::NEWEST)));
+        for (write, queries, Txn { compares, .. }) in script {
+            let _ = harness.run(command(write));
+            let txn = Txn { compares, success: queries.clone(), failure: queries };
+            match (harness.machine.reader().view().query_txn(&txn, &mut |_| true), harness.run(command(txn))) {
+                (Ok(read), Ok(Reply::Txn(reply))) => prop_assert_eq!(read, (reply.succeeded, reply.responses)),
+                (Err(QueryError::Revision(ViewError::Future { .. })), Err(Rejection::NotWritten { .. })) => {}
+                // Only the log limits the keys.
+                (_, Err(Rejection::TooManyKeys { .. })) => {}
+                different => prop_assert!(false, "{:?}", different),
+            }
+        }
+    }
+
     #[test]
     fn random_histories_read_like_a_map_cloned_at_each_revision(
         script in prop::collection::vec(

@@ -169,8 +169,8 @@ fn run(harness: &mut Harness, hand: &mut ByHand, step: Step) -> Result<(), TestC
         Step::Crash => harness.crash_and_replay(0),
         Step::Restore => harness.restore(),
         Step::Compact => {
-            hand.model.compacted = hand.model.revision();
-            harness.done(operation(Operation::Compact(hand.model.compacted)));
+            let newest = hand.model.revision();
+            prop_assert_eq!(harness.run(operation(Operation::Compact(newest))), hand.model.compact(newest));
         }
     }
     hand.check(&harness.machine)

@@ -1,0 +1,321 @@
+//! Counts the keys of a range without reading all of them.
+//!
+//! The [`CountIndex`] holds the number of keys in *buckets*, which are intervals of a few hundred keys. A count that reads
+//! keys adds them as buckets, and from then on the writer keeps those exact. A later count adds up buckets, and reads only the
+//! keys that no whole bucket covers. [`PagedCounts`] remembers the count of the rest of each paged list, which never changes
+//! at the list's revision.
+//!
+//! Both are caches in memory, so no result depends on them, and `apply` never reads them. Locking is in `store`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use bytes::Bytes;
+
+use super::interval::Interval;
+use super::record::Change;
+use super::scan::LiveScan;
+use super::store::{Overlay, RecordSpace};
+use crate::storage::{Error, Order};
+use crate::types::Revision;
+
+/// The keys in a new bucket. Tests use tiny limits here and below, so that short histories reach them.
+const BUCKET_KEYS: usize = if cfg!(test) { 4 } else { 512 };
+
+/// A bucket that grows beyond this is dropped, so that a range with a bound inside it reads few keys.
+const BUCKET_KEYS_MAX: usize = 4 * BUCKET_KEYS;
+
+/// How many earlier counts a bucket keeps, for views at earlier revisions.
+const HISTORY_MAX: usize = if cfg!(test) { 3 } else { 16 };
+
+/// The most memory for buckets, in bytes by estimate. It is enough for about 30 million keys.
+const BYTES_MAX: usize = if cfg!(test) { 8_000 } else { 32 * 1024 * 1024 };
+
+/// What a bucket takes beside the bytes of its bounds, with a full history.
+const BUCKET_OVERHEAD_BYTES: usize = 448;
+
+/// The most buckets or overlay keys that are visited while the writer waits for the lock.
+const VISITS_PER_LOCK: usize = if cfg!(test) { 6 } else { 4_096 };
+
+/// How many paged lists are remembered.
+const LISTS_MAX: usize = if cfg!(test) { 4 } else { 256 };
+
+/// The number of keys in an interval. Its start is its key in [`CountIndex`].
+#[derive(Debug)]
+struct Bucket {
+    end: Option<Bytes>,
+    /// Each count with the revision from which it holds, oldest first. The last one holds for the newest state.
+    history: VecDeque<(Revision, usize)>,
+}
+
+impl Bucket {
+    fn keys_at(&self, revision: Revision) -> Option<usize> {
+        self.history.iter().rev().find(|(since, _)| *since <= revision).map(|(_, keys)| *keys)
+    }
+
+    fn keys(&self) -> usize {
+        self.history.back().map_or(0, |(_, keys)| *keys)
+    }
+
+    /// Records that a key was created or deleted. Revisions must not fall.
+    fn note(&mut self, revision: Revision, is_created: bool) {
+        let keys = if is_created { self.keys() + 1 } else { self.keys().saturating_sub(1) };
+        if self.history.back().is_some_and(|(since, _)| *since == revision) {
+            self.history.pop_back();
+        } else if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back((revision, keys));
+    }
+
+    fn ends_after(&self, key: &[u8]) -> bool {
+        self.end.as_ref().is_none_or(|end| *key < end[..])
+    }
+
+    fn ends_within(&self, interval: &Interval) -> bool {
+        interval.end.as_ref().is_none_or(|end| !self.ends_after(end))
+    }
+
+    fn bytes(&self, start: &[u8]) -> usize {
+        BUCKET_OVERHEAD_BYTES + start.len() + self.end.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// What the index knows about the front of an interval.
+struct IndexStep {
+    /// The keys in the buckets at the front.
+    keys: u64,
+    buckets: usize,
+    /// The part after those buckets whose keys must be read. It may be empty.
+    unknown: Option<Interval>,
+    /// Whether `unknown` may become buckets. It may not if it is a part of one.
+    is_indexable: bool,
+}
+
+/// The buckets of the user keys.
+#[derive(Debug, Default)]
+pub(super) struct CountIndex {
+    /// No two overlap.
+    by_start: BTreeMap<Bytes, Bucket>,
+    bytes: usize,
+}
+
+impl CountIndex {
+    /// Records a change. The writer calls it for every record, in order. `existed` says whether the key had a value before;
+    /// if that is not known, the key's bucket is dropped.
+    pub(super) fn note(&mut self, key: &[u8], revision: Revision, change: &Change, existed: Option<bool>) {
+        let exists = matches!(change, Change::Put { .. });
+        if existed == Some(exists) {
+            return;
+        }
+        let around = self.by_start.range_mut::<[u8], _>((Unbounded, Included(key))).next_back();
+        let Some((start, bucket)) = around.filter(|(_, bucket)| bucket.ends_after(key)) else { return };
+        bucket.note(revision, exists);
+        if existed.is_none() || bucket.keys() > BUCKET_KEYS_MAX {
+            let start = start.clone();
+            self.remove(&start);
+        }
+    }
+
+    fn remove(&mut self, start: &[u8]) {
+        self.bytes -= self.by_start.remove(start).map_or(0, |bucket| bucket.bytes(start));
+    }
+
+    /// The bucket that begins before `edge` and ends after it.
+    fn across(&self, edge: &[u8]) -> Option<&Bucket> {
+        let before = self.by_start.range::<[u8], _>((Unbounded, Excluded(edge))).next_back();
+        before.map(|(_, bucket)| bucket).filter(|bucket| bucket.ends_after(edge))
+    }
+
+    /// Adds a bucket in place of those inside its interval, unless a bucket reaches into the interval.
+    fn add(&mut self, interval: &Interval, bucket: Bucket) {
+        if self.across(&interval.start).or_else(|| self.across(interval.end.as_ref()?)).is_some() {
+            return;
+        }
+        let inside = self.by_start.range::<[u8], _>(interval.bounds());
+        for start in inside.map(|(start, _)| start.clone()).collect::<Vec<_>>() {
+            self.remove(&start);
+        }
+        if self.bytes > BYTES_MAX {
+            // The ranges that are still counted get their buckets again.
+            *self = Self::default();
+        }
+        self.bytes += bucket.bytes(&interval.start);
+        self.by_start.insert(Bytes::copy_from_slice(&interval.start), bucket);
+    }
+
+    /// Adds up the buckets at the front of `rest`, up to the first part that must be read.
+    fn step(&self, rest: &Interval, at: Revision) -> IndexStep {
+        let mut step = IndexStep { keys: 0, buckets: 0, unknown: None, is_indexable: false };
+        let part = |start: &Bytes, bucket: &Bucket| {
+            let end = if bucket.ends_within(rest) { &bucket.end } else { &rest.end };
+            Some(Interval { start: start.clone(), end: end.clone() })
+        };
+        if let Some(bucket) = self.across(&rest.start) {
+            return IndexStep { unknown: part(&rest.start, bucket), ..step };
+        }
+        let mut buckets = self.by_start.range::<[u8], _>(rest.bounds()).peekable();
+        let mut edge = &rest.start;
+        while let Some((start, bucket)) = buckets.next() {
+            if start != edge || step.buckets == VISITS_PER_LOCK {
+                let unknown = Some(Interval { start: edge.clone(), end: Some(start.clone()) });
+                return IndexStep { unknown, is_indexable: true, ..step };
+            }
+            let Some(keys) = bucket.keys_at(at).filter(|_| bucket.ends_within(rest)) else {
+                return IndexStep { unknown: part(start, bucket), ..step };
+            };
+            // Neighbours that deletes have nearly emptied are read as one, so that the buckets of a queue do not pile up.
+            let (mut last, mut together) = (None, bucket.keys());
+            while let Some((_, next)) = buckets.next_if(|(start, next)| {
+                last.unwrap_or(bucket).end.as_ref() == Some(*start)
+                    && next.ends_within(rest)
+                    && together + next.keys() <= BUCKET_KEYS / 2
+            }) {
+                (last, together) = (Some(next), together + next.keys());
+            }
+            if let Some(last) = last {
+                return IndexStep { unknown: part(start, last), is_indexable: true, ..step };
+            }
+            step.keys += keys as u64;
+            step.buckets += 1;
+            let Some(end) = &bucket.end else { return step };
+            edge = end;
+        }
+        IndexStep { unknown: Some(Interval { start: edge.clone(), end: rest.end.clone() }), is_indexable: true, ..step }
+    }
+}
+
+impl Overlay {
+    /// Adds a bucket for an interval that holds exactly the sorted `keys` at the revision `at`. Does nothing if the changes
+    /// since then are too many, or are no longer all in the overlay.
+    fn add_bucket(&mut self, interval: &Interval, at: Revision, keys: &[Bytes]) {
+        if !self.has_all_after(at) {
+            return;
+        }
+        let (mut visits, mut versions) = (0, Vec::new());
+        for layer in self.oldest_first().filter(|layer| layer.last_revision() > Some(at)) {
+            for (key, all) in layer.range(interval, Order::Ascending) {
+                let all = all.as_slice();
+                let later = &all[all.partition_point(|version| version.revision <= at)..];
+                visits += 1 + later.len();
+                if visits > VISITS_PER_LOCK {
+                    return;
+                }
+                versions.extend(later.iter().map(|one| (one.revision, key, matches!(one.change, Change::Put { .. }))));
+            }
+        }
+        versions.sort_unstable();
+        // Copied: a slice would keep the log entry or page that it is a part of.
+        let end = interval.end.as_deref().map(Bytes::copy_from_slice);
+        let mut bucket = Bucket { end, history: VecDeque::from([(at, keys.len())]) };
+        let mut changed = BTreeMap::new();
+        for (revision, key, exists) in versions {
+            if changed.insert(key, exists).unwrap_or_else(|| keys.binary_search(key).is_ok()) != exists {
+                bucket.note(revision, exists);
+            }
+        }
+        self.counts.add(interval, bucket);
+    }
+}
+
+/// The count of a range at one revision.
+#[derive(Debug, Clone)]
+struct ListCount {
+    revision: Revision,
+    interval: Interval,
+    keys: u64,
+}
+
+/// The counts of what is left of recent paged lists, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct PagedCounts(VecDeque<ListCount>);
+
+impl PagedCounts {
+    /// The entry with the same revision and end that starts nearest before `interval`, or else nearest inside it.
+    fn nearest(&self, interval: &Interval, at: Revision) -> Option<ListCount> {
+        let same = || self.0.iter().filter(|list| list.revision == at && list.interval.end == interval.end);
+        let before =
+            same().filter(|list| list.interval.start <= interval.start).max_by_key(|list| &list.interval.start);
+        before.or_else(|| same().min_by_key(|list| &list.interval.start)).cloned()
+    }
+}
+
+impl RecordSpace {
+    /// How many keys an interval holds at a revision. Blocks on the disk.
+    pub(super) fn count(&self, interval: &Interval, at: Revision) -> Result<u64, Error> {
+        let nearest = self.paged_counts.lock().nearest(interval, at);
+        let Some(ListCount { interval: known, keys, .. }) = nearest else { return self.count_by_index(interval, at) };
+        // The pages in between may have been served by other members.
+        let between = |start: &Bytes, end: &Bytes| {
+            self.count_by_index(&Interval { start: start.clone(), end: Some(end.clone()) }, at)
+        };
+        Ok(match known.start <= interval.start {
+            true => keys.saturating_sub(between(&known.start, &interval.start)?),
+            false => keys + between(&interval.start, &known.start)?,
+        })
+    }
+
+    /// Remembers that `keys` keys are left of a paged list, from `next` on. `page` is the range of the page that was read.
+    pub(super) fn remember_count(&self, page: &Interval, next: Bytes, revision: Revision, keys: u64) {
+        let interval = Interval { start: next, end: page.end.as_deref().map(Bytes::copy_from_slice) };
+        let lists = &mut self.paged_counts.lock().0;
+        let is_replaced = |list: &ListCount| list.interval == *page || list.interval == interval;
+        lists.retain(|list| list.revision != revision || !is_replaced(list));
+        if lists.len() == LISTS_MAX {
+            lists.pop_front();
+        }
+        lists.push_back(ListCount { revision, interval, keys });
+    }
+
+    fn count_by_index(&self, interval: &Interval, at: Revision) -> Result<u64, Error> {
+        let (mut keys, mut buckets) = (0, 0);
+        let mut rest = (!interval.is_empty()).then(|| interval.clone());
+        while let Some(remaining) = rest {
+            let step = self.layers().counts.step(&remaining, at);
+            keys += step.keys;
+            buckets += step.buckets;
+            let Some(unknown) = step.unknown else { break };
+            // A small range alone is cheap to read, and gets no bucket.
+            let is_part_of_large = buckets > 0 || keys >= BUCKET_KEYS as u64;
+            keys += self.read_count(&unknown, at, step.is_indexable, is_part_of_large)?;
+            rest = remaining.after(&unknown, Order::Ascending);
+        }
+        self.note_rows_read(buckets);
+        Ok(keys)
+    }
+
+    /// Counts the keys of an interval by reading them, and adds them to the index if `is_indexable`.
+    fn read_count(
+        &self,
+        interval: &Interval,
+        at: Revision,
+        is_indexable: bool,
+        is_part_of_large: bool,
+    ) -> Result<u64, Error> {
+        if interval.is_empty() {
+            return Ok(0);
+        }
+        let mut scan = LiveScan::over(self, interval.clone(), at, Order::Ascending, usize::MAX);
+        let (mut count, mut start, mut keys) = (0, interval.start.clone(), Vec::new());
+        while let Some((key, _)) = scan.next()? {
+            count += 1;
+            if !is_indexable {
+                continue;
+            }
+            if keys.len() == BUCKET_KEYS {
+                let full = Interval { start: std::mem::replace(&mut start, key.clone()), end: Some(key.clone()) };
+                self.layers_mut().add_bucket(&full, at, &keys);
+                keys.clear();
+            }
+            keys.push(key);
+        }
+        if is_indexable && (is_part_of_large || count >= BUCKET_KEYS as u64 || self.has_buckets_in(interval)) {
+            self.layers_mut().add_bucket(&Interval { start, end: interval.end.clone() }, at, &keys);
+        }
+        Ok(count)
+    }
+
+    fn has_buckets_in(&self, interval: &Interval) -> bool {
+        self.layers().counts.by_start.range::<[u8], _>(interval.bounds()).next().is_some()
+    }
+}

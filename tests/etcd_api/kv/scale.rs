@@ -1,0 +1,138 @@
+//! Large ranges. Their cost is measured in rows read, not in time.
+
+use quorate::clock;
+use quorate::node::{Consistency, ReadOptions};
+use quorate::state::{Principal, Txn, TxnOp};
+use quorate::types::{Key, LeaseId};
+
+use super::*;
+use crate::support::PATIENCE;
+
+/// More than a transaction over HTTP may return.
+const KEYS: i64 = 12_000;
+const PAGE: i64 = 200;
+
+fn name(number: i64) -> String {
+    format!("k/{number:06}")
+}
+
+async fn fill(node: &TestNode, keys: i64, value: &str) {
+    let value = bytes(value);
+    let put = |number| TxnOp::Put { key: Key::new(name(number)).unwrap(), value: value.clone(), lease: LeaseId::ZERO };
+    for first in (0..keys).step_by(1_000) {
+        let txn = Txn { success: (first..keys.min(first + 1_000)).map(put).collect(), ..Txn::default() };
+        node.node.write(txn, Principal::Anonymous, None, clock::now() + PATIENCE).await.unwrap();
+    }
+}
+
+async fn rows_read(nodes: &[TestNode]) -> i64 {
+    let (consistency, deadline) = (Consistency::Stale, clock::now() + PATIENCE);
+    let options = ReadOptions { consistency, min_revision: None, at_revision: None, local_only: false, deadline };
+    let mut rows = 0;
+    for node in nodes {
+        rows += node.node.read(options).await.unwrap().view.rows_read();
+    }
+    rows.cast_signed()
+}
+
+/// Lists all keys as Kubernetes does, each page at the next member. Keys are created and deleted between the pages.
+async fn list_while_writing(clients: &[Client]) {
+    let mut request = RangeRequest { limit: PAGE, ..between("k/", "k0") };
+    for (page, client) in (0..KEYS / PAGE).zip(clients.iter().cycle()) {
+        let response = range(client, request.clone()).await.unwrap();
+        let left = KEYS - page * PAGE;
+        assert_eq!((response.count, response.more), (left, left > PAGE), "page {page}");
+        assert_eq!(response.kvs[0].key, name(page * PAGE));
+        request.key = [&response.kvs[PAGE as usize - 1].key[..], b"\0"].concat().into();
+        if page == 0 {
+            request.revision = revision(response.header);
+        }
+        let added = |suffix| put_op(&format!("{}{suffix}", name(KEYS - 1 - page)), "");
+        txn(client, all_of([delete_op(&name(KEYS - 1 - page), ""), added("a"), added("b")])).await.unwrap();
+    }
+}
+
+// If every page counted the rest of the range, these lists would read 30 rows for each key.
+#[tokio::test]
+async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_different_members() {
+    for (members, rows_per_key) in [(1, 3), (3, 7)] {
+        let cluster = cluster(members).await;
+        let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
+        fill(&cluster.nodes[0], KEYS, "v").await;
+        let before = rows_read(&cluster.nodes).await;
+        list_while_writing(&clients).await;
+        let rows = rows_read(&cluster.nodes).await - before;
+        assert!((KEYS..=rows_per_key * KEYS).contains(&rows), "{members} members read {rows} rows for {KEYS} keys");
+    }
+}
+
+#[tokio::test]
+async fn counts_of_a_large_prefix_read_few_rows_while_it_changes() {
+    let (node, client) = start().await;
+    let (http, nodes) = (Http::new(&node.url), [node]);
+    fill(&nodes[0], KEYS, "v").await;
+    let count_only = RangeRequest { count_only: true, ..between("k/", "k0") };
+    assert_eq!(range(&client, count_only.clone()).await.unwrap().count, KEYS);
+    let before = rows_read(&nodes).await;
+    for added in 1..=10 {
+        put(&client, &format!("{}a", name(added * 997)), "").await.unwrap();
+        assert_eq!(range(&client, count_only.clone()).await.unwrap().count, KEYS + added);
+        let first = range(&client, RangeRequest { limit: 1, ..between("k/", "k0") }).await.unwrap();
+        assert_eq!((first.count, first.kvs.len(), first.more), (KEYS + added, 1, true));
+        assert_eq!(http.list("prefix=k/&limit=1").await.count.cast_signed(), KEYS + added);
+    }
+    let rows = rows_read(&nodes).await - before;
+    assert!(rows < KEYS, "30 counts read {rows} rows");
+}
+
+#[tokio::test]
+async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor() {
+    let nodes = [single_node().await];
+    let http = Http::new(&nodes[0].url);
+    fill(&nodes[0], KEYS, "v").await;
+    for has_cursor in [true, false] {
+        let before = rows_read(&nodes).await;
+        let mut query = format!("prefix=k/&limit={PAGE}");
+        for page in 0..KEYS / PAGE {
+            let listing = http.list(&query).await;
+            assert_eq!(listing.count.cast_signed(), if has_cursor { KEYS } else { KEYS - page * PAGE });
+            query = match listing.next_cursor.filter(|_| has_cursor) {
+                Some(cursor) => format!("cursor={cursor}&limit={PAGE}"),
+                None => format!("start={}&end=k0&limit={PAGE}", name((page + 1) * PAGE)),
+            };
+        }
+        let rows = rows_read(&nodes).await - before;
+        assert!(rows <= 4 * KEYS, "{rows} rows for {KEYS} keys, cursor: {has_cursor}");
+    }
+}
+
+#[tokio::test]
+async fn a_range_is_never_cut_short() {
+    let (node, client) = start().await;
+    fill(&node, KEYS, "v").await;
+    let all = || range_op("k/", "k0");
+    let responses = [
+        range(&client, between("k/", "k0")).await.unwrap(),
+        // More keys than a transaction in the log may pass.
+        first_range(txn(&client, all_of(vec![all(); 9])).await.unwrap()),
+        first_range(txn(&client, all_of([all(), put_op("x", "")])).await.unwrap()),
+    ];
+    for response in responses {
+        assert_eq!((response.kvs.len() as i64, response.count, response.more), (KEYS, KEYS, false));
+    }
+    let counts = vec![Request::RequestRange(RangeRequest { count_only: true, ..between("k/", "k0") }); 9];
+    let refused = txn(&client, all_of(counts.into_iter().chain([put_op("y", "")]))).await.unwrap_err();
+    assert!(refused.message().contains("more than 100000 keys"), "{refused}");
+    assert_eq!(get(&client, "y").await.unwrap().count, 0);
+}
+
+#[tokio::test]
+async fn a_range_larger_than_the_memory_for_responses_is_served() {
+    const MIB: usize = 1024 * 1024;
+    let node = single_node_with(|api| api.answer_bytes_max = 16 * MIB).await;
+    let (client, value) = (connect(&node.url), "v".repeat(MIB));
+    for number in 0..20 {
+        put(&client, &name(number), &value).await.unwrap();
+    }
+    assert_eq!(range(&client, between("k/", "k0")).await.unwrap().kvs.len(), 20);
+}

@@ -6,6 +6,9 @@
 //! it is its key's newest version. Older jump links may then dangle, but no search follows a jump to or below the
 //! revision that it looks for (`version_chain`).
 //!
+//! From format level 9 on, the deletes of the compaction revision itself stay until the next compaction, so that a watch can
+//! start at that revision. The walk therefore rests inside that revision, and looks at it again before it goes on.
+//!
 //! Only the newest version of an internal record can be read, so internal records are compacted up to the last
 //! checkpoint.
 //!
@@ -24,7 +27,9 @@ use serde::{Deserialize, Serialize};
 
 use super::checkpoint::Checkpointer;
 use super::history::{self, VersionToRemove};
+use super::level::Level;
 use super::long_values::{FileTable, UsageDeltas};
+use super::record::VersionedRecord;
 use super::rows::{FileRef, Pointer, decode_links, decode_meta, parts};
 use super::schema::{Applied, StorageKey, decode_record_key};
 use super::store::{RecordSpace, Store};
@@ -89,7 +94,7 @@ impl RemovedRecords {
 
     /// The progress row for an engine that is loaded from such a replica.
     pub(super) fn row(self) -> Bytes {
-        RemovalProgress { removed: self, rest: None }.encode()
+        RemovalProgress { removed: self, ..RemovalProgress::default() }.encode()
     }
 }
 
@@ -99,6 +104,12 @@ struct RemovalProgress {
     removed: RemovedRecords,
     /// A removed version whose value still has parts in the engine.
     rest: Option<RecordId>,
+    /// No record up to this revision is left to examine. Found again after a restart.
+    #[serde(skip)]
+    examined: Revision,
+    /// No delete before this record was kept for watches. Found again after a restart.
+    #[serde(skip)]
+    kept_from: RecordId,
 }
 
 impl RemovalProgress {
@@ -147,8 +158,8 @@ impl SpaceCompaction {
     /// The revision up to which records can be removed, given that everything from `held` on must stay.
     fn due(&self, held: Revision) -> Option<Revision> {
         let to = self.published.min(self.durable).min(Revision::new(held.get().checked_sub(1)?));
-        let RemovalProgress { removed, rest } = self.progress;
-        let is_due = removed.next.revision <= to || rest.is_some() && removed.next.revision <= held;
+        let RemovalProgress { removed, rest, examined, .. } = self.progress;
+        let is_due = removed.next.revision <= to && examined < to || rest.is_some() && removed.next.revision <= held;
         (to > Revision::ZERO && is_due).then_some(to)
     }
 }
@@ -245,6 +256,14 @@ impl CompactionState {
 }
 
 impl Store {
+    /// Whether `records`, read before this call, are all the changes of the compaction revision. They are not if the walk
+    /// passed that revision below format level 9.
+    pub(super) fn has_kept_changes(&self, compacted: Revision, records: &[VersionedRecord]) -> bool {
+        let next = self.compaction.lock().removals[0].progress.removed.next;
+        let examined = records.iter().filter(|record| record.revision == compacted && record.sub < next.sub);
+        next.revision < compacted || next.revision == compacted && examined.count() == next.sub as usize
+    }
+
     /// Records the engine's new durable marker. Only the checkpointer calls it.
     pub(super) fn mark_durable(self: &Arc<Self>, durable: &Applied) {
         let mut compaction = self.compaction.lock();
@@ -361,7 +380,9 @@ impl Checkpointer {
         // Without the lock: the writer takes it too, and this reads a lot.
         let (batch, report) = (Batch::new(), CompactionReport::default());
         let (pages, files) = (Vec::new(), UsageDeltas::default());
-        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files };
+        let keeps = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
+        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, keeps };
+        let is_second_look = step.kept_deletes().is_some();
         step.take(to)?;
         let CompactionStep { progress, mut batch, report, records, pages, files, .. } = step;
         let uses = self.store.compaction.lock().files.with(&files)?;
@@ -370,6 +391,9 @@ impl Checkpointer {
         let mut compaction = self.store.compaction.lock();
         if compaction.lease_state(space) < progress.removed.next.revision {
             // A copy has begun meanwhile, and is to find all of it.
+            return Ok(CompactionReport::default());
+        }
+        if is_second_look && compaction.lease_state(space) == progress.removed.next.revision {
             return Ok(CompactionReport::default());
         }
         engine.commit(batch)?;
@@ -406,13 +430,48 @@ struct CompactionStep<'a> {
     pages: Vec<u64>,
     /// The bytes that the removals free in value files.
     files: UsageDeltas,
+    /// The revision whose deletes stay.
+    keeps: Option<Revision>,
 }
 
 impl CompactionStep<'_> {
+    /// Where deletes may begin that an earlier compaction kept and this one removes. They end where the walk rests.
+    fn kept_deletes(&self) -> Option<RecordId> {
+        let RemovalProgress { removed: RemovedRecords { next, .. }, rest, kept_from, .. } = self.progress;
+        let first = kept_from.max(RecordId::first_of(next.revision));
+        (rest.is_none() && next.revision < self.keeps? && first < next).then_some(first)
+    }
+
+    /// Removes kept deletes from `first` on. One that has a newer version goes when the walk reaches that.
+    fn remove_kept_deletes(&mut self, first: RecordId) -> Result<(), Error> {
+        let next = self.progress.removed.next;
+        let limit = RECORDS_MAX.min((BATCH_WRITES_MAX - 1) / 2);
+        let records = self.scan(StorageKey::Record(first), StorageKey::Record(next), limit, RECORD_BYTES_MAX)?;
+        self.progress.kept_from = next;
+        for (row, body) in records {
+            let record_id = decode_record_key(&row)?;
+            let (key, meta) = decode_meta(record_id, &body)?;
+            if meta.is_none() && self.is_newest(key, record_id)? {
+                let hash = history::record(self.engine, key, record_id)?.hash();
+                self.progress.removed.hash = self.progress.removed.hash.wrapping_add(hash);
+                self.batch.extend([row, StorageKey::Latest { key }.encode().into()].map(Write::Delete));
+                self.pages.push(record_id.revision.get() / PAGE_REVISIONS);
+                self.report.versions += 1;
+                self.report.bytes += key.len();
+            }
+            self.records += 1;
+            self.progress.kept_from = record_id.next();
+        }
+        Ok(())
+    }
+
     /// Continues from where the last step ended, at most to the end of revision `to`.
     fn take(&mut self, to: Revision) -> Result<(), Error> {
         if let Some(record_id) = self.progress.rest {
             return self.remove_rest(record_id);
+        }
+        if let Some(first) = self.kept_deletes() {
+            return self.remove_kept_deletes(first);
         }
         let behind = RecordId::first_of(to.next());
         let records = self.scan(
@@ -422,7 +481,9 @@ impl CompactionStep<'_> {
             RECORD_BYTES_MAX,
         )?;
         if records.is_empty() {
-            self.progress.removed.next = behind;
+            let rests_at = if self.keeps.is_some() { RecordId::first_of(to) } else { behind };
+            self.progress.removed.next = self.progress.removed.next.max(rests_at);
+            self.progress.examined = to;
         }
         for (key, body) in records {
             if !self.pass(decode_record_key(&key)?, &body)? {
@@ -436,7 +497,8 @@ impl CompactionStep<'_> {
     fn pass(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
         let (key, links) = decode_links(body)?;
         let is_delete = decode_meta(record_id, body)?.1.is_none();
-        let itself = (is_delete && self.is_newest(key, record_id)?).then_some(record_id);
+        let is_kept = self.keeps == Some(record_id.revision);
+        let itself = (is_delete && !is_kept && self.is_newest(key, record_id)?).then_some(record_id);
         let (mut rows, mut external, mut hash, mut bytes) = (Vec::new(), Vec::new(), 0_u128, 0);
         let mut freed = None;
         for gone in links.previous.into_iter().chain(itself) {
@@ -478,6 +540,9 @@ impl CompactionStep<'_> {
         freed.iter().for_each(|location| self.files.free(location));
         self.report.versions += versions;
         self.report.bytes += bytes;
+        if !is_kept {
+            self.progress.kept_from = record_id.next();
+        }
         Ok(self.progress.rest.is_none())
     }
 

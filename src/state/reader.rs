@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::cost::INLINE_COST_MAX;
 use super::internal::InternalMark;
 use super::leases::{self, Lease};
+use super::level::Level;
 use super::pinned::PinnedState;
 use super::record::VersionedRecord;
 use super::scan::ChangeScan;
@@ -143,18 +144,51 @@ impl StateReader {
         if after < oldest {
             return Ok(Err(ViewError::Compacted { requested: after.next(), oldest }));
         }
+        self.scan_changes(after, newest, records_max, bytes_max).map(Ok)
+    }
+
+    /// As [`Self::changes_after`], but also returns the changes of the compaction revision itself if all of them are kept.
+    pub(crate) fn kept_changes_after(
+        &self,
+        after: Revision,
+        records_max: usize,
+        bytes_max: usize,
+    ) -> Result<Result<(Vec<VersionedRecord>, Revision), ViewError>, Error> {
+        let _read_epoch = self.store.read_epoch();
+        let published = self.store.published.load_full();
+        let oldest = published.compacted;
+        if after >= oldest {
+            return self.scan_changes(after, published.revision, records_max, bytes_max).map(Ok);
+        }
+        if after.next() == oldest && published.level >= Level::CHECKED_APPLY {
+            let (records, to) = self.scan_changes(after, published.revision, records_max, bytes_max)?;
+            if self.store.has_kept_changes(oldest, &records) {
+                return Ok(Ok((records, to)));
+            }
+        }
+        Ok(Err(ViewError::Compacted { requested: after.next(), oldest }))
+    }
+
+    /// The caller holds a read epoch.
+    fn scan_changes(
+        &self,
+        after: Revision,
+        newest: Revision,
+        records_max: usize,
+        bytes_max: usize,
+    ) -> Result<(Vec<VersionedRecord>, Revision), Error> {
         let (mut records, mut bytes): (Vec<VersionedRecord>, _) = (Vec::new(), 0);
         for record in ChangeScan::new(&self.store.users, after.next(), newest) {
             let record = record?;
             let is_full = records.len() >= records_max || bytes >= bytes_max;
             if let Some(last) = records.last().filter(|last| is_full && last.revision < record.revision) {
                 let to = last.revision;
-                return Ok(Ok((records, to)));
+                return Ok((records, to));
             }
             bytes += record.payload_len();
             records.push(record);
         }
-        Ok(Ok((records, newest.max(after))))
+        Ok((records, newest.max(after)))
     }
 
     /// The published internal revision.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
 use super::super::*;
 use super::harness::{Entry, Harness, delete, hash_of, key, operation, put, records};
-use crate::types::{ClusterId, Revision, WallTime};
+use crate::types::{ClusterId, KeyRange, Revision, Selector, WallTime};
 
 fn compact(to: u64) -> Command {
     operation(Operation::Compact(Revision::new(to)))
@@ -51,6 +51,68 @@ fn versions_go_that_can_not_be_read_any_more_and_deletes_with_them() {
     harness.done(put("b", "new"));
     let meta = harness.machine.reader().view().get(&key("b")).unwrap().unwrap().meta;
     assert_eq!((meta.create_revision, meta.version), (Revision::new(10), 1));
+}
+
+/// Eight keys at revisions 1 to 8, all deleted at revision 9.
+fn eight_deletes(level: Level) -> Harness {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(level)));
+    for number in 0..8 {
+        harness.done(put(format!("k{number}"), "v"));
+    }
+    let success = vec![TxnOp::Delete { selector: Selector::Range(KeyRange::all()) }];
+    harness.done(operation(Operation::Txn(Txn { success, ..Txn::default() })));
+    harness
+}
+
+/// How many changes a watch gets that starts at revision 9; `None` if it is refused.
+fn changes_from_nine(harness: &Harness) -> Option<usize> {
+    let changes = harness.machine.reader().kept_changes_after(Revision::new(8), usize::MAX, usize::MAX).unwrap();
+    changes.ok().map(|(records, _)| records.len())
+}
+
+#[test]
+fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
+    for steps_before_next in 0..8 {
+        let mut harness = eight_deletes(Level::CHECKED_APPLY);
+        harness.done(compact(9));
+        harness.checkpoint().unwrap();
+        for _ in 0..steps_before_next {
+            harness.machine.checkpointer().compact().unwrap();
+            harness.crash_and_replay(usize::MAX);
+            assert_eq!(changes_from_nine(&harness), Some(8));
+        }
+        if steps_before_next == 7 {
+            assert_eq!(left(&harness), [9; 8], "the deleted values are gone");
+            harness.restore();
+            assert_eq!(changes_from_nine(&harness), Some(8));
+        }
+        harness.done(put("k3", "again"));
+        done(&mut harness, 10);
+        assert_eq!((left(&harness), changes_from_nine(&harness)), (vec![10], None));
+        let pinned = harness.machine.pin();
+        assert_eq!(hash_of(&records(&pinned)).wrapping_add(pinned.applied().removed.hash), pinned.applied().hash);
+    }
+}
+
+#[test]
+fn a_revision_that_lost_deletes_at_a_lower_level_is_not_offered_to_watches() {
+    let mut outcomes = Vec::new();
+    for steps_before_raise in 0..16 {
+        let mut harness = eight_deletes(Level::LINKED_VALUES);
+        harness.done(compact(9));
+        harness.checkpoint().unwrap();
+        for _ in 0..steps_before_raise {
+            harness.machine.checkpointer().compact().unwrap();
+        }
+        assert_eq!(changes_from_nine(&harness), None);
+        harness.done(operation(Operation::Raise(Level::CHECKED_APPLY)));
+        harness.checkpoint().unwrap();
+        harness.compact().unwrap();
+        outcomes.push(changes_from_nine(&harness));
+    }
+    outcomes.dedup();
+    assert_eq!(outcomes, [Some(8), None]);
 }
 
 #[test]

@@ -96,6 +96,8 @@ impl Model {
     /// Whether a view that can be had shows this version.
     fn can_be_read(&self, record: &VersionedRecord) -> bool {
         record.revision > self.compacted
+            // A watch can start there.
+            || (record.revision == self.compacted && self.level >= Level::CHECKED_APPLY)
             || (matches!(record.change, Change::Put { .. })
                 && self.states[self.compacted.get() as usize]
                     .get(record.key.as_bytes())
@@ -488,6 +490,12 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
         Step::Remove { alone } => {
             harness.checkpoint().unwrap();
             harness.compact().unwrap();
+            let before = Revision::new(model.compacted.get().saturating_sub(1));
+            if let Ok((found, _)) = harness.machine.reader().kept_changes_after(before, usize::MAX, usize::MAX).unwrap()
+            {
+                let expected = model.records.iter().filter(|record| record.revision > before);
+                prop_assert_eq!(found, expected.cloned().collect::<Vec<_>>(), "all changes or none");
+            }
             if alone && harness.machine.applied().level >= Level::COMPACTION {
                 let found = records(&harness.machine.pin());
                 let (internal, found): (Vec<_>, Vec<_>) = found.into_iter().partition(VersionedRecord::is_internal);

@@ -11,6 +11,7 @@
 //! leader restarts every TTL. Time during which the leader was paused does not count.
 
 mod backlog;
+mod expiry;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(in crate::node) const LEASE: u8 = 0xF5;
 /// The newest format of these messages.
 const VERSION: u8 = 1;
 
-/// The most leases that one command revokes.
+/// The most leases that are revoked together.
 const EXPIRED_AT_ONCE: usize = 256;
 
 /// How long a command that ends leases may take.
@@ -383,9 +384,10 @@ impl LeaseManager {
     }
 
     async fn revoke_expired(&self, submitter: &Submitter, ExpiredLeases { leases, term, turn }: ExpiredLeases) {
-        let order = Operation::Expire { leases: leases.clone(), term, turn };
-        let ended = submitter.command(order, clock::now() + TIMEOUT).await;
-        if let Err(error) = &ended {
+        let deadline = clock::now() + TIMEOUT;
+        let propose = |leases| submitter.command(Operation::Expire { leases, term, turn }, deadline);
+        let outcomes = futures::future::join_all(self.expiry_commands(&leases).await.into_iter().map(propose)).await;
+        if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             tracing::debug!(%error, "can't revoke expired leases; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }

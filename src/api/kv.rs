@@ -25,7 +25,6 @@ use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::query::Query;
 use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
-use crate::types::limits::JSON_INTEGER_MAX;
 use crate::wire::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("quorate-create-revision");
@@ -173,13 +172,13 @@ enum PutExpiry {
 }
 
 fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
-    let lease = query.number("lease", 1..=JSON_INTEGER_MAX)?;
+    let lease = query.lease()?;
     match (query.duration("ttl", Duration::MAX)?, lease) {
         (Some(_), Some(_)) => Err(Invalid::request(
             "lease and ttl are mutually exclusive; give lease for an existing lease, or ttl for a new one",
         )),
         (Some(ttl), None) => Ok(PutExpiry::Ttl { ttl_ms: leases::ttl_ms(ttl)? }),
-        (None, lease) => Ok(PutExpiry::Lease(LeaseId::new(lease.unwrap_or_default()))),
+        (None, lease) => Ok(PutExpiry::Lease(lease.unwrap_or_default())),
     }
 }
 
@@ -189,7 +188,7 @@ fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
 /// in time. Without `lease` and `ttl`, the key is detached from any lease and does not expire.
 #[utoipa::path(put, path = "/v1/kv/{key}", tag = "keys", params(
     ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
-    ("lease" = Option<u64>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),
+    ("lease" = Option<String>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),
     ("ttl" = Option<String>, Query, description = "time to live, such as 30s; 1s to 90days"),
     ("durability" = Option<String>, Query,
         description = "quorum (default), or offsite: respond only once the write is archived off-site"),
@@ -230,7 +229,9 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
     let (key_put, value) = (key.clone(), held.bytes.clone());
     let put = match lease {
         PutExpiry::Lease(lease) => TxnOp::Put { key: key_put, value, lease },
-        PutExpiry::Ttl { ttl_ms } => TxnOp::PutFor { key: key_put, value, lease: leases::new_id(), ttl_ms },
+        PutExpiry::Ttl { ttl_ms } => {
+            TxnOp::PutFor { key: key_put, value, lease: crate::service::new_lease_id(), ttl_ms }
+        }
     };
     call.note_idempotency_key(&held.bytes)?;
     let guarded = precondition.guard(&key, put)?;

@@ -11,11 +11,9 @@ use super::call::{Call, json, only};
 use super::context::Api;
 use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
-use crate::host;
 use crate::node::WriteError;
-use crate::service::ServiceError;
+use crate::service::{ServiceError, new_lease_id};
 use crate::state::{Lease, OpReply, Txn, TxnOp};
-use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId};
 use crate::wire::{
     DeleteReply, GrantLeaseRequest, Invalid, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply, Problem, TxnReply,
@@ -38,11 +36,6 @@ pub(super) const TTL_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
 const PAGE_MAX: usize = 10_000;
 const PAGE_DEFAULT: u64 = 1_000;
 
-/// An id that nobody has.
-pub(super) fn new_id() -> LeaseId {
-    LeaseId::new((host::random() & JSON_INTEGER_MAX).max(1))
-}
-
 /// How long a lease is to last, in milliseconds.
 pub(super) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
@@ -58,7 +51,7 @@ fn seconds(time: Duration) -> u64 {
 
 /// List leases
 #[utoipa::path(get, path = "/v1/leases", tag = "leases", params(
-    ("after" = Option<u64>, Query, description = "only leases with a greater id"),
+    ("after" = Option<String>, Query, description = "only leases after this id; negative ids come last"),
     ("limit" = Option<u64>, Query, description = "maximum number of leases, 1 to 10,000; 1,000 by default"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -70,7 +63,7 @@ fn seconds(time: Duration) -> u64 {
 ))]
 pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["after", "limit"])?;
-    let after = LeaseId::new(query.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default());
+    let after = query.lease_id("after")?.unwrap_or_default();
     let limit = query.number("limit", 1..=PAGE_MAX as u64)?.unwrap_or(PAGE_DEFAULT) as usize;
     let page = api.service().leases(call.request(api, (after, limit))?).await?;
     call.revision = Some(page.revision);
@@ -109,7 +102,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
         );
     }
     call.note_idempotency_key(&held.bytes)?;
-    let grant = TxnOp::Grant { lease: id.map_or_else(new_id, LeaseId::new), ttl_ms };
+    let grant = TxnOp::Grant { lease: id.map_or_else(new_lease_id, LeaseId::new), ttl_ms };
     match only(call.write(api, Txn { success: vec![grant], ..Txn::default() }, 0).await?)? {
         OpReply::Granted { lease } => json(StatusCode::CREATED, &LeaseReply { id: lease.get(), ttl_seconds }),
         _ => Err(other_answer()),
@@ -118,7 +111,7 @@ pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result
 
 /// Get a lease
 #[utoipa::path(get, path = "/v1/leases/{id}", tag = "leases", params(
-    ("id" = u64, Path, description = "its id"),
+    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
     ("key" = Option<String>, Query, description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -146,7 +139,7 @@ pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Fa
 ///
 /// Deletes its keys; up to 10,000 of them at one revision.
 #[utoipa::path(delete, path = "/v1/leases/{id}", tag = "leases", params(
-    ("id" = u64, Path, description = "its id"),
+    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -178,7 +171,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
 ///
 /// Restarts its TTL. Nothing is written to the log.
 #[utoipa::path(post, path = "/v1/leases/{id}/keepalive", tag = "leases", params(
-    ("id" = u64, Path, description = "its id"),
+    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "the lease was renewed", body = LeaseReply),
@@ -227,8 +220,7 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
 fn id(call: &Call, behind: &str) -> Result<LeaseId, Invalid> {
     let rest = call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
     let text = rest.strip_suffix(behind).unwrap_or(rest);
-    let id = text.parse().ok().filter(|id| *id <= JSON_INTEGER_MAX && text.bytes().all(|byte| byte.is_ascii_digit()));
-    id.map(LeaseId::new).ok_or_else(|| {
+    text.parse().map_err(|_| {
         Invalid::request(format!(
             "\"{}\" is not a lease id; it must be a whole number, as GET /v1/leases lists them",
             super::query::shown(text.as_bytes())

@@ -17,9 +17,8 @@ use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::watch::{self, MessageSource};
 use crate::node::{ChangeBatch, Consistency};
-use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher};
+use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher, new_lease_id};
 use crate::state::Permission;
-use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{KeyRange, LeaseId, Selector};
 use crate::wire::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
 
@@ -87,7 +86,7 @@ pub(super) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<
 /// Release a lock
 #[utoipa::path(delete, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
-    ("lease" = u64, Query, description = "the lease that it is held with"),
+    ("lease" = String, Query, description = "the lease that it is held with"),
 ), responses(
     (status = 200, description = "released", body = DeleteReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
@@ -210,7 +209,7 @@ pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Res
 /// Resign, or withdraw a candidacy
 #[utoipa::path(delete, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
-    ("lease" = u64, Query, description = "the lease of the candidate"),
+    ("lease" = String, Query, description = "the lease of the candidate"),
 ), responses(
     (status = 200, description = "the candidate has resigned", body = DeleteReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
@@ -248,7 +247,7 @@ async fn take(
         (None, Some(seconds)) => {
             let ttl = Duration::from_secs(seconds);
             leases::ttl_ms(ttl)?;
-            (leases::new_id(), Some(ttl))
+            (new_lease_id(), Some(ttl))
         }
         _ => {
             let detail = "a lock needs a lease: give `ttl_seconds` for a new one, or `lease` for an existing one";
@@ -268,10 +267,10 @@ async fn take(
 }
 
 async fn release(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
-    let lease = call.query(&["lease"])?.number("lease", 1..=JSON_INTEGER_MAX)?;
+    let lease = call.query(&["lease"])?.lease()?;
     let lease =
         lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing; give the holder's lease"))?;
-    let released = api.service().unlock(&call.caller, &name(call, route)?, LeaseId::new(lease)).await?;
+    let released = api.service().unlock(&call.caller, &name(call, route)?, lease).await?;
     let revision = released.ok_or(HttpError::LockNotHeld { by_lease: true })?.get();
     json(StatusCode::OK, &DeleteReply { deleted: 1, revision })
 }

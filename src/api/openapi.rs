@@ -126,6 +126,7 @@ fn generate() -> serde_json::Result<Vec<u8>> {
     // Only requests reject unknown fields.
     let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
     requests.for_each(|(_, schema)| wire::spelling::describe(schema));
+    wire::lease_id::describe(&mut document["components"]["schemas"]);
     serde_json::to_vec_pretty(&document)
 }
 

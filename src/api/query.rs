@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::path::decode;
-use crate::types::Revision;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::units::{self, Quantity};
+use crate::types::{LeaseId, Revision};
 use crate::wire::Invalid;
 
 /// The most characters of a foreign name or value that are shown in a message.
@@ -81,6 +81,21 @@ impl<'a> Query<'a> {
         let number = number.filter(|number| allowed.contains(number));
         let (least, most) = allowed.into_inner();
         number.map(Some).ok_or_else(|| wrong(name, bytes, &format!("a whole number from {least} to {most}")))
+    }
+
+    /// A lease id, signed or unsigned.
+    pub(super) fn lease_id(&self, name: &'static str) -> Result<Option<LeaseId>, Invalid> {
+        let Some(bytes) = self.bytes(name) else { return Ok(None) };
+        let id = std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
+        id.map(Some).ok_or_else(|| wrong(name, bytes, "a whole number of at most 64 bits"))
+    }
+
+    /// The parameter `lease`, which names a lease and so is not 0.
+    pub(super) fn lease(&self) -> Result<Option<LeaseId>, Invalid> {
+        match self.lease_id("lease")? {
+            Some(LeaseId::ZERO) => Err(wrong("lease", b"0", "a whole number other than 0")),
+            id => Ok(id),
+        }
     }
 
     /// A revision, at least `least`.

@@ -34,8 +34,8 @@ pub(super) struct Put {
     #[arg(long)]
     if_absent: bool,
     /// Attach the key to this lease; it is deleted when the lease expires or is revoked
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-    lease: Option<u64>,
+    #[arg(long, value_name = "ID", value_parser = super::lease::lease_id, allow_negative_numbers = true)]
+    lease: Option<LeaseId>,
     /// Delete the key after this time, unless it is written again; 1s to 90days
     #[arg(long, value_name = "DURATION", value_parser = wait, conflicts_with = "lease")]
     ttl: Option<Span>,
@@ -68,7 +68,7 @@ impl Put {
             (None, false) => Precondition::None,
         };
         let options = WriteOptions { precondition, offsite: self.offsite, timeout: None };
-        let expiry = self.lease.map(|lease| Expiry::Lease(LeaseId::new(lease)));
+        let expiry = self.lease.map(Expiry::Lease);
         let reply = match expiry.or(self.ttl.map(|ttl| Expiry::Ttl(ttl.0))) {
             Some(expiry) => client.put_expiring(&key, value.into(), expiry, options).await?.value,
             None => client.put(&key, value.into(), options).await?.value,

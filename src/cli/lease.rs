@@ -42,7 +42,8 @@ pub(super) struct Grant {
 #[command(after_help = "Example:\n  quorate lease keepalive 4711 --once")]
 pub(super) struct Keepalive {
     /// Lease id
-    id: u64,
+    #[arg(allow_negative_numbers = true)]
+    id: LeaseId,
     /// Renew the lease once, and exit
     #[arg(long)]
     once: bool,
@@ -53,7 +54,8 @@ pub(super) struct Keepalive {
 #[command(after_help = "Example:\n  quorate lease revoke 4711")]
 pub(super) struct Revoke {
     /// Lease id
-    id: u64,
+    #[arg(allow_negative_numbers = true)]
+    id: LeaseId,
 }
 
 /// List all leases
@@ -66,7 +68,8 @@ pub(super) struct List {}
 #[command(after_help = "Example:\n  quorate lease show 4711")]
 pub(super) struct Show {
     /// Lease id
-    id: u64,
+    #[arg(allow_negative_numbers = true)]
+    id: LeaseId,
 }
 
 /// So many times a lease is kept alive while it lasts.
@@ -77,6 +80,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 fn seconds(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(seconds)).to_string()
+}
+
+/// Parses the id of a lease to attach a key to.
+pub(super) fn lease_id(text: &str) -> Result<LeaseId, String> {
+    match text.parse::<LeaseId>().map_err(|error| error.to_string())? {
+        LeaseId::ZERO => Err("lease id 0 means no lease".to_owned()),
+        id => Ok(id),
+    }
 }
 
 /// Whole seconds of a time to live.
@@ -123,19 +134,23 @@ impl LeaseCommand {
                     Format::Text => out.line(&lease.id.to_string())?,
                 }
             }
-            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client, LeaseId::new(id)).await?,
+            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client, id).await?,
             Self::Keepalive(Keepalive { id, once: true }) => {
-                let lease = client.keep_lease_alive(LeaseId::new(id), None).await?.value;
+                let lease = client.keep_lease_alive(id, None).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
-                    Format::Text => out.line(&format!("lease {id} expires in {}", seconds(lease.ttl_seconds)))?,
+                    Format::Text => {
+                        out.line(&format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))?
+                    }
                 }
             }
             Self::Revoke(Revoke { id }) => {
-                let reply = client.revoke_lease(LeaseId::new(id)).await?.value;
+                let reply = client.revoke_lease(id).await?.value;
                 match out.format {
                     Format::Json => out.json(&reply)?,
-                    Format::Text => out.line(&format!("revoked lease {id} and deleted {} keys", reply.deleted))?,
+                    Format::Text => {
+                        out.line(&format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))?
+                    }
                 }
             }
             Self::List(List {}) => {
@@ -151,18 +166,20 @@ impl LeaseCommand {
                 match out.format {
                     Format::Json => out.json(&all)?,
                     Format::Text => {
-                        let rows = all.iter().map(|lease| vec![lease.id.to_string(), seconds(lease.ttl_seconds)]);
+                        let rows = all
+                            .iter()
+                            .map(|lease| vec![lease.id.cast_signed().to_string(), seconds(lease.ttl_seconds)]);
                         out.table(&std::iter::once(heading(&["LEASE", "TTL"])).chain(rows).collect::<Vec<_>>())?;
                     }
                 }
             }
             Self::Show(Show { id }) => {
-                let lease = client.lease(LeaseId::new(id)).await?.value;
+                let lease = client.lease(id).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => {
                         let (left, ttl) = (seconds(lease.remaining_seconds), seconds(lease.ttl_seconds));
-                        out.line(&format!("lease {id}: {left} of {ttl} left"))?;
+                        out.line(&format!("lease {}: {left} of {ttl} left", id.signed()))?;
                         for key in lease.keys.iter().chain(&lease.keys_base64) {
                             out.line(&readable(key.as_bytes()))?;
                         }

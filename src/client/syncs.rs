@@ -10,7 +10,7 @@ use super::kv::SEGMENT;
 use super::{Client, Error, Response};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
-use crate::wire::{Code, LeaseReply, SyncDeclaration, SyncInfo, SyncsReply};
+use crate::wire::{Code, LeaseReply, LeasesReply, SyncDeclaration, SyncInfo, SyncsReply};
 
 /// An action on a mirror or feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +105,9 @@ impl Client {
 
     /// A linearizable read that needs no permission and reads no key. Returns the revision.
     pub(crate) async fn read_barrier(&self) -> Result<Revision, Error> {
-        Ok(self.leases(LeaseId::new(JSON_INTEGER_MAX)).await?.revision)
+        // Earlier releases refuse a larger id.
+        let target = format!("/v1/leases?after={JSON_INTEGER_MAX}&limit=1");
+        Ok(self.call(Call::read(Method::GET, target)).await?.json::<LeasesReply>()?.revision)
     }
 
     /// The TTL in seconds of the lease that a key is attached to. Permission to read the key is enough.

@@ -49,7 +49,7 @@ impl Call {
         Ok(Box::pin(self.service.take_first_revision(self.stream_request(access))).await?)
     }
 
-    async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
+    pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         self.ensure_ready_for(Access::Txn(&txn)).await?;
         let bytes = txn.size().bytes;
         let write = Write { txn, bytes, offsite: false, name: None, keeps_level: false };

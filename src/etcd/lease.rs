@@ -1,7 +1,129 @@
 //! etcd's Lease service: translates its messages to operations of the service.
+//!
+//! The leases are those of the HTTP API. An id that the server picks is below 2^53; a client may choose any other than 0.
 
-use super::methods::Method;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use tonic::Code;
+
+use super::call::Call;
+use super::error::Error;
+use super::methods::{Messages, Method, encode};
+use super::watch::resumable;
+use crate::etcd_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use crate::node::WriteError;
+use crate::service::{LEASE_KEYS_EXAMINED_MAX, RequestKind, ServiceError, new_lease_id};
+use crate::state::{Rejection, Txn, TxnOp};
+use crate::types::LeaseId;
+
+/// etcd's bounds in seconds, with its default timers. A shorter TTL is raised, and a longer one is refused.
+const TTL_MIN: i64 = 2;
+const TTL_MAX: i64 = 9_000_000_000;
+
+const TTL_TOO_LARGE: Error = Error::fixed(Code::OutOfRange, "etcdserver: too large lease TTL");
+
+/// How many keepalives of one stream are handled at a time. They share the leader's confirmation.
+const KEEP_ALIVES_AT_ONCE: usize = 64;
+
+/// Leases are listed in pages of this many.
+const PAGE: usize = 10_000;
 
 pub(super) fn methods() -> Vec<Method> {
-    vec![]
+    let kind = RequestKind::Data;
+    vec![
+        Method::unary("/etcdserverpb.Lease/LeaseGrant", &["/v3/lease/grant"], kind, grant),
+        Method::unary("/etcdserverpb.Lease/LeaseRevoke", &["/v3/lease/revoke", "/v3/kv/lease/revoke"], kind, revoke),
+        Method::stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/v3/lease/keepalive"], kind, keep_alive),
+        Method::unary(
+            "/etcdserverpb.Lease/LeaseTimeToLive",
+            &["/v3/lease/timetolive", "/v3/kv/lease/timetolive"],
+            kind,
+            time_to_live,
+        ),
+        Method::unary("/etcdserverpb.Lease/LeaseLeases", &["/v3/lease/leases", "/v3/kv/lease/leases"], kind, leases),
+    ]
+}
+
+/// `None` if the lease does not exist.
+fn if_found<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, Error> {
+    match outcome {
+        Err(ServiceError::Write(WriteError::Rejected(Rejection::NoSuchLease { .. }))) => Ok(None),
+        outcome => Ok(Some(outcome?)),
+    }
+}
+
+/// A TTL in whole seconds. HTTP allows fractions, and a client takes 0 for a lease that has ended.
+fn seconds(ttl_ms: u64) -> i64 {
+    ttl_ms.div_ceil(1_000).cast_signed()
+}
+
+pub(super) async fn grant(call: Arc<Call>, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Error> {
+    if request.ttl > TTL_MAX {
+        return Err(TTL_TOO_LARGE);
+    }
+    let ttl = request.ttl.max(TTL_MIN);
+    let lease = if request.id == 0 { new_lease_id() } else { LeaseId::from_signed(request.id) };
+    let grant = TxnOp::Grant { lease, ttl_ms: ttl.unsigned_abs() * 1_000 };
+    let reply = call.write_txn(Txn { success: vec![grant], ..Txn::default() }).await?;
+    Ok(LeaseGrantResponse { header: call.header(reply.revision), id: lease.signed(), ttl, error: String::new() })
+}
+
+async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Error> {
+    call.ensure_ready(None).await?;
+    let revoked = call.service.revoke_lease(call.request(LeaseId::from_signed(request.id)), None, false).await?;
+    Ok(LeaseRevokeResponse { header: call.header(revoked.revision) })
+}
+
+async fn keep_alive(call: Arc<Call>, requests: Messages<LeaseKeepAliveRequest>) -> Result<Messages<Bytes>, Error> {
+    let renewals = requests.map_ok(move |request| renew(Arc::clone(&call), request.id));
+    Ok(renewals.try_buffered(KEEP_ALIVES_AT_ONCE).map_err(resumable).boxed())
+}
+
+/// The TTL in the response is 0 if the lease does not exist.
+async fn renew(call: Arc<Call>, id: i64) -> Result<Bytes, Error> {
+    call.ensure_ready(None).await?;
+    // First: a client may conclude that the lease was alive at this revision.
+    let header = call.header(call.service.applied_revision());
+    let ttl = if_found(call.service.keep_lease(call.stream_request(LeaseId::from_signed(id))).await)?;
+    Ok(encode(&LeaseKeepAliveResponse { header, id, ttl: ttl.map_or(0, |ttl| seconds(ttl.as_millis() as u64)) }))
+}
+
+async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
+    call.ensure_ready(None).await?;
+    let (id, limit) = (request.id, if request.keys { LEASE_KEYS_EXAMINED_MAX } else { 0 });
+    let Some(status) = if_found(call.service.lease(call.request((LeaseId::from_signed(id), limit))).await)? else {
+        let header = call.header(call.service.applied_revision());
+        return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
+    };
+    if request.keys && status.more {
+        let message = format!("quorate: the lease has more than {limit} keys; ask without its keys");
+        return Err(Error::new(Code::ResourceExhausted, message));
+    }
+    Ok(LeaseTimeToLiveResponse {
+        header: call.header(status.revision),
+        id,
+        ttl: status.left.as_secs().cast_signed(),
+        granted_ttl: seconds(status.lease.ttl_ms),
+        keys: status.keys,
+    })
+}
+
+async fn leases(call: Arc<Call>, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
+    call.ensure_ready(None).await?;
+    let (mut after, mut leases) = (LeaseId::ZERO, Vec::new());
+    loop {
+        let page = call.service.leases(call.request((after, PAGE))).await?;
+        let alive = page.leases.iter().filter(|(_, lease)| !lease.is_ending());
+        leases.extend(alive.map(|(id, _)| LeaseStatus { id: id.signed() }));
+        match page.leases.last().filter(|_| page.more) {
+            Some((last, _)) => after = *last,
+            None => return Ok(LeaseLeasesResponse { header: call.header(page.revision), leases }),
+        }
+    }
 }

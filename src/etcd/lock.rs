@@ -1,7 +1,93 @@
 //! etcd's Lock service: translates its messages to operations of the service.
+//!
+//! The locks are those of the HTTP API, and use the same keys as the recipe in etcd's client library.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::call::Call;
+use super::error::Error;
+use super::lease;
 use super::methods::Method;
+use crate::etcd_proto::etcdserverpb::LeaseGrantRequest;
+use crate::etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use crate::service::{Claim, HeldLock, LockError, RequestKind, TIMEOUT_MAX};
+use crate::state::{KeySpan, Permission, Txn, TxnOp};
+use crate::types::{Key, LeaseId, Selector};
+
+/// The TTL in seconds of the lease that etcd grants for a request without one.
+const DEFAULT_TTL: i64 = 60;
+
+const SESSION_EXPIRED: Error = Error::fixed(Code::Unknown, "mutex: session is expired");
 
 pub(super) fn methods() -> Vec<Method> {
-    vec![]
+    vec![
+        Method::unary("/v3lockpb.Lock/Lock", &["/v3/lock/lock"], RequestKind::Data, lock).waiting(),
+        Method::unary("/v3lockpb.Lock/Unlock", &["/v3/lock/unlock"], RequestKind::Data, unlock),
+    ]
+}
+
+/// etcd serves locks and elections with a client of its own, and so loses the codes of its errors. Codes that make a client
+/// retry or authenticate again are kept here.
+pub(super) fn without_code(mut error: Error) -> Error {
+    let is_final = matches!(error.code, Code::NotFound | Code::InvalidArgument | Code::PermissionDenied);
+    if is_final && error.message.starts_with("etcdserver: ") {
+        error.code = Code::Unknown;
+    }
+    error
+}
+
+impl From<LockError> for Error {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Service(error) => without_code(error.into()),
+            LockError::Name(_) => Self::new(Code::InvalidArgument, format!("quorate: {error}")),
+            LockError::Taken(_) | LockError::Mixed { .. } => {
+                Self::new(Code::FailedPrecondition, format!("quorate: {error}"))
+            }
+        }
+    }
+}
+
+/// The key of a claim, as a client gives it back.
+pub(super) fn claim_key(key: Bytes) -> Result<Key, Error> {
+    if key.is_empty() {
+        return Err(Error::fixed(Code::Unknown, "etcdserver: key is not provided"));
+    }
+    Key::new(key).map_err(|error| Error::new(Code::InvalidArgument, format!("quorate: {error}")))
+}
+
+/// Waits until the caller holds a lock. If the future is dropped, the caller leaves the queue.
+pub(super) async fn acquire(
+    call: &Arc<Call>,
+    name: Bytes,
+    value: Option<Bytes>,
+    lease: i64,
+) -> Result<HeldLock, Error> {
+    let prefix = [&name[..], b"/"].concat();
+    call.ensure_ready(Some((&[Permission::Lock], KeySpan::one(&prefix)))).await.map_err(without_code)?;
+    let lease = match lease {
+        0 => lease::grant(Arc::clone(call), LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id,
+        lease => lease,
+    };
+    let (caller, lease, closing) = (call.caller.clone(), LeaseId::from_signed(lease), CancellationToken::new());
+    let claim = Claim { caller, name, value, lease, ttl: None, wait: TIMEOUT_MAX, closing };
+    let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
+    let _guard = abandoned.clone().drop_guard();
+    let held = tokio::spawn(async move { service.lock_unless(claim, abandoned).await }).await;
+    held.map_err(|error| Error::new(Code::Internal, format!("quorate: {error}")))??.ok_or(SESSION_EXPIRED)
+}
+
+async fn lock(call: Arc<Call>, request: LockRequest) -> Result<LockResponse, Error> {
+    let held = acquire(&call, request.name, None, request.lease).await?;
+    Ok(LockResponse { header: call.header(call.service.applied_revision()), key: held.key.into_bytes() })
+}
+
+async fn unlock(call: Arc<Call>, request: UnlockRequest) -> Result<UnlockResponse, Error> {
+    let delete = TxnOp::Delete { selector: Selector::Key(claim_key(request.key)?) };
+    let reply = call.write_txn(Txn { success: vec![delete], ..Txn::default() }).await.map_err(without_code)?;
+    Ok(UnlockResponse { header: call.header(reply.revision) })
 }

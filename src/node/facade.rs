@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::alarms::{self, Alarm};
 use super::auth::admin_recovery::AdminRecovery;
-use super::changes::{WatchSpec, Watcher};
+use super::changes::{WatchSet, WatchSpec, Watcher};
 use super::cluster::format_level::FormatLevels;
 use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
 use super::cluster::probes::PeerLatency;
@@ -141,6 +141,11 @@ impl Node {
     /// [`ReadError::NotReady`].
     pub fn watch(&self, spec: WatchSpec) -> Result<Watcher, ReadError> {
         Ok(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.watch(spec))
+    }
+
+    /// An empty set of watches that are read together.
+    pub(crate) fn watch_set(&self) -> Result<WatchSet, ReadError> {
+        Ok(WatchSet::new(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.clone()))
     }
 
     /// Returns a snapshot file that contains at least everything applied before the call.

@@ -40,6 +40,7 @@ pub use archiving::{
 };
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
+pub(crate) use changes::{SetUpdate, WatchSet};
 pub use cluster::format_level::FormatLevels;
 pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};

@@ -10,12 +10,14 @@ use bytes::Bytes;
 
 use super::{Caller, Freshness, Request, Service, ServiceError};
 use crate::clock::Instant;
+use crate::host;
 use crate::node::{ReadError, WriteError};
 use crate::state::{KeySpan, Lease, OpReply, Permission, Rejection, StateView, TxnReply};
+use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
 /// How many keys of a lease are searched for those that the caller may read.
-const LEASE_KEYS_EXAMINED_MAX: usize = 100_000;
+pub(crate) const LEASE_KEYS_EXAMINED_MAX: usize = 100_000;
 
 /// Leases in the order of their ids.
 pub(crate) struct LeasePage {
@@ -32,6 +34,11 @@ pub(crate) struct LeaseStatus {
     pub(crate) keys: Vec<Bytes>,
     /// Whether there are more keys.
     pub(crate) more: bool,
+}
+
+/// A random lease id. It is below 2^53, so that every JSON parser reads it exactly.
+pub(crate) fn new_lease_id() -> LeaseId {
+    LeaseId::new((host::random() & JSON_INTEGER_MAX).max(1))
 }
 
 /// The keys whose values are in a response.
@@ -52,6 +59,11 @@ fn keys_returned(replies: &[OpReply]) -> Vec<&[u8]> {
 }
 
 impl Service {
+    /// The newest revision that this node has applied.
+    pub(crate) fn applied_revision(&self) -> Revision {
+        self.node.revision()
+    }
+
     /// Up to `limit` of the caller's leases with an id above `after`.
     pub(crate) async fn leases(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let Request { caller, deadline, operation: (mut after, limit) } = request;
@@ -92,10 +104,10 @@ impl Service {
                 let is_all = keys.len() < examine;
                 let may_read = |key: &Bytes| users.check(&principal, Permission::Read, KeySpan::one(key)).is_ok();
                 let keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).filter(may_read).collect();
-                if is_all || keys.len() > limit || examine >= LEASE_KEYS_EXAMINED_MAX {
+                if is_all || keys.len() > limit || examine > LEASE_KEYS_EXAMINED_MAX {
                     return Ok((keys, is_all));
                 }
-                examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX);
+                examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX + 1);
             }
         };
         let (mut keys, is_all) = self.scan(Some(deadline), read).await?;

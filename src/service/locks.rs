@@ -7,6 +7,9 @@
 //! In the order of writes, a lock never has two holders. Their actions elsewhere can still overlap, because a lease can
 //! expire while its holder is paused. The fencing token guards against that.
 
+pub(super) mod observe;
+mod waiting;
+
 use std::pin::pin;
 use std::time::Duration;
 
@@ -54,6 +57,8 @@ pub(crate) struct HeldLock {
     pub(crate) value: Bytes,
     /// The fencing token.
     pub(crate) token: Revision,
+    pub(crate) mod_revision: Revision,
+    pub(crate) version: u64,
 }
 
 /// Why a lock is not held.
@@ -82,7 +87,9 @@ fn prefix_of(name: &[u8]) -> Bytes {
 }
 
 fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
-    Key::new([&prefix_of(name)[..], format!("{:x}", lease.get()).as_bytes()].concat())
+    // As Go prints a negative number.
+    let sign = if lease.signed() < 0 { "-" } else { "" };
+    Key::new([&prefix_of(name)[..], format!("{sign}{:x}", lease.signed().unsigned_abs()).as_bytes()].concat())
         .map_err(|error| LockError::Name(error.to_string()))
 }
 
@@ -97,7 +104,14 @@ fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
 
 fn held(record: Record) -> HeldLock {
     let Record { key, value, meta } = record;
-    HeldLock { key, lease: meta.lease, value, token: meta.create_revision }
+    HeldLock {
+        key,
+        lease: meta.lease,
+        value,
+        token: meta.create_revision,
+        mod_revision: meta.mod_revision,
+        version: meta.version,
+    }
 }
 
 fn range_of(name: &[u8]) -> Result<KeyRange, LockError> {

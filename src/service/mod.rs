@@ -42,7 +42,9 @@ pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use event_throttle::EventThrottle;
 pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
+pub(crate) use leases::{LEASE_KEYS_EXAMINED_MAX, new_lease_id};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
+pub(crate) use locks::observe::Observer;
 pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use queries::Access;
@@ -50,6 +52,7 @@ pub(crate) use request::{Freshness, Request, Write};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
 pub(crate) use users::{CreateToken, EnableAuth, NewPassword, SetUser, SignIn};
+pub(crate) use watch::stream::{CreateError, EndReason, NewWatch, StreamUpdate, WatchStream};
 pub(crate) use watch::{Watch, WatchStatus, WatchUpdate, Watcher};
 
 use self::admit::Client;

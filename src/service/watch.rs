@@ -5,6 +5,7 @@
 //! delivered.
 
 mod access;
+pub(super) mod stream;
 
 use std::time::Duration;
 

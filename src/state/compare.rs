@@ -24,7 +24,7 @@ impl TxnContext<'_> {
                 (CompareTarget::Value(operand), Some(live)) => {
                     Ok(operator.allows(self.store.value(key, live)?.cmp(operand)))
                 }
-                _ => Ok(meets(meta, target, *operator)),
+                _ => Ok(self.meets(meta, target, *operator)),
             };
         };
         let range = KeyRange::new(key.clone(), end.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
@@ -36,13 +36,23 @@ impl TxnContext<'_> {
             self.count_key()?;
             let holds = match &**target {
                 CompareTarget::Value(operand) => operator.allows(self.read(&key, live)?.cmp(operand)),
-                target => meets(Some(live.meta), target, *operator),
+                target => self.meets(Some(live.meta), target, *operator),
             };
             if !holds {
                 return Ok(false);
             }
         }
-        Ok(!is_empty || meets(None, target, *operator))
+        Ok(!is_empty || self.meets(None, target, *operator))
+    }
+
+    /// As [`meets`], but lease ids are unsigned below format level 9.
+    fn meets(&self, meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOperator) -> bool {
+        match target {
+            CompareTarget::Lease(operand) if !self.leases.has_signed_ids => {
+                operator.allows(meta.unwrap_or_default().lease.cmp(operand))
+            }
+            _ => meets(meta, target, operator),
+        }
     }
 }
 
@@ -53,7 +63,7 @@ fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOper
         CompareTarget::Version(operand) => meta.version.cmp(operand),
         CompareTarget::CreateRevision(operand) => meta.create_revision.cmp(operand),
         CompareTarget::ModRevision(operand) => meta.mod_revision.cmp(operand),
-        CompareTarget::Lease(operand) => meta.lease.cmp(operand),
+        CompareTarget::Lease(operand) => meta.lease.signed().cmp(&operand.signed()),
         // A comparison with the value of an absent key never holds. Ranges can't be nested.
         CompareTarget::Value(_) | CompareTarget::Every { .. } => return false,
     })

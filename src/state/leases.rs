@@ -111,6 +111,8 @@ pub(super) struct LeaseChanges<'a> {
     owner: Option<String>,
     /// Whether a put with a TTL renews the key's lease even if another user owns it, as below [`Level::CHECKED_APPLY`].
     renews_any_owner: bool,
+    /// Whether comparisons order lease ids as signed numbers, as etcd does. From [`Level::CHECKED_APPLY`] on.
+    pub(super) has_signed_ids: bool,
     /// The leases that the transaction grants, renews or revokes.
     changed: BTreeMap<LeaseId, Option<Lease>>,
     /// The previous leases of the keys that the transaction changes.
@@ -125,6 +127,7 @@ impl<'a> LeaseChanges<'a> {
             has_leases: applied.level >= Level::LEASES,
             owner: None,
             renews_any_owner: applied.level < Level::CHECKED_APPLY,
+            has_signed_ids: applied.level >= Level::CHECKED_APPLY,
             changed: BTreeMap::new(),
             before: BTreeMap::new(),
         }

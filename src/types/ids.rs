@@ -1,10 +1,14 @@
 //! Newtypes for ids and counters, so that they cannot be mixed up.
 //!
-//! Each is a `u64` in memory and on disk, and below 2^53 wherever it appears in JSON.
+//! Each is a `u64` in memory and on disk, and below 2^53 wherever it appears in JSON. Only a lease id that an etcd
+//! client chose can be larger.
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+use super::InvalidValue;
 
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident) => {
@@ -79,6 +83,31 @@ counter! {
     /// Milliseconds since the Unix epoch on the clock of the leader that proposed a command. Never compared with the
     /// clock of another machine to decide anything about safety.
     WallTime
+}
+
+impl LeaseId {
+    /// The lease with this id in etcd's API, where ids are signed.
+    #[must_use]
+    pub const fn from_signed(id: i64) -> Self {
+        Self(id.cast_unsigned())
+    }
+
+    /// The id as etcd's API shows it.
+    #[must_use]
+    pub const fn signed(self) -> i64 {
+        self.0.cast_signed()
+    }
+}
+
+/// Parses a decimal id, signed or unsigned.
+impl FromStr for LeaseId {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        let id = text.parse().map(Self).or_else(|_| text.parse().map(Self::from_signed));
+        let id = id.ok().filter(|_| !text.starts_with('+'));
+        id.ok_or_else(|| InvalidValue::new("a lease id is a whole number of at most 64 bits"))
+    }
 }
 
 /// openraft's conformance suite makes node ids and terms from numbers.

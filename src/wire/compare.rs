@@ -11,6 +11,7 @@ use utoipa::{PartialSchema, ToSchema};
 use super::Selector;
 use super::bytestring::{self, KEY, VALUE};
 use super::kv::schema_of;
+use super::lease_id::{self, RequestedId};
 use super::problem::Invalid;
 use crate::state;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -111,7 +112,7 @@ struct CompareFields {
     /// How it is compared.
     #[schema(inline)]
     op: CompareOperator,
-    /// The operand: a string where the target is `value`, a number otherwise.
+    /// The operand: a string where the target is `value`, a number otherwise. A lease id may be a decimal string.
     value: Option<serde_json::Value>,
     /// The operand in base64, where the target is `value` and it is not UTF-8.
     value_base64: Option<String>,
@@ -153,6 +154,9 @@ impl TryFrom<CompareFields> for CompareTarget {
         if raw.value_base64.is_some() {
             return Err("`value_base64` is allowed only where the target is `value`".to_owned());
         }
+        if let (TargetName::Lease, Some(id @ serde_json::Value::String(_))) = (raw.target, &raw.value) {
+            return lease_id::read(id).map(Self::Lease).map_err(|error| format!("`value`: {error}"));
+        }
         let operand = raw.value.as_ref().and_then(serde_json::Value::as_u64).filter(|value| *value <= JSON_INTEGER_MAX);
         let operand = operand.ok_or_else(|| {
             format!("`value` must be a whole number from 0 to {JSON_INTEGER_MAX} where the target is not `value`")
@@ -189,8 +193,10 @@ impl Serialize for Compare {
         };
         out.serialize_field("target", &name)?;
         out.serialize_field("op", &self.op)?;
-        if let Some(operand) = operand {
-            out.serialize_field("value", &operand)?;
+        match (name, operand) {
+            (TargetName::Lease, Some(id)) => out.serialize_field("value", &RequestedId(id))?,
+            (_, Some(operand)) => out.serialize_field("value", &operand)?,
+            (_, None) => {}
         }
         out.end()
     }

@@ -11,6 +11,7 @@ use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::bytestring::{self, Encoded, KEY, VALUE};
+use super::lease_id;
 use super::size::Encoding;
 use crate::state;
 use crate::types::Key;
@@ -92,7 +93,7 @@ impl Record {
         out.serialize_field("create_revision", &self.create_revision)?;
         out.serialize_field("mod_revision", &self.mod_revision)?;
         out.serialize_field("version", &self.version)?;
-        out.serialize_field("lease", &self.lease)
+        lease_id::put(out, lease_id::LEASE, self.lease)
     }
 
     /// The record of the state machine, with or without its value.
@@ -164,7 +165,7 @@ impl Serialize for PutReply {
         out.serialize_field("create_revision", &self.create_revision)?;
         out.serialize_field("mod_revision", &self.mod_revision)?;
         out.serialize_field("version", &self.version)?;
-        out.serialize_field("lease", &self.lease)?;
+        lease_id::put(&mut out, lease_id::LEASE, self.lease)?;
         out.end()
     }
 }

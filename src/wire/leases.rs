@@ -1,10 +1,12 @@
 //! JSON types of `/v1/leases` and `/v1/outcomes`.
 
 use bytes::Bytes;
+use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::bytestring::{number, number_if_any};
+use super::bytestring::number;
+use super::lease_id;
 use super::size::{CLIENT_BYTES_MAX, Encoding};
 use super::txn_reply::TxnReply;
 
@@ -16,17 +18,27 @@ pub struct GrantLeaseRequest {
     #[serde(deserialize_with = "number")]
     pub ttl_seconds: u64,
     /// Its id; chosen at random where this is left out.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "lease_id::read_optional", serialize_with = "lease_id::write_optional")]
     pub id: Option<u64>,
 }
 
 /// A lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 pub struct LeaseReply {
     /// Its id.
     pub id: u64,
     /// The TTL in seconds.
     pub ttl_seconds: u64,
+}
+
+impl Serialize for LeaseReply {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("LeaseReply", 3)?;
+        lease_id::put(&mut out, lease_id::ID, self.id)?;
+        out.serialize_field("ttl_seconds", &self.ttl_seconds)?;
+        out.end()
+    }
 }
 
 /// A page of leases.
@@ -39,7 +51,7 @@ pub struct LeasesReply {
 }
 
 /// A lease with its remaining time and keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, ToSchema)]
 pub struct LeaseInfo {
     /// Its id.
     pub id: u64,
@@ -54,6 +66,21 @@ pub struct LeaseInfo {
     pub keys_base64: Vec<String>,
     /// Whether it has more keys than are listed here.
     pub more_keys: bool,
+}
+
+impl Serialize for LeaseInfo {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("LeaseInfo", 7)?;
+        lease_id::put(&mut out, lease_id::ID, self.id)?;
+        out.serialize_field("ttl_seconds", &self.ttl_seconds)?;
+        out.serialize_field("remaining_seconds", &self.remaining_seconds)?;
+        out.serialize_field("keys", &self.keys)?;
+        if !self.keys_base64.is_empty() {
+            out.serialize_field("keys_base64", &self.keys_base64)?;
+        }
+        out.serialize_field("more_keys", &self.more_keys)?;
+        out.end()
+    }
 }
 
 impl LeaseInfo {

@@ -1,9 +1,11 @@
 //! JSON types of `/v1/locks` and `/v1/elections`.
 
+use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::bytestring::number_if_any;
+use super::lease_id;
 
 /// A request for a lock, with a new lease or an existing one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -13,7 +15,8 @@ pub struct LockRequest {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
     pub ttl_seconds: Option<u64>,
     /// The existing lease to hold the lock with; not with `ttl_seconds`.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "lease_id::read_optional", serialize_with = "lease_id::write_optional")]
     pub lease: Option<u64>,
     /// How many seconds to wait for the lock, up to 60; 0 by default.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
@@ -31,7 +34,8 @@ pub struct CampaignRequest {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
     pub ttl_seconds: Option<u64>,
     /// As for a lock.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "lease_id::read_optional", serialize_with = "lease_id::write_optional")]
     pub lease: Option<u64>,
     /// As for a lock.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
@@ -39,7 +43,7 @@ pub struct CampaignRequest {
 }
 
 /// A held lock, or the leader of an election.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, ToSchema)]
 pub struct LockReply {
     /// The lease of the lock. Keep it alive as long as the lock is needed.
     pub lease: u64,
@@ -52,4 +56,15 @@ pub struct LockReply {
     /// The value of an election's leader, if it is UTF-8; empty for a lock.
     #[serde(default)]
     pub value: String,
+}
+
+impl Serialize for LockReply {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("LockReply", 5)?;
+        lease_id::put(&mut out, lease_id::LEASE, self.lease)?;
+        out.serialize_field("fencing_token", &self.fencing_token)?;
+        out.serialize_field("key", &self.key)?;
+        out.serialize_field("value", &self.value)?;
+        out.end()
+    }
 }

@@ -1,7 +1,7 @@
 //! The JSON types of the HTTP API, shared by the server and the client.
 //!
 //! Byte strings are plain strings if they are UTF-8, and base64 in `…_base64` otherwise. Numbers in requests are below
-//! 2^53. Unknown fields are an error in a request and are ignored in a response, so an older client can talk to a newer
+//! 2^53; a larger lease id is a string. Unknown fields are an error in a request and are ignored in a response, so an older client can talk to a newer
 //! server. Configurable limits are checked on conversion to the types of the state machine.
 
 mod backups;
@@ -10,6 +10,7 @@ mod cluster;
 mod compare;
 mod digest;
 mod kv;
+pub(crate) mod lease_id;
 mod leases;
 mod locks;
 mod members;

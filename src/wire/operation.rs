@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize as DeriveSerialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::bytestring::{self, KEY, VALUE, number, number_if_any};
+use super::bytestring::{self, KEY, VALUE, number_if_any};
 use super::kv::schema_of;
+use super::lease_id::{self, RequestedId};
 use super::problem::Invalid;
 use super::{Selector, TxnRequest};
 use crate::state::{self, Span};
@@ -162,7 +163,7 @@ struct TxnPutFields {
     /// The value in base64, where it is not UTF-8.
     value_base64: Option<String>,
     /// The lease it is attached to; 0 for none.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "lease_id::read")]
     #[schema(required = false)]
     lease: u64,
     /// Keep the value that the key has, instead of `value`; the key must be there.
@@ -209,7 +210,7 @@ impl Serialize for TxnPut {
         bytestring::put_shortest(&mut out, KEY, &self.key)?;
         bytestring::put_shortest(&mut out, VALUE, &self.value)?;
         if self.lease != 0 {
-            out.serialize_field("lease", &self.lease)?;
+            out.serialize_field("lease", &RequestedId(self.lease))?;
         }
         out.end()
     }
@@ -225,7 +226,7 @@ impl Serialize for TxnUpdate {
         }
         match self.lease {
             Some(0) => {}
-            Some(lease) => out.serialize_field("lease", &lease)?,
+            Some(lease) => out.serialize_field("lease", &RequestedId(lease))?,
             None => out.serialize_field("keep_lease", &true)?,
         }
         if self.prev {

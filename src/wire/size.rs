@@ -7,7 +7,7 @@ pub(crate) const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(crate) const ESCAPE_BYTES_MAX: usize = 6;
 
 /// The most bytes of a record or a put event beside its key and value: field names, numbers and punctuation.
-pub(crate) const RECORD_OVERHEAD_BYTES: usize = 224;
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 256;
 
 /// Text stays readable unless base64 saves more than this.
 const TEXT_PREFERENCE_BYTES: usize = 64;
@@ -83,7 +83,7 @@ mod tests {
                 create_revision: most,
                 mod_revision: most,
                 version: most,
-                lease: most,
+                lease: i64::MIN.cast_unsigned(),
             };
             let event = WatchEvent::Put { record, prev: None }.with_prev_missing();
             for encoding in [Encoding::Text, Encoding::Shortest] {

@@ -2,11 +2,13 @@
 
 use std::borrow::Cow;
 
+use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::kv::schema_of;
+use super::lease_id;
 use super::{PutReply, Record};
 use crate::state;
 
@@ -49,10 +51,18 @@ pub enum TxnOpReply {
 }
 
 /// A lease that was granted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 pub struct GrantedReply {
     /// Its id.
     pub lease: u64,
+}
+
+impl Serialize for GrantedReply {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("GrantedReply", 2)?;
+        lease_id::put(&mut out, lease_id::LEASE, self.lease)?;
+        out.end()
+    }
 }
 
 /// The result of a get in a transaction.

@@ -15,8 +15,17 @@ use super::{Format, ItemError, Parsed, excerpt, first_few};
 use crate::types::limits::KEY_BYTES_MAX;
 
 /// The fields of a record that are imported, and the metadata that Quorate writes next to them.
-const RECORD_FIELDS: [&str; 8] =
-    ["key", "key_base64", "value", "value_base64", "create_revision", "mod_revision", "version", "lease"];
+const RECORD_FIELDS: [&str; 9] = [
+    "key",
+    "key_base64",
+    "value",
+    "value_base64",
+    "create_revision",
+    "mod_revision",
+    "version",
+    "lease",
+    "lease_string",
+];
 
 /// Where the keys and values are in a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

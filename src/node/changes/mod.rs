@@ -7,7 +7,9 @@
 //! A watcher receives every change of its keys after its start revision exactly once, in order and in whole revisions,
 //! or an error if that history was compacted. Nothing is read while there are no watchers.
 
+mod encoded;
 mod previous;
+mod set;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -20,7 +22,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
+use self::encoded::EncodedForms;
 use self::previous::{Previous, Slot};
+pub(crate) use self::set::{SetUpdate, WatchSet};
 use self::watchers::{Wakeup, WatcherIndex};
 use super::request::ReadError;
 use super::tasks::Tasks;
@@ -71,7 +75,28 @@ struct Segment {
     changes: Vec<KeyChange>,
     /// One for each change.
     previous: Vec<Slot>,
+    /// One for each change.
+    encoded: Vec<EncodedForms>,
     bytes: usize,
+}
+
+impl Segment {
+    /// The changes for a watcher after `after`, up to and including `until`, without their previous values.
+    fn select(self: Arc<Self>, wanted: &WatchSpec, after: Revision, until: Revision) -> ChangeBatch {
+        let is_wanted = |change: &KeyChange| {
+            let key = &change.record.key;
+            let is_its = match &wanted.selector {
+                Selector::Key(wanted) => wanted == key,
+                Selector::Range(range) => range.contains(key.as_bytes()),
+            };
+            is_its
+                && (after.next()..=until).contains(&change.record.revision)
+                && wanted.deletes.is_none_or(|deletes| deletes == change.is_delete())
+        };
+        let all = (0..).zip(&self.changes).filter(|(_, change)| is_wanted(change));
+        let positions: Vec<u32> = all.map(|(position, _)| position).collect();
+        ChangeBatch { all: positions.len(), until: until.min(self.to), segment: self, positions, previous: Vec::new() }
+    }
 }
 
 /// Stretches that were read, by where they begin.
@@ -125,6 +150,8 @@ struct Inner {
     dispatch: Mutex<Dispatch>,
     /// Somebody has begun to follow.
     began: Notify,
+    /// [`Dispatch::to`] has advanced.
+    dispatched: Notify,
     /// Held while older changes are read: others who stand there wait, and find them read.
     reading: tokio::sync::Mutex<()>,
     /// Where they are read, whoever gives up waiting for them.
@@ -165,11 +192,20 @@ pub struct ChangeBatch {
     positions: Vec<u32>,
     /// How many there are in the stretch.
     all: usize,
+    /// The revision up to which they were selected.
+    until: Revision,
     /// What was there before each of them, if that was asked for.
     previous: Vec<Previous>,
 }
 
 impl ChangeBatch {
+    /// The revision up to which it is complete.
+    fn end(&self) -> Revision {
+        // Where what was there before is much, the rest comes next.
+        let last = self.positions.last().filter(|_| self.positions.len() < self.all);
+        last.map_or(self.until, |position| self.segment.changes[*position as usize].record.revision)
+    }
+
     /// The changes, each with what the key was before: `None` if it was absent, was not asked for, or is missing
     /// ([`Self::is_previous_missing`]).
     pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
@@ -235,11 +271,23 @@ impl Changes {
         tasks: TaskTracker,
     ) -> Self {
         let (dispatch, began, reading) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
-        Self(Arc::new(Inner { reader: Box::new(reader), applied, dispatch, began, reading, tasks }))
+        Self(Arc::new(Inner {
+            reader: Box::new(reader),
+            applied,
+            dispatch,
+            began,
+            dispatched: Notify::new(),
+            reading,
+            tasks,
+        }))
     }
 
     pub(super) fn watch(&self, wanted: WatchSpec) -> Watcher {
-        let mark = Arc::new(Wakeup::default());
+        self.register(wanted, Wakeup::default())
+    }
+
+    fn register(&self, wanted: WatchSpec, mark: Wakeup) -> Watcher {
+        let mark = Arc::new(mark);
         // The cache may still hold compacted changes. They are for the watchers that were open at the time.
         let compacted = Some((self.0.reader)().applied().compacted).filter(|oldest| wanted.behind < *oldest);
         let mut dispatch = self.0.dispatch.lock();
@@ -304,6 +352,7 @@ impl Changes {
             }
             Err(WatchError::Failed(error)) => return Err(error),
         }
+        self.0.dispatched.notify_waiters();
         Ok(())
     }
 
@@ -319,32 +368,36 @@ impl Changes {
         let wants_previous = is_new && !self.0.dispatch.lock().wanting_previous.is_empty();
         // Taken first: the view keeps the previous values readable if a compaction is applied meanwhile.
         let base = wants_previous.then(|| reader.view_at(behind).ok()).flatten();
-        let read = reader.changes_after(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
+        let read = reader.kept_changes_after(behind, CHANGES_AT_ONCE, BYTES_AT_ONCE).map_err(ReadError::from)?;
         let (records, to) = read.map_err(|gone| match gone {
             ViewError::Compacted { oldest, .. } => WatchError::Compacted { oldest },
             ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest }.into(),
         })?;
-        let bytes = records.iter().map(|record| 2 * record.payload_len() + OVERHEAD_BYTES).sum();
+        let payloads = records.iter().map(VersionedRecord::payload_len);
+        let bytes = payloads.map(|bytes| 2 * bytes + OVERHEAD_BYTES + encoded::cached_bytes(bytes)).sum();
+        let encoded = records.iter().map(|_| EncodedForms::default()).collect();
         let previous = records.iter().map(|_| Slot::default()).collect();
         let changes = records.into_iter().map(|record| KeyChange { record, form: OnceLock::new() }).collect();
-        let mut segment = Segment { behind, to, changes, previous, bytes };
+        let mut segment = Segment { behind, to, changes, previous, encoded, bytes };
         if let Some(base) = base {
             segment.read_previous(&base, |key| self.0.dispatch.lock().wanting_previous.covers(key))?;
         }
         Ok(segment)
     }
 
+    /// The changes after a revision, if they are in memory.
+    fn cached(&self, after: Revision) -> Option<Arc<Segment>> {
+        let dispatch = self.0.dispatch.lock();
+        dispatch.newest.find(after).or_else(|| dispatch.older.find(after))
+    }
+
     /// The changes behind a revision up to which watchers were told: from memory, or read once for all who stand there.
     async fn segment(&self, behind: Revision) -> Result<Arc<Segment>, WatchError> {
-        let find = || {
-            let dispatch = self.0.dispatch.lock();
-            dispatch.newest.find(behind).or_else(|| dispatch.older.find(behind))
-        };
-        if let Some(segment) = find() {
+        if let Some(segment) = self.cached(behind) {
             return Ok(segment);
         }
         let _turn = self.0.reading.lock().await;
-        if let Some(segment) = find() {
+        if let Some(segment) = self.cached(behind) {
             return Ok(segment);
         }
         let segment = self.read(behind, false).await?;
@@ -353,21 +406,8 @@ impl Changes {
     }
 
     /// What there is for a watcher in the next stretch behind a revision.
-    async fn find(&self, wanted: &WatchSpec, behind: Revision) -> Result<ChangeBatch, WatchError> {
-        let segment = self.segment(behind).await?;
-        let is_wanted = |change: &KeyChange| {
-            let key = &change.record.key;
-            let is_its = match &wanted.selector {
-                Selector::Key(wanted) => wanted == key,
-                Selector::Range(range) => range.contains(key.as_bytes()),
-            };
-            is_its
-                && change.record.revision > behind
-                && wanted.deletes.is_none_or(|deletes| deletes == change.is_delete())
-        };
-        let all = (0..).zip(&segment.changes).filter(|(_, change)| is_wanted(change));
-        let positions: Vec<u32> = all.map(|(position, _)| position).collect();
-        let found = ChangeBatch { all: positions.len(), segment, positions, previous: Vec::new() };
+    async fn find(&self, wanted: &WatchSpec, behind: Revision, until: Revision) -> Result<ChangeBatch, WatchError> {
+        let found = self.segment(behind).await?.select(wanted, behind, until);
         if !wanted.previous || found.positions.is_empty() {
             return Ok(found);
         }
@@ -397,21 +437,24 @@ impl Watcher {
                 self.until = self.changes.0.dispatch.lock().to;
                 continue;
             }
-            let reading = self.reading.get_or_insert_with(|| {
-                let (changes, wanted, delivered) = (self.changes.clone(), self.wanted.clone(), self.delivered);
-                self.changes.0.tasks.spawn(async move { changes.find(&wanted, delivered).await })
-            });
-            let found = reading.await;
-            self.reading = None;
-            let found = found.map_err(|error| ReadError::NotReady(error.to_string()))??;
-            // Where what was there before is much, the rest comes next.
-            let is_cut = found.positions.len() < found.all;
-            let last = found.positions.last().map(|position| found.segment.changes[*position as usize].record.revision);
-            self.delivered = self.delivered.max(if is_cut { last.unwrap_or_default() } else { found.segment.to });
+            let found = self.read(Revision::new(u64::MAX)).await?;
             if !found.positions.is_empty() {
                 return Ok(found);
             }
         }
+    }
+
+    /// Reads on from its position, at most up to `until`. Cancel-safe.
+    async fn read(&mut self, until: Revision) -> Result<ChangeBatch, WatchError> {
+        let reading = self.reading.get_or_insert_with(|| {
+            let (changes, wanted, delivered) = (self.changes.clone(), self.wanted.clone(), self.delivered);
+            self.changes.0.tasks.spawn(async move { changes.find(&wanted, delivered, until).await })
+        });
+        let found = reading.await;
+        self.reading = None;
+        let found = found.map_err(|error| ReadError::NotReady(error.to_string()))??;
+        self.delivered = self.delivered.max(found.end());
+        Ok(found)
     }
 
     /// The revision up to which all changes were delivered to this watcher.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::{BYTES_AT_ONCE, ChangeBatch, OVERHEAD_BYTES, Segment};
+use super::{BYTES_AT_ONCE, ChangeBatch, OVERHEAD_BYTES, Segment, encoded};
 use crate::node::ReadError;
 use crate::state::{Change, Record, RecordMeta, StateReader, StateView, VersionedRecord};
 use crate::types::Revision;
@@ -32,7 +32,7 @@ pub(super) enum Previous {
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     /// Read ahead, and counted in the size of the batch.
-    kept: Option<Previous>,
+    pub(super) kept: Option<Previous>,
     /// Read on demand.
     shared: Mutex<Weak<Record>>,
 }
@@ -66,7 +66,7 @@ impl Segment {
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<(), ReadError> {
         let mut latest: HashMap<&[u8], &VersionedRecord> = HashMap::new();
-        let mut bytes = 0;
+        let (mut bytes, mut encoded_bytes) = (0, 0);
         for (change, slot) in self.changes.iter().zip(&mut self.previous) {
             let key: &[u8] = change.record.key.as_bytes();
             if bytes >= READ_AHEAD_BYTES_MAX {
@@ -78,10 +78,11 @@ impl Segment {
                     None => base.get(&change.record.key)?,
                 });
                 bytes += OVERHEAD_BYTES + previous.value_len();
+                encoded_bytes += encoded::cached_bytes(previous.value_len());
                 slot.kept = Some(previous);
             }
         }
-        self.bytes += bytes;
+        self.bytes += bytes + encoded_bytes;
         Ok(())
     }
 

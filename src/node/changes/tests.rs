@@ -257,3 +257,63 @@ async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() 
     let expected = [(Some(600), false), (Some(600), false), (None, true), (None, false), (Some(1), false)];
     assert_eq!(previous_lengths(&found), expected);
 }
+
+/// What the watchers of a set were given, and the last progress.
+#[derive(Default)]
+struct SetLog {
+    watchers: Vec<(WatchSpec, Vec<VersionedRecord>)>,
+    synced: Option<Revision>,
+}
+
+impl SetLog {
+    /// At each progress, every watcher must have exactly its changes up to that revision.
+    fn note(&mut self, update: SetUpdate, source: &Source) {
+        match update {
+            SetUpdate::Changes { id, batches, .. } => {
+                let records = batches.iter().flat_map(ChangeBatch::iter).map(|(change, _)| change.record.clone());
+                self.watchers[id as usize].1.extend(records);
+            }
+            SetUpdate::Failed { error, .. } => panic!("{error}"),
+            SetUpdate::Synced(revision) => {
+                for (spec, given) in &self.watchers {
+                    let mut all = source.machine.reader().changes(spec.behind.next(), revision, usize::MAX).unwrap();
+                    all.retain(|record| match &spec.selector {
+                        Selector::Key(key) => *key == record.key,
+                        Selector::Range(range) => range.contains(record.key.as_bytes()),
+                    });
+                    assert_eq!(*given, all, "{spec:?} at {revision}");
+                }
+                self.synced = Some(revision);
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(50))]
+    #[test]
+    fn a_set_reports_exact_progress_although_writes_never_pause(
+        rounds in prop::collection::vec((selectors(), 0..5_u64, any::<bool>(), 0..9_u8), 1..8),
+    ) {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+            let (mut source, mut log) = (Source::new(), SetLog::default());
+            let changes = source.changes();
+            let mut set = WatchSet::new(changes.clone());
+            tokio::spawn(changes.notify());
+            for (id, (selector, back, previous, first)) in (0..).zip(rounds) {
+                let behind = Revision::new(source.revision().get().saturating_sub(back));
+                let spec = WatchSpec { selector, behind, previous, deletes: None };
+                set.insert(id, spec.clone());
+                log.watchers.push((spec, Vec::new()));
+                source.write(vec![put(first, 1)]);
+                let (asked, mut updates) = (source.revision(), 0);
+                while log.synced < Some(asked) {
+                    source.write(vec![put(updates % 9, 1), put((updates + 4) % 9, 1)]);
+                    log.note(set.next(Some(asked)).await, &source);
+                    updates += 1;
+                    assert!(updates < 100, "no progress");
+                }
+            }
+        });
+    }
+}

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::set::Ticket;
 use crate::types::{KeyRange, Revision, Selector, prefixes_of};
 
 /// Where a follower is told.
@@ -18,13 +19,22 @@ pub(super) struct Wakeup {
     /// The first revision that changes a key of it and that it has not looked at; 0 for none.
     pending: AtomicU64,
     news: Notify,
+    /// For a watcher in a set, which is queued instead of woken.
+    pub(super) ticket: Option<Ticket>,
 }
 
 impl Wakeup {
+    pub(super) fn in_set(ticket: Ticket) -> Self {
+        Self { ticket: Some(ticket), ..Self::default() }
+    }
+
     fn set(&self, revision: Revision) {
         // One that has not looked since the last time will find this as well.
         if self.pending.compare_exchange(0, revision.get(), Ordering::AcqRel, Ordering::Relaxed).is_ok() {
-            self.news.notify_one();
+            match &self.ticket {
+                Some(ticket) => ticket.enqueue(),
+                None => self.news.notify_one(),
+            }
         }
     }
 
@@ -36,11 +46,16 @@ impl Wakeup {
     /// Takes what is new, once there is something.
     pub(super) async fn take(&self) -> Revision {
         loop {
-            match self.pending.swap(0, Ordering::AcqRel) {
-                0 => self.news.notified().await,
-                revision => return Revision::new(revision),
+            match self.try_take() {
+                None => self.news.notified().await,
+                Some(revision) => return revision,
             }
         }
+    }
+
+    /// Takes the first revision with a new change, if there is one.
+    pub(super) fn try_take(&self) -> Option<Revision> {
+        Some(Revision::new(self.pending.swap(0, Ordering::AcqRel))).filter(|revision| *revision > Revision::ZERO)
     }
 }
 

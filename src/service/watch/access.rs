@@ -26,7 +26,12 @@ pub(in crate::service) struct StreamAccess {
     users: Option<latest_value::Receiver<Users>>,
 }
 
-fn authorize(node: &Node, caller: &Caller, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), ServiceError> {
+pub(super) fn authorize(
+    node: &Node,
+    caller: &Caller,
+    rights: &[Permission],
+    keys: KeySpan<'_>,
+) -> Result<(), ServiceError> {
     node.check_permissions_current()?;
     let users = node.users();
     caller.check(&users)?;

@@ -1,0 +1,110 @@
+//! Waits for a lock without a time limit, across failovers, as etcd's Lock and Campaign do.
+//!
+//! A caller that gives up leaves the queue. A claim that has reached the front is never withdrawn: another request with the
+//! same lease may have been told that it holds the lock.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::{Claim, HeldLock, LockError, Position, STEP_TIMEOUT, created_at, position, read_failed};
+use crate::clock;
+use crate::node::{ReadError, WriteError};
+use crate::service::{Caller, Freshness, Service, ServiceError};
+use crate::state::{Denial, Rejection, Txn, TxnOp};
+use crate::types::Selector;
+
+/// The pause before a step is repeated that found no leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// How often a withdrawal is tried while the queue moves.
+const WITHDRAWALS_MAX: usize = 8;
+
+/// Whether the step may succeed with another leader. Putting a claim twice does no harm.
+fn is_transient(error: &LockError) -> bool {
+    matches!(
+        error,
+        LockError::Service(
+            ServiceError::Read(ReadError::NoLeader | ReadError::NoQuorum)
+                | ServiceError::Write(WriteError::NoLeader | WriteError::NoQuorum | WriteError::OutcomeUnknown(_))
+        )
+    )
+}
+
+/// Why waiting ended, if the claim is gone.
+fn loss(error: &LockError) -> Option<&Rejection> {
+    let LockError::Service(ServiceError::Write(WriteError::Rejected(rejection))) = error else { return None };
+    matches!(rejection, Rejection::NoSuchLease { .. } | Rejection::Denied(Denial::Conflict(_))).then_some(rejection)
+}
+
+impl Service {
+    /// Acquires a lock with an existing lease, unless `abandoned` is cancelled first. The future must run to its end.
+    /// Returns `None` if the claim was deleted, or its lease ended, while it waited.
+    /// `claim.wait` is only the time between two looks at the queue.
+    pub(crate) async fn lock_unless(
+        &self,
+        claim: Claim,
+        abandoned: CancellationToken,
+    ) -> Result<Option<HeldLock>, LockError> {
+        let _permit = self.admission.waits.enter(1).map_err(ServiceError::from)?;
+        let began = self.node.revision();
+        let mut queued: Option<HeldLock> = None;
+        let error = loop {
+            let error = match &queued {
+                None => match self.enqueue(&claim, clock::now() + STEP_TIMEOUT).await {
+                    Ok(own) => {
+                        queued = Some(own);
+                        continue;
+                    }
+                    Err(error) => error,
+                },
+                Some(own) => {
+                    let (until, mut has_waited) = (clock::now() + claim.wait, false);
+                    let waiting = Box::pin(self.wait_for_lock(&claim, own, until, &mut has_waited));
+                    match abandoned.run_until_cancelled(waiting).await {
+                        Some(Ok(held)) => return Ok(Some(held)),
+                        Some(Err(error)) => error,
+                        None => LockError::Taken(claim.wait),
+                    }
+                }
+            };
+            match error {
+                error if abandoned.is_cancelled() => break error,
+                LockError::Taken(_) => {}
+                error if is_transient(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                error => match (loss(&error), &queued) {
+                    // The claim was that of an earlier request, whose withdrawal came after this retry.
+                    (Some(Rejection::Denied(_)), Some(own)) if own.token <= began => queued = None,
+                    (Some(_), Some(_)) => return Ok(None),
+                    _ => break error,
+                },
+            }
+        };
+        if let Some(own) = queued {
+            // If that fails, the claim ends with its lease.
+            let _ = Box::pin(self.withdraw(&claim, &own)).await;
+        }
+        Err(error)
+    }
+
+    /// Deletes a claim, provided that an earlier one still exists. Not as the caller, who may have lost the permission.
+    async fn withdraw(&self, claim: &Claim, own: &HeldLock) -> Result<(), LockError> {
+        let deadline = clock::now() + STEP_TIMEOUT;
+        for _ in 0..WITHDRAWALS_MAX {
+            let view = self.node.read(Freshness::default().options(deadline)).await.map_err(read_failed)?.view;
+            let (name, claimed) = (claim.name.clone(), own.clone());
+            let find_earlier = move || match position(&view, &name, &claimed)? {
+                Position::Holding(_) => Ok(None),
+                Position::After(key) | Position::Blocked(key) => view.get(&key).map_err(read_failed),
+            };
+            let Some(earlier) = self.scan(Some(deadline), find_earlier).await? else { break };
+            let compares =
+                vec![created_at(&own.key, own.token), created_at(&earlier.key, earlier.meta.create_revision)];
+            let success = vec![TxnOp::Delete { selector: Selector::Key(own.key.clone()) }];
+            if self.step(&Caller::SYSTEM, Txn { compares, success, failure: Vec::new() }, deadline).await?.succeeded {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,317 @@
+//! Many watches on one stream, each under an id, with progress notifications on request.
+//!
+//! A progress notification comes after every change up to its revision, and is never below a delivered change. A watch is
+//! authorized when it is created, after each read, and whenever permissions change. A previous value that was asked for is
+//! delivered, or the watch ends. Only the changes of a start at the compaction revision come without it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::access::authorize;
+use crate::clock;
+use crate::latest_value;
+use crate::node::{ChangeBatch, Node, SetUpdate, WatchError, WatchSet, WatchSpec};
+use crate::service::{Caller, Permit, Service, ServiceError};
+use crate::state::{Change, Denial, Permission, Users};
+use crate::types::{Revision, Selector};
+
+/// The most watches on one stream.
+const STREAM_WATCHES_MAX: usize = 10_000;
+
+/// How often an idle watch gets a progress notification if it asks for that. Kubernetes recommends this interval.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Further progress requests share a response while this many wait.
+const PROGRESS_REQUESTS_MAX: usize = 64;
+
+/// How long a watch without a start revision waits for this node to catch up.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+const RIGHTS: &[Permission] = &[Permission::Watch];
+
+/// A watch to add to a stream.
+#[derive(Debug)]
+pub(crate) struct NewWatch {
+    /// `None` takes the next free id, from 0.
+    pub(crate) id: Option<i64>,
+    pub(crate) selector: Selector,
+    /// The first revision to deliver, which may be in the future. `None` starts with the next change.
+    pub(crate) start: Option<Revision>,
+    pub(crate) previous: bool,
+    pub(crate) puts: bool,
+    pub(crate) deletes: bool,
+    /// Whether it gets progress notifications while it is idle.
+    pub(crate) notifies: bool,
+}
+
+/// Why a watch was not created.
+#[derive(Debug)]
+pub(crate) enum CreateError {
+    DuplicateId,
+    TooMany { limit: usize },
+    Service(ServiceError),
+}
+
+impl<E: Into<ServiceError>> From<E> for CreateError {
+    fn from(error: E) -> Self {
+        Self::Service(error.into())
+    }
+}
+
+/// Why the server has ended a watch.
+#[derive(Debug)]
+pub(crate) enum EndReason {
+    Compacted {
+        oldest: Revision,
+    },
+    /// The caller has lost the permission.
+    Denied,
+    /// The previous values of this revision exceed the limit.
+    PreviousTooLarge(Revision),
+}
+
+/// What a stream delivers.
+#[derive(Debug)]
+pub(crate) enum StreamUpdate {
+    /// Whole revisions in order. The watch now has all changes up to `revision`.
+    Changes { id: i64, batches: Vec<ChangeBatch>, revision: Revision },
+    /// This watch, or every watch, has all changes up to `revision`.
+    Progress { id: Option<i64>, revision: Revision },
+    /// Nothing follows for this watch.
+    Ended { id: i64, reason: EndReason },
+}
+
+struct OpenWatch {
+    selector: Selector,
+    /// No progress below this revision is reported: a client would resume from there.
+    floor: Revision,
+    /// Its start, if that was compacted when it was created, and so has no previous values.
+    compacted_start: Option<Revision>,
+    /// It filters out both puts and deletes.
+    is_muted: bool,
+    notifies: bool,
+    /// Whether it had changes in this interval.
+    was_active: bool,
+    is_progress_due: bool,
+    _permit: Permit,
+}
+
+/// See the module. Updates must be sent in order, and before the result of a later call.
+pub(crate) struct WatchStream {
+    node: Node,
+    caller: Caller,
+    set: WatchSet,
+    watches: BTreeMap<i64, OpenWatch>,
+    next_id: i64,
+    users: Option<latest_value::Receiver<Users>>,
+    ticks: Interval,
+    /// The revision of this node at each progress request that has no response yet.
+    requests: VecDeque<Revision>,
+    /// The revision of this node when progress notifications became due.
+    due: Option<Revision>,
+}
+
+impl Service {
+    /// Opens a stream without watches.
+    pub(crate) fn watch_stream(&self, caller: Caller) -> Result<WatchStream, ServiceError> {
+        let mut ticks = tokio::time::interval_at(clock::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(WatchStream {
+            node: self.node.clone(),
+            caller,
+            set: self.node.watch_set()?,
+            watches: BTreeMap::new(),
+            next_id: 0,
+            users: self.node.subscribe_users(),
+            ticks,
+            requests: VecDeque::new(),
+            due: None,
+        })
+    }
+
+    /// Adds a watch to a stream. Returns its id and the current revision, after which a watch without a start begins.
+    pub(crate) async fn add_watch(
+        &self,
+        stream: &mut WatchStream,
+        watch: NewWatch,
+    ) -> Result<(i64, Revision), CreateError> {
+        let NewWatch { id, selector, start, previous, puts, deletes, notifies } = watch;
+        if start.is_none() && self.node.leader().is_some() {
+            // A follower may have acknowledged a write that it has not applied yet. The watch must not deliver that.
+            self.node.catch_up(clock::now() + CATCH_UP_TIME).await;
+        }
+        self.node.confirm_permissions(self.deadline(None)).await?;
+        self.check(&stream.caller, RIGHTS, (&selector).into())?;
+        if id.is_some_and(|id| stream.watches.contains_key(&id)) {
+            return Err(CreateError::DuplicateId);
+        }
+        if stream.watches.len() >= STREAM_WATCHES_MAX {
+            return Err(CreateError::TooMany { limit: STREAM_WATCHES_MAX });
+        }
+        let permit = self.admission.watches.enter(1)?;
+        let (id, current) = (id.unwrap_or_else(|| stream.free_id()), self.node.revision());
+        let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
+        let only = (!puts || !deletes).then_some(!puts);
+        stream.set.insert(id, WatchSpec { selector: selector.clone(), behind, previous, deletes: only });
+        let watch = OpenWatch {
+            selector,
+            floor: start.unwrap_or(current),
+            compacted_start: start.filter(|start| *start <= stream.set.compacted()),
+            is_muted: !puts && !deletes,
+            notifies,
+            was_active: false,
+            is_progress_due: false,
+            _permit: permit,
+        };
+        stream.watches.insert(id, watch);
+        Ok((id, current))
+    }
+}
+
+/// The first revision with a change whose previous value is missing, other than `excused`.
+fn first_missing_previous(batches: &[ChangeBatch], excused: Option<Revision>) -> Option<Revision> {
+    batches.iter().find_map(|batch| {
+        let missing = batch.iter().enumerate().filter(|(at, _)| batch.is_previous_missing(*at));
+        let mut records = missing.map(|(_, (change, _))| &change.record);
+        let first = records.find(|record| {
+            Some(record.revision) != excused && !matches!(record.change, Change::Put { version: 1, .. })
+        });
+        first.map(|record| record.revision)
+    })
+}
+
+async fn changed(users: &mut Option<latest_value::Receiver<Users>>) {
+    let Some(receiver) = users else { return std::future::pending().await };
+    if receiver.changed().await.is_err() {
+        // The node stops, which ends the stream.
+        *users = None;
+    }
+}
+
+impl WatchStream {
+    fn free_id(&mut self) -> i64 {
+        loop {
+            let id = self.next_id;
+            self.next_id += 1;
+            if !self.watches.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    /// Ends a watch, and returns whether it existed.
+    pub(crate) fn cancel(&mut self, id: i64) -> bool {
+        let existed = self.watches.remove(&id).is_some();
+        if existed {
+            self.set.remove(id);
+        }
+        existed
+    }
+
+    /// Asks for a progress notification with the current revision or a later one.
+    pub(crate) fn request_progress(&mut self) {
+        self.requests.truncate(PROGRESS_REQUESTS_MAX - 1);
+        self.requests.push_back(self.node.revision());
+    }
+
+    /// The next updates, possibly none. An error ends the stream; its watches can resume on a new one. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Result<Vec<StreamUpdate>, ServiceError> {
+        let sync = self.requests.front().copied().or(self.due);
+        let update = tokio::select! {
+            biased;
+            () = changed(&mut self.users) => return self.end_unauthorized(),
+            _ = self.ticks.tick() => return self.tick().map(|()| Vec::new()),
+            update = self.set.next(sync) => update,
+        };
+        match update {
+            SetUpdate::Changes { id, batches, revision } => Ok(Vec::from_iter(self.deliver(id, batches, revision)?)),
+            SetUpdate::Failed { id, error: WatchError::Compacted { oldest } } => {
+                Ok(vec![self.end(id, EndReason::Compacted { oldest })])
+            }
+            SetUpdate::Failed { error: WatchError::Failed(error), .. } => Err(error.into()),
+            SetUpdate::Synced(revision) => self.check_caller().map(|()| self.progress(revision)),
+        }
+    }
+
+    fn end(&mut self, id: i64, reason: EndReason) -> StreamUpdate {
+        self.cancel(id);
+        StreamUpdate::Ended { id, reason }
+    }
+
+    /// Fails if the caller's credential is no longer valid, or this node cannot know.
+    fn check_caller(&self) -> Result<(), ServiceError> {
+        self.node.check_permissions_current()?;
+        Ok(self.caller.check(&self.node.users())?)
+    }
+
+    /// Whether the caller has lost the permission for this watch. An error concerns the whole stream.
+    fn is_denied(&self, watch: &OpenWatch) -> Result<bool, ServiceError> {
+        match authorize(&self.node, &self.caller, RIGHTS, (&watch.selector).into()) {
+            Err(ServiceError::Denied(Denial::NotAllowed { .. })) => Ok(true),
+            outcome => outcome.map(|()| false),
+        }
+    }
+
+    fn end_unauthorized(&mut self) -> Result<Vec<StreamUpdate>, ServiceError> {
+        self.check_caller()?;
+        let mut denied = Vec::new();
+        for (id, watch) in &self.watches {
+            denied.extend(self.is_denied(watch)?.then_some(*id));
+        }
+        Ok(denied.into_iter().map(|id| self.end(id, EndReason::Denied)).collect())
+    }
+
+    fn deliver(
+        &mut self,
+        id: i64,
+        batches: Vec<ChangeBatch>,
+        revision: Revision,
+    ) -> Result<Option<StreamUpdate>, ServiceError> {
+        let Some(watch) = self.watches.get(&id).filter(|watch| !watch.is_muted) else { return Ok(None) };
+        // After the read: a revocation that was committed before these changes is applied by now.
+        if self.is_denied(watch)? {
+            return Ok(Some(self.end(id, EndReason::Denied)));
+        }
+        if let Some(missing) = first_missing_previous(&batches, watch.compacted_start) {
+            let oldest = self.set.compacted();
+            let reason =
+                if missing <= oldest { EndReason::Compacted { oldest } } else { EndReason::PreviousTooLarge(missing) };
+            return Ok(Some(self.end(id, reason)));
+        }
+        self.watches.entry(id).and_modify(|watch| (watch.was_active, watch.is_progress_due) = (true, false));
+        Ok(Some(StreamUpdate::Changes { id, batches, revision }))
+    }
+
+    /// Makes a progress notification due for each watch that wants one and was idle for an interval.
+    fn tick(&mut self) -> Result<(), ServiceError> {
+        for watch in self.watches.values_mut().filter(|watch| watch.notifies) {
+            if !std::mem::take(&mut watch.was_active) {
+                watch.is_progress_due = true;
+                self.due.get_or_insert_with(|| self.node.revision());
+            }
+        }
+        self.check_caller()
+    }
+
+    /// The notifications that are owed, now that every watch is at this revision.
+    fn progress(&mut self, revision: Revision) -> Vec<StreamUpdate> {
+        let answered = self.requests.iter().take_while(|requested| **requested <= revision).count();
+        self.requests.drain(..answered);
+        self.due = None;
+        let have_all_started = self.watches.values().all(|watch| watch.floor <= revision);
+        let mut updates = Vec::new();
+        if have_all_started {
+            updates.resize_with(answered, || StreamUpdate::Progress { id: None, revision });
+        }
+        for (id, watch) in &mut self.watches {
+            // A watch that starts in the future must not keep the others from their response.
+            let is_owed = std::mem::take(&mut watch.is_progress_due) || answered > 0 && !have_all_started;
+            if is_owed && watch.floor <= revision {
+                updates.push(StreamUpdate::Progress { id: Some(*id), revision });
+            }
+        }
+        updates
+    }
+}

@@ -160,7 +160,19 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "migrate",
-        may_use: &["types", "codec", "tls", "client", "wire", "etcd_proto"],
+        may_use: &[
+            "types",
+            "codec",
+            "clock",
+            "encryption::DataFile",
+            "tls",
+            "state",
+            "node",
+            "service::is_supported_bcrypt",
+            "client",
+            "wire",
+            "etcd_proto",
+        ],
         crates: &["reqwest", "http", "tonic", "prost"],
     },
     Module {

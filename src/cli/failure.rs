@@ -126,6 +126,8 @@ impl From<migrate::Error> for Failure {
             migrate::Error::Client(error) => error.into(),
             migrate::Error::Output(error) => error.into(),
             migrate::Error::Invalid(message) => Self::usage(message),
+            migrate::Error::Corrupt(message) => Self::integrity(message),
+            migrate::Error::Build(error) => super::archive::restore_failure(*error),
             migrate::Error::Conflict(message) => Self::refused(message),
             migrate::Error::Contended(message) => Self::unavailable(message),
             migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),

@@ -17,10 +17,10 @@ use super::run_server::signal;
 use super::{Failure, fields, secret_file};
 use crate::client::Client;
 use crate::config::Name;
-use crate::migrate::etcd_gateway::Etcd;
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
 use crate::migrate::formats::{Header, Parsed, ReadOptions, TableOptions, excerpt, summarize};
 use crate::migrate::import::{Existing, Importer, Phase};
+use crate::migrate::live::SourceOptions;
 use crate::migrate::{folder, input};
 use crate::tls::ClientTls;
 use crate::types::redact_url;
@@ -30,7 +30,8 @@ use crate::types::redact_url;
 /// The whole input is checked first. If it has an error, nothing is written. Keys that already have the same value are
 /// not written again, so the same command resumes an interrupted import. Besides the formats below, it reads folders
 /// (one key for each file), gzip, and the output of 'etcdctl snapshot save', 'etcdctl get -w json' and 'quorate list
-/// --output json'. The detected format is reported on standard error.
+/// --output json'. The detected format is reported on standard error. To keep etcd's revisions, leases and users, use
+/// 'migrate' instead.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate import app.jsonl --dry-run\n  quorate import .env --prefix app/ --existing replace\n  quorate import config.yaml --prefix app/\n  consul kv export | quorate import -\n  quorate import etcd.db --prefix old/\n  quorate import http://etcd.example:2379 --follow"
@@ -107,6 +108,16 @@ struct EtcdArgs {
     /// Skip the copy, and follow the changes after this etcd revision; an earlier import prints it as followed_to
     #[arg(long, value_name = "REVISION", requires = "follow")]
     after: Option<u64>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// How to connect to etcd, and which of its keys to read.
+#[derive(Debug, clap::Args)]
+pub(super) struct SourceArgs {
+    /// Read only the keys with this prefix. They keep it
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    source_prefix: OsString,
     /// User for authentication at etcd; the password is prompted for, or read from standard input
     #[arg(long, value_name = "NAME")]
     source_user: Option<Name>,
@@ -138,9 +149,14 @@ impl Import {
         if let Some(source) = &mut source {
             parsed.pairs = std::mem::take(&mut source.pairs);
             parsed.warn_of_leases(source.leased);
+            if source.uses_gateway() {
+                note("etcd does not respond to gRPC at this URL, so it is read through its JSON gateway");
+            }
         } else {
             parsed = self.read().map_err(|reason| Failure::usage(format!("{name}: {reason}")))?;
             note(&format!("{name}: read as {}", parsed.description));
+            let source_prefix = self.running.source.prefix();
+            parsed.pairs.retain(|pair| pair.key.starts_with(&source_prefix));
         }
         let prefix = Bytes::copy_from_slice(self.prefix.as_encoded_bytes());
         let importer = Importer { prefix: &prefix, existing: self.existing.into(), dry_run: self.dry_run };
@@ -169,7 +185,7 @@ impl Import {
             ],
         )?;
 
-        let Some(source) = source.filter(|_| self.running.follow) else { return Ok(()) };
+        let Some(mut source) = source.filter(|_| self.running.follow) else { return Ok(()) };
         if self.running.after.is_none() {
             let extra = extra_keys(&client, &prefix, &entries).await?;
             if !extra.is_empty() {
@@ -178,7 +194,7 @@ impl Import {
         }
         // Following may take days.
         drop(entries);
-        follow(global, &source, &client, &prefix).await
+        follow(global, &mut source, &client, &prefix).await
     }
 
     /// Reads the file, the folder or standard input.
@@ -205,8 +221,13 @@ impl Import {
     }
 }
 
-impl EtcdArgs {
-    async fn open(&self, url: &str) -> Result<EtcdSource, Failure> {
+impl SourceArgs {
+    pub(super) fn prefix(&self) -> Bytes {
+        Bytes::copy_from_slice(self.source_prefix.as_encoded_bytes())
+    }
+
+    /// Reads the certificates and the password.
+    pub(super) fn options(&self, url: &str) -> Result<SourceOptions, Failure> {
         secret_file::require("--source-cert-key", self.source_cert_key.as_deref())?;
         let identity = self.source_cert.as_deref().zip(self.source_cert_key.as_deref());
         let tls = (self.source_cacert.is_some() || identity.is_some())
@@ -216,16 +237,22 @@ impl EtcdArgs {
             let password = password(&format!("etcd password for {user}: "))?;
             Ok::<_, Failure>((user.to_string(), password))
         });
-        let etcd = Etcd::open(url, tls, user.transpose()?).await?;
+        Ok(SourceOptions { url: url.to_owned(), tls, user: user.transpose()?, prefix: self.prefix() })
+    }
+}
+
+impl EtcdArgs {
+    async fn open(&self, url: &str) -> Result<EtcdSource, Failure> {
+        let options = self.source.options(url)?;
         let line = ProgressBar::new_spinner().with_message("reading etcd");
-        let source = EtcdSource::open(etcd, self.after, |keys| line.inc(keys as u64)).await;
+        let source = Box::pin(EtcdSource::open(options, self.after, |keys| line.inc(keys as u64))).await;
         line.finish_and_clear();
         Ok(source?)
     }
 }
 
 /// Follows etcd until a signal arrives. Fails if the cluster has not caught up by then.
-async fn follow(global: &Global, source: &EtcdSource, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
+async fn follow(global: &Global, source: &mut EtcdSource, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
     let line = ProgressBar::new_spinner();
     // Without a terminal there is no status line, so each change of status is printed.
     let printed = Cell::new(String::new());
@@ -243,14 +270,14 @@ async fn follow(global: &Global, source: &EtcdSource, client: &Client, prefix: &
             note(&format!("the key '{}' got a lease in etcd, so it is deleted here", excerpt(key)));
         }),
     };
-    let followed = source.follow(client, prefix, signal()?, show).await;
+    let followed = Box::pin(source.follow(client, prefix, signal()?, show)).await;
     line.finish_and_clear();
     let FollowResult { revision: applied, changes, leased } = followed?;
     fields::print(
         global,
         vec![("followed_to", json!(applied)), ("changes", json!(changes)), ("deleted_for_lease", json!(leased))],
     )?;
-    let newest = source.etcd.revision().await?;
+    let newest = source.newest().await?;
     if newest > applied {
         let behind = newest - applied;
         return Err(Failure::refused(format!(
@@ -260,7 +287,7 @@ async fn follow(global: &Global, source: &EtcdSource, client: &Client, prefix: &
     Ok(())
 }
 
-fn is_url(name: &str) -> bool {
+pub(super) fn is_url(name: &str) -> bool {
     name.starts_with("http://") || name.starts_with("https://")
 }
 

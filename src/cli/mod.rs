@@ -29,6 +29,7 @@ mod lease;
 mod level;
 mod lock;
 mod member;
+mod migrate;
 mod output;
 mod permissions;
 mod prompt;
@@ -111,6 +112,7 @@ enum Command {
     Sync(sync::SyncCommand),
     Export(export::Export),
     Import(import::Import),
+    Migrate(Box<migrate::Migrate>),
     #[command(subcommand)]
     Tls(tls::TlsCommand),
     #[command(subcommand)]
@@ -174,6 +176,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Doctor(doctor) => client_command(async { doctor.run(global).await }),
         Command::Export(export) => client_command(async { export.run(global).await }),
         Command::Import(import) => client_command(async { import.run(global).await }),
+        Command::Migrate(migrate) => client_command(async { migrate.run(global).await }),
         Command::Auth(command) => client_command(async { command.run(global).await }),
         Command::Audit(command) => client_command(async { command.run(global).await }),
         Command::Status(status) => client_command(async { status.run(global).await }),
@@ -199,7 +202,8 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
 /// Sets the umask and SIGHUP handling for the commands that need them. `lock` and `elect` must pass theirs on unchanged.
 fn prepare_process(command: &Command) -> Result<(), Failure> {
     let serves = matches!(command, Command::Serve(_) | Command::Dev(_));
-    if serves || matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Backup(_) | Command::Auth(_)) {
+    let creates_node = matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_));
+    if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
         permissions::restrict_new_files();
     }
     if serves { hangup::survive() } else { Ok(()) }

@@ -3,6 +3,7 @@
 use std::io;
 
 use crate::client;
+use crate::node::RestoreError;
 
 /// Why an import or export stopped.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,12 @@ pub(crate) enum Error {
     /// The input or an option is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// An etcd snapshot is corrupt.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The data directory of a migration can't be written.
+    #[error(transparent)]
+    Build(Box<RestoreError>),
     /// Keys in the cluster have other values.
     #[error("{0}")]
     Conflict(String),
@@ -25,6 +32,12 @@ pub(crate) enum Error {
     /// Another error, with a hint on how to continue.
     #[error("{cause}; {hint}")]
     Hinted { cause: Box<Self>, hint: String },
+}
+
+impl From<RestoreError> for Error {
+    fn from(error: RestoreError) -> Self {
+        Self::Build(Box::new(error))
+    }
 }
 
 impl Error {

@@ -1,4 +1,4 @@
-//! A client for the JSON gateway of etcd 3.4 and later, used by imports.
+//! A client for the JSON gateway of etcd 3.4 and later, used by imports if gRPC is not available.
 //!
 //! It reads all pages of one revision, then every change after it, in order. After a broken connection it resumes where
 //! it stopped.
@@ -125,6 +125,7 @@ struct RangeReply {
     header: Header,
     kvs: Vec<KeyValue>,
     more: bool,
+    count: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -288,11 +289,16 @@ impl Etcd {
     /// [`Error`].
     pub async fn page(&self, after: Option<&[u8]>, revision: u64) -> Result<EtcdPage, Error> {
         let from = after.map_or_else(|| OPEN.to_vec(), |key| [key, &[0]].concat());
-        let [from, open] = [&from[..], OPEN].map(|key| STANDARD.encode(key));
+        Ok(self.page_in(&from, OPEN, revision).await?.0)
+    }
+
+    /// The first page of a range, and the number of keys in the range.
+    pub(super) async fn page_in(&self, from: &[u8], end: &[u8], revision: u64) -> Result<(EtcdPage, u64), Error> {
+        let [from, end] = [from, end].map(|key| STANDARD.encode(key));
         let text = self.with_retries(async || {
             let mut limit = PAGE_KEYS;
             loop {
-                let body = json!({ "key": from, "range_end": open, "limit": limit, "revision": revision });
+                let body = json!({ "key": from, "range_end": end, "limit": limit, "revision": revision });
                 match self.fetch_body("/v3/kv/range", &body).await {
                     // Older gateways pass on 4 MiB at most.
                     Err(RequestError::Refused(StatusCode::TOO_MANY_REQUESTS, _)) if limit > 1 => limit /= 4,
@@ -300,12 +306,12 @@ impl Etcd {
                 }
             }
         });
-        let RangeReply { header, kvs, more } = serde_json::from_slice(&text.await?).map_err(unexpected)?;
+        let RangeReply { header, kvs, more, count } = serde_json::from_slice(&text.await?).map_err(unexpected)?;
         if header.revision.is_empty() {
             return Err(unexpected("it has no revision"));
         }
         let keys = kvs.iter().map(KeyValue::read).collect::<Result<_, _>>()?;
-        Ok(EtcdPage { keys, revision: number(&header.revision)?, more })
+        Ok((EtcdPage { keys, revision: number(&header.revision)?, more }, number(&count)?))
     }
 
     /// The newest revision.

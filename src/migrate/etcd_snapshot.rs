@@ -3,15 +3,19 @@
 //!
 //! The file is a bbolt database: pages of equal size that hold trees of buckets (see `internal/common` in bbolt). The
 //! bucket `key` maps each revision to an `mvccpb.KeyValue` message. A corrupt file is an error, never a panic. A
-//! trailing hash is checked. History, users and keys with leases are not read.
+//! trailing hash is checked. [`read`] is for imports; a migration visits the buckets of a [`Database`].
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use prost::Message as _;
 use sha2::{Digest, Sha256};
 
+use super::Error;
 use super::formats::Pair;
+use crate::etcd_proto::mvccpb::KeyValue;
 
 /// The start of a meta page, after the page header.
 const MAGIC: u32 = 0xED0C_DAED;
@@ -40,11 +44,16 @@ const META_BYTES: usize = 56;
 const DEPTH_MAX: usize = 64;
 
 /// A revision: two numbers, with a separator between them.
-const REVISION_BYTES: usize = 17;
+pub(super) const REVISION_BYTES: usize = 17;
 
 /// etcd's file has whole blocks of this size, unless a hash follows.
 const BLOCK_BYTES: usize = 512;
 const HASH_BYTES: usize = 32;
+
+/// A file is hashed in parts of this size. The first part holds both meta pages.
+const PART_BYTES: usize = 1024 * 1024;
+
+pub(super) const NO_KEYS: &str = "this bbolt file is not an etcd snapshot: it has no bucket 'key'";
 
 /// The live keys of a snapshot.
 pub(super) struct Snapshot {
@@ -79,55 +88,128 @@ fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01B3))
 }
 
-/// Pages by their numbers.
-struct Pages<'a> {
-    bytes: &'a [u8],
-    size: usize,
-    /// How many pages may still be read. A valid file refers to each page once.
-    left: Cell<usize>,
+/// Returns the bytes at an offset, or `None` if they can't be read.
+type ReadAt<'a> = Box<dyn Fn(usize, usize) -> Option<Bytes> + 'a>;
+
+/// Visits each element of a tree, in key order: its flags, key and value.
+type Visitor<'a> = &'a mut dyn FnMut(u32, Bytes, Bytes) -> Result<(), Error>;
+
+/// A bbolt database whose hash, if it has one, is verified.
+pub(super) struct Database<'a> {
+    read_at: ReadAt<'a>,
+    /// The length without the hash.
+    len: usize,
+    has_hash: bool,
+    page_bytes: usize,
+    root: u64,
+    /// How many pages may still be read in this visit. A valid file refers to each page once.
+    pages_left: Cell<usize>,
 }
 
-/// Visits each element of a tree, in key order.
-type Visitor<'a, 'b> = &'b mut dyn FnMut(u32, &'a [u8], &'a [u8]) -> Option<()>;
+fn corrupt() -> Error {
+    Error::Corrupt("the etcd snapshot is corrupt or truncated".to_owned())
+}
 
-impl<'a> Pages<'a> {
-    fn page(&self, number: u64) -> Option<&'a [u8]> {
-        self.left.set(self.left.get().checked_sub(1)?);
-        let begin = usize::try_from(number).ok()?.checked_mul(self.size)?;
-        // A hole in a file has no number.
-        if u64_at(self.bytes, begin)? != number {
-            return None;
+impl<'a> Database<'a> {
+    /// Opens a file, which is then read page by page.
+    pub(super) fn open_file(file: &'a impl FileExt, len: u64) -> Result<Self, Error> {
+        let len = usize::try_from(len).map_err(|_| corrupt())?;
+        // The hash of a file that was cut or extended would go unchecked.
+        if ![0, HASH_BYTES].contains(&(len % BLOCK_BYTES)) {
+            return Err(corrupt());
         }
-        let more = u32_at(self.bytes, begin.checked_add(12)?)? as usize;
-        self.bytes.get(begin..begin.checked_add(self.size.checked_mul(more.checked_add(1)?)?)?)
+        let read_at = |offset, len| {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset as u64).ok().map(|()| bytes.into())
+        };
+        Self::open(Box::new(read_at), len)
     }
 
-    /// Walks the tree below a page; `None` if it is corrupt.
-    fn walk(&self, page: &'a [u8], depth: usize, each: Visitor<'a, '_>) -> Option<()> {
-        let (flags, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
-        for element in (0..count).map(|at| PAGE_HEADER + at * ELEMENT) {
-            match flags {
-                BRANCH if depth < DEPTH_MAX => self.walk(self.page(u64_at(page, element + 8)?)?, depth + 1, each)?,
-                LEAF => {
-                    let [flags, place, key, value] = [0, 4, 8, 12].map(|at| u32_at(page, element + at));
-                    let key_begins = element.checked_add(place? as usize)?;
-                    let value_begins = key_begins.checked_add(key? as usize)?;
-                    let value_ends = value_begins.checked_add(value? as usize)?;
-                    each(flags?, page.get(key_begins..value_begins)?, page.get(value_begins..value_ends)?)?;
-                }
-                _ => return None,
+    fn open(read_at: ReadAt<'a>, len: usize) -> Result<Self, Error> {
+        let has_hash = len % BLOCK_BYTES == HASH_BYTES;
+        let len = if has_hash { len - HASH_BYTES } else { len };
+        let part = |offset: usize| read_at(offset, PART_BYTES.min(len - offset)).ok_or_else(corrupt);
+        if has_hash {
+            let mut hash = Sha256::new();
+            for offset in (0..len).step_by(PART_BYTES) {
+                hash.update(&part(offset)?);
+            }
+            if read_at(len, HASH_BYTES).ok_or_else(corrupt)? != hash.finalize()[..] {
+                let message = "the etcd snapshot is corrupt: its content does not match its hash";
+                return Err(Error::Corrupt(message.to_owned()));
             }
         }
-        Some(())
+        let (page_bytes, root) = meta(&part(0)?).ok_or_else(corrupt)?;
+        Ok(Self { read_at, len, has_hash, page_bytes, root, pages_left: Cell::new(0) })
     }
 
-    /// The page on which a bucket begins. A small bucket is stored inline.
-    fn bucket(&self, value: &'a [u8]) -> Option<&'a [u8]> {
-        match u64_at(value, 0)? {
-            0 => value.get(BUCKET_HEADER..),
+    pub(super) fn has_hash(&self) -> bool {
+        self.has_hash
+    }
+
+    /// Calls `each` with every key and value of a bucket, in key order. Returns whether the bucket exists.
+    pub(super) fn visit(
+        &self,
+        bucket: &str,
+        mut each: impl FnMut(Bytes, Bytes) -> Result<(), Error>,
+    ) -> Result<bool, Error> {
+        self.pages_left.set(self.len / self.page_bytes);
+        let mut found = None;
+        self.walk(&self.page(self.root).ok_or_else(corrupt)?, 0, &mut |flags, name, value| {
+            if name == bucket && flags & IS_BUCKET != 0 {
+                found = Some(value);
+            }
+            Ok(())
+        })?;
+        let Some(header) = found else { return Ok(false) };
+        let page = match u64_at(&header, 0).ok_or_else(corrupt)? {
+            // A small bucket is stored inline.
+            0 => header.get(BUCKET_HEADER..).map(|page| header.slice_ref(page)),
             root => self.page(root),
+        };
+        self.walk(&page.ok_or_else(corrupt)?, 0, &mut |_, key, value| each(key, value))?;
+        Ok(true)
+    }
+
+    fn page(&self, number: u64) -> Option<Bytes> {
+        self.pages_left.set(self.pages_left.get().checked_sub(1)?);
+        let begin = usize::try_from(number).ok()?.checked_mul(self.page_bytes)?;
+        let read = |len: usize| (begin.checked_add(len)? <= self.len).then(|| (self.read_at)(begin, len))?;
+        // A hole in a file has no number.
+        let first = read(self.page_bytes).filter(|page| u64_at(page, 0) == Some(number))?;
+        match u32_at(&first, 12)? as usize {
+            0 => Some(first),
+            more => read(self.page_bytes.checked_mul(more.checked_add(1)?)?),
         }
     }
+
+    /// Walks the tree below a page.
+    fn walk(&self, page: &Bytes, depth: usize, each: Visitor<'_>) -> Result<(), Error> {
+        let (flags, count) = u16_at(page, 8).zip(u16_at(page, 10)).ok_or_else(corrupt)?;
+        for element in (0..usize::from(count)).map(|at| PAGE_HEADER + at * ELEMENT) {
+            match flags {
+                BRANCH if depth < DEPTH_MAX => {
+                    let child = u64_at(page, element + 8).and_then(|number| self.page(number));
+                    self.walk(&child.ok_or_else(corrupt)?, depth + 1, each)?;
+                }
+                LEAF => {
+                    let (flags, key, value) = leaf_element(page, element).ok_or_else(corrupt)?;
+                    each(flags, page.slice_ref(key), page.slice_ref(value))?;
+                }
+                _ => return Err(corrupt()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The flags, key and value of the element at an offset.
+fn leaf_element(page: &[u8], element: usize) -> Option<(u32, &[u8], &[u8])> {
+    let [flags, place, key, value] = [0, 4, 8, 12].map(|at| u32_at(page, element + at));
+    let key_begins = element.checked_add(place? as usize)?;
+    let value_begins = key_begins.checked_add(key? as usize)?;
+    let value_ends = value_begins.checked_add(value? as usize)?;
+    Some((flags?, page.get(key_begins..value_begins)?, page.get(value_begins..value_ends)?))
 }
 
 /// The page size and the root page, from the newer of the intact meta pages.
@@ -143,89 +225,29 @@ fn meta(bytes: &[u8]) -> Option<(usize, u64)> {
     places.filter_map(meta).max().map(|(_, size, root)| (size, root))
 }
 
-/// One version of a key.
-#[derive(Default)]
-struct Version<'a> {
-    key: &'a [u8],
-    value: &'a [u8],
-    lease: u64,
-}
-
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 0x7F) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
-}
-
-/// Reads a message of protocol buffers whose fields are numbers and bytes.
-fn version(mut bytes: &[u8]) -> Option<Version<'_>> {
-    let mut version = Version::default();
-    while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
-        let number = varint(&mut bytes)?;
-        match tag & 7 {
-            0 if tag >> 3 == 6 => version.lease = number,
-            0 => {}
-            2 => {
-                let (field, rest) = bytes.split_at_checked(usize::try_from(number).ok()?)?;
-                bytes = rest;
-                match tag >> 3 {
-                    1 => version.key = field,
-                    5 => version.value = field,
-                    _ => {}
-                }
-            }
-            _ => return None,
-        }
-    }
-    Some(version)
-}
-
 /// Reads the newest value of each key.
 pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
-    let corrupt = || "the etcd snapshot is corrupt or truncated".to_owned();
-    let mut pages = &bytes[..];
-    if bytes.len() % BLOCK_BYTES == HASH_BYTES {
-        let (content, hash) = bytes.split_at(bytes.len() - HASH_BYTES);
-        if Sha256::digest(content)[..] != *hash {
-            return Err("the etcd snapshot is corrupt: its content does not match its hash".to_owned());
-        }
-        pages = content;
-    }
-    let (size, root) = meta(pages).ok_or_else(corrupt)?;
-    let pages = Pages { bytes: pages, size, left: Cell::new(pages.len() / size) };
-    let mut keys = None;
-    let mut find = |flags, name: &[u8], value| {
-        if name == b"key" && flags & IS_BUCKET != 0 {
-            keys = Some(value);
-        }
-        Some(())
-    };
-    pages.page(root).and_then(|root| pages.walk(root, 0, &mut find)).ok_or_else(corrupt)?;
-    let keys = keys.ok_or("this bbolt file is not an etcd snapshot: it has no bucket 'key'")?;
-    let mut newest: BTreeMap<&[u8], Option<Version<'_>>> = BTreeMap::new();
-    let mut take = |_, revision: &[u8], value| {
-        let version = version(value)?;
+    let read_at = |offset: usize, len| Some(bytes.slice_ref(bytes.get(offset..)?.get(..len)?));
+    let mut newest = BTreeMap::new();
+    let take = |revision: Bytes, value| {
+        let version = KeyValue::decode(value).map_err(|_| corrupt())?;
         // The revision of a delete is followed by a tombstone marker.
-        newest.insert(version.key, (revision.len() == REVISION_BYTES).then_some(version));
-        Some(())
+        newest.insert(version.key, (revision.len() == REVISION_BYTES).then_some((version.value, version.lease)));
+        Ok(())
     };
-    pages.bucket(keys).and_then(|page| pages.walk(page, 0, &mut take)).ok_or_else(corrupt)?;
-    let live = newest.into_values().flatten();
-    let (leased, permanent): (Vec<_>, Vec<_>) = live.partition(|version| version.lease != 0);
-    let pair = |version: Version<'_>| Pair {
-        key: bytes.slice_ref(version.key),
-        value: bytes.slice_ref(version.value),
-        line: 0,
-    };
-    Ok(Snapshot { pairs: permanent.into_iter().map(pair).collect(), leased: leased.len() })
+    let visited = Database::open(Box::new(read_at), bytes.len()).and_then(|database| database.visit("key", take));
+    if !visited.map_err(|error| error.to_string())? {
+        return Err(NO_KEYS.to_owned());
+    }
+    let mut snapshot = Snapshot { pairs: Vec::new(), leased: 0 };
+    for (key, version) in newest {
+        match version {
+            Some((value, 0)) => snapshot.pairs.push(Pair { key, value, line: 0 }),
+            Some(_) => snapshot.leased += 1,
+            None => {}
+        }
+    }
+    Ok(snapshot)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! A running etcd as the source of an import: a copy of one revision, then every change after it.
 //!
 //! Changes are applied in order, so both stores are equal once the import has caught up. Keys with leases are skipped.
+//! etcd is read through gRPC, or through its JSON gateway if a proxy passes only that.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,8 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 
-use super::etcd_gateway::{Etcd, EtcdChange, EtcdKey};
+use super::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey};
 use super::formats::{ItemError, Pair};
+use super::live::{Connection, Pager, SourceError, SourceOptions, Tracker, is_delete, with_patience};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::types::{Key, KeyRange};
@@ -22,11 +24,36 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An etcd, and its keys at one revision.
 pub(crate) struct EtcdSource {
-    pub(crate) etcd: Etcd,
+    transport: Transport,
+    /// Only keys with this prefix are read.
+    prefix: Bytes,
+    /// With gRPC; it continues after the copy.
+    tracker: Option<Tracker>,
     revision: u64,
     pub(crate) pairs: Vec<Pair>,
     /// How many keys were skipped because they have leases.
     pub(crate) leased: usize,
+}
+
+enum Transport {
+    Grpc(Connection),
+    Gateway(Etcd),
+}
+
+/// The changes after the copy.
+enum Changes<'a> {
+    Grpc(&'a mut Tracker),
+    Gateway(Box<EtcdChanges>),
+}
+
+/// The next changes of keys without leases.
+#[derive(Default)]
+struct ChangeBatch {
+    changes: Vec<EtcdChange>,
+    /// The keys that are deleted only because they got a lease.
+    newly_leased: Vec<Bytes>,
+    /// The revision of etcd that these changes complete, if any.
+    revision: Option<u64>,
 }
 
 /// The progress of following an etcd.
@@ -54,43 +81,115 @@ pub(crate) struct FollowResult {
 struct Replication<'a> {
     client: &'a Client,
     prefix: &'a [u8],
+    source_prefix: &'a [u8],
     changes: Cell<usize>,
     leased: Cell<usize>,
     /// Every change up to this revision of etcd is applied.
     applied: Cell<u64>,
 }
 
+impl Transport {
+    async fn open(options: SourceOptions) -> Result<Self, Error> {
+        let grpc = match Connection::open(options.clone()).await {
+            Ok(connection) => return Ok(Self::Grpc(connection)),
+            Err(error) if error.is_from_etcd() && !matches!(error, SourceError::Unavailable(_)) => {
+                return Err(error.into());
+            }
+            Err(error) => error,
+        };
+        let gateway = async {
+            let etcd = Etcd::open(&options.url, options.tls, options.user).await?;
+            etcd.revision().await.map(|_| Self::Gateway(etcd))
+        };
+        gateway.await.map_err(|error| Error::from(error).with(&format!("gRPC failed, too: {grpc}")))
+    }
+
+    async fn revision(&self) -> Result<u64, Error> {
+        match self {
+            Self::Grpc(connection) => Ok(connection.revision().await?.cast_unsigned()),
+            Self::Gateway(etcd) => Ok(etcd.revision().await?),
+        }
+    }
+}
+
+impl Changes<'_> {
+    async fn next(&mut self) -> Result<ChangeBatch, Error> {
+        let tracker = match self {
+            Self::Grpc(tracker) => tracker,
+            Self::Gateway(watch) => {
+                let changes = watch.next().await?;
+                let newly_leased = std::mem::take(&mut watch.newly_leased);
+                return Ok(ChangeBatch { changes, newly_leased, revision: Some(watch.given) });
+            }
+        };
+        let mut batch = ChangeBatch::default();
+        for event in tracker.next().await? {
+            let (is_delete, previous_lease) = (is_delete(&event), event.prev_kv.map(|kv| kv.lease));
+            let kv = event.kv.unwrap_or_default();
+            match (is_delete, kv.lease, previous_lease) {
+                (true, _, None | Some(0)) => batch.changes.push(EtcdChange::Delete(kv.key)),
+                (false, 0, _) => batch.changes.push(EtcdChange::Put(kv.key, kv.value)),
+                (false, _, Some(0)) => {
+                    batch.newly_leased.push(kv.key.clone());
+                    batch.changes.push(EtcdChange::Delete(kv.key));
+                }
+                (_, _, _) => {}
+            }
+        }
+        Ok(ChangeBatch { revision: tracker.revision().map(i64::cast_unsigned), ..batch })
+    }
+}
+
 impl EtcdSource {
     /// Reads all keys at one revision, or none if only the changes `after` a revision are wanted. `progress` gets each page's size.
-    pub(crate) async fn open(etcd: Etcd, after: Option<u64>, progress: impl Fn(usize)) -> Result<Self, Error> {
+    pub(crate) async fn open(
+        options: SourceOptions,
+        after: Option<u64>,
+        progress: impl Fn(usize),
+    ) -> Result<Self, Error> {
+        let prefix = options.prefix.clone();
+        let transport = Transport::open(options).await?;
         if let Some(revision) = after {
-            let newest = etcd.revision().await?;
+            let newest = transport.revision().await?;
             if revision > newest {
                 return Err(Error::invalid(format!(
                     "--after is {revision}, but the latest revision of etcd is {newest}"
                 )));
             }
-            return Ok(Self { etcd, revision, pairs: Vec::new(), leased: 0 });
         }
-        let (mut pairs, mut leased, mut revision, mut last_key) = (Vec::new(), 0, 0, None::<Bytes>);
-        loop {
-            let page = etcd.page(last_key.as_deref(), revision).await?;
-            // The first page fixes the revision of all pages.
-            revision = if revision == 0 { page.revision } else { revision };
-            last_key = page.keys.last().map(|entry| entry.key.clone());
-            progress(page.keys.len());
-            for EtcdKey { key, value, is_leased } in page.keys {
-                if is_leased { leased += 1 } else { pairs.push(Pair { key, value, line: 0 }) }
+        let (mut tracker, mut revision, mut keys) = (None, after.unwrap_or(0), BTreeMap::new());
+        match &transport {
+            Transport::Grpc(connection) => {
+                // Revision 1 of etcd has no changes.
+                let start = after.map(|after| after.max(1).cast_signed());
+                let tracker = tracker.insert(Tracker::open(connection.clone(), start).await?);
+                if after.is_none() {
+                    revision = copy(tracker, &mut keys, progress).await?;
+                }
             }
-            if !page.more || last_key.is_none() {
-                return Ok(Self { etcd, revision, pairs, leased });
+            Transport::Gateway(etcd) if after.is_none() => {
+                revision = copy_through_gateway(etcd, &prefix, &mut keys, progress).await?;
             }
+            Transport::Gateway(_) => {}
         }
+        let leased = keys.values().filter(|value| value.is_none()).count();
+        let pairs = keys.into_iter().filter_map(|(key, value)| Some(Pair { key, value: value?, line: 0 })).collect();
+        Ok(Self { transport, prefix, tracker, revision, pairs, leased })
+    }
+
+    /// Whether etcd is read through its JSON gateway.
+    pub(crate) fn uses_gateway(&self) -> bool {
+        matches!(self.transport, Transport::Gateway(_))
+    }
+
+    /// The latest revision of etcd.
+    pub(crate) async fn newest(&self) -> Result<u64, Error> {
+        self.transport.revision().await
     }
 
     /// Applies every change after the copy until `stop` completes, and reports the lag once a second.
     pub(crate) async fn follow(
-        &self,
+        &mut self,
         client: &Client,
         prefix: &[u8],
         stop: impl Future<Output = ()>,
@@ -99,13 +198,18 @@ impl EtcdSource {
         let following = Replication {
             client,
             prefix,
+            source_prefix: &self.prefix,
             changes: Cell::new(0),
             leased: Cell::new(0),
             applied: Cell::new(self.revision),
         };
+        let changes = match (&self.transport, &mut self.tracker) {
+            (Transport::Gateway(etcd), _) => Changes::Gateway(Box::new(etcd.changes(self.revision))),
+            (Transport::Grpc(_), tracker) => Changes::Grpc(tracker.as_mut().expect("a gRPC source has a tracker")),
+        };
         tokio::select! {
-            ended = following.run(&self.etcd, &report) => ended?,
-            ended = following.measure_lag(&self.etcd, &report) => ended?,
+            ended = following.run(changes, &report) => ended?,
+            ended = following.measure_lag(&self.transport, &report) => ended?,
             () = stop => {}
         }
         Ok(FollowResult {
@@ -114,6 +218,52 @@ impl EtcdSource {
             leased: following.leased.get(),
         })
     }
+}
+
+/// The values of etcd's keys; `None` for a key with a lease.
+type Values = BTreeMap<Bytes, Option<Bytes>>;
+
+/// Reads all keys, and returns their revision.
+async fn copy(tracker: &mut Tracker, keys: &mut Values, progress: impl Fn(usize)) -> Result<u64, Error> {
+    let newest = tracker.newest();
+    loop {
+        let events = with_patience(async || tracker.next().await).await?;
+        progress(events.len());
+        for event in events {
+            let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
+            if is_delete {
+                keys.remove(&kv.key)
+            } else {
+                keys.insert(kv.key, (kv.lease == 0).then_some(kv.value))
+            };
+        }
+        if let Some(revision) = tracker.revision().filter(|revision| *revision >= newest) {
+            return Ok(revision.cast_unsigned());
+        }
+    }
+}
+
+/// As [`copy`]. A compaction ends it.
+async fn copy_through_gateway(
+    etcd: &Etcd,
+    prefix: &Bytes,
+    keys: &mut Values,
+    progress: impl Fn(usize),
+) -> Result<u64, Error> {
+    let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
+    let (mut pager, mut revision) = (Pager::new(&range), 0);
+    while pager.cursor().is_some() {
+        let (start, end) = pager.next_range();
+        let (page, count) = etcd.page_in(&start, &end, revision).await?;
+        // The first page fixes the revision of all pages.
+        revision = if revision == 0 { page.revision } else { revision };
+        progress(page.keys.len());
+        pager.advance(&page.keys.iter().map(|entry| &entry.key[..]).collect::<Vec<_>>(), page.more, count);
+        keys.extend(
+            page.keys.into_iter().map(|EtcdKey { key, value, is_leased }| (key, (!is_leased).then_some(value))),
+        );
+    }
+    Ok(revision)
 }
 
 /// The keys under `prefix` that the import does not have. They may have been deleted in etcd after an earlier import.
@@ -131,26 +281,27 @@ pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) 
 }
 
 impl Replication<'_> {
-    async fn run(&self, etcd: &Etcd, report: impl Fn(FollowEvent)) -> Result<(), Error> {
-        let mut changes = etcd.changes(self.applied.get());
+    async fn run(&self, mut source: Changes<'_>, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
-            let batch = match changes.next().await {
+            let ChangeBatch { mut changes, mut newly_leased, revision } = match source.next().await {
                 // etcd may be restarting.
-                Err(client::Error::Unavailable { .. }) => continue,
+                Err(Error::Client(client::Error::Unavailable { .. })) => continue,
                 batch => batch?,
             };
+            changes.retain(|(EtcdChange::Put(key, _) | EtcdChange::Delete(key))| key.starts_with(self.source_prefix));
+            newly_leased.retain(|key| key.starts_with(self.source_prefix));
             let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
             // Reported first, so that an interruption can't leave a deletion unreported.
-            self.leased.set(self.leased.get() + changes.newly_leased.len());
-            for key in changes.newly_leased.drain(..) {
+            self.leased.set(self.leased.get() + newly_leased.len());
+            for key in newly_leased {
                 report(FollowEvent::Leased([self.prefix, &key].concat().into()));
             }
-            self.apply(batch).await.map_err(hint)?;
-            self.applied.set(changes.given);
+            self.apply(changes).await.map_err(hint)?;
+            self.applied.set(revision.unwrap_or(self.applied.get()));
         }
     }
 
-    async fn measure_lag(&self, etcd: &Etcd, report: impl Fn(FollowEvent)) -> Result<(), Error> {
+    async fn measure_lag(&self, etcd: &Transport, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
             // Read before the request: the watch can pass the revision in a response that is still on its way.
             let applied = self.applied.get();
@@ -167,8 +318,10 @@ impl Replication<'_> {
                         lag => FollowEvent::Lagging(lag),
                     });
                 }
-                Err(error @ client::Error::Unavailable { .. }) => report(FollowEvent::Unreachable(error)),
-                Err(error) => return Err(error.into()),
+                Err(Error::Client(error @ client::Error::Unavailable { .. })) => {
+                    report(FollowEvent::Unreachable(error))
+                }
+                Err(error) => return Err(error),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -11,7 +11,7 @@ use super::formats::{Parsed, ReadOptions};
 /// The most that a gzip file may unpack to. The whole input is held in memory, and gzip can expand a thousandfold.
 const UNPACKED_BYTES_MAX: u64 = 512 << 20;
 
-const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+pub(super) const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 /// The first bytes of files that can't be imported, and what to do instead.
 const UNSUPPORTED: &[(&[u8], &str)] = &[
@@ -65,7 +65,7 @@ fn gunzip(bytes: &[u8], bytes_max: u64) -> Result<Vec<u8>, String> {
     Ok(unpacked)
 }
 
-fn unsupported(bytes: &[u8]) -> Option<&'static str> {
+pub(super) fn unsupported(bytes: &[u8]) -> Option<&'static str> {
     // A tar archive begins with a file name that is padded with zeros.
     if bytes.get(257..262) == Some(b"ustar") && bytes[99] == 0 {
         return Some(if bytes.starts_with(b"meta.json\0") {

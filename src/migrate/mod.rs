@@ -1,8 +1,9 @@
 //! Import and export of keys and values: files, folders, etcd snapshots and a running etcd.
 //!
-//! Revisions and leases are not carried over, because they mean nothing in another cluster. This module prints nothing: it reports
-//! progress through callbacks.
+//! An import writes into a running cluster, so it does not keep revisions and leases. `cluster` keeps them, by creating a
+//! new cluster from an etcd. This module prints nothing: it reports progress through callbacks.
 
+pub(crate) mod cluster;
 pub(crate) mod compare;
 mod error;
 pub(crate) mod etcd_gateway;
@@ -13,6 +14,7 @@ pub(crate) mod folder;
 pub(crate) mod formats;
 pub(crate) mod import;
 pub(crate) mod input;
+pub(crate) mod live;
 
 use bytes::Bytes;
 pub(crate) use error::Error;

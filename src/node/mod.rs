@@ -57,6 +57,7 @@ pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
+pub(crate) use lifecycle::restore::ClusterBuilder;
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub use lifecycle::start::{NodeConfig, Origin, StartError};
 pub use membership::{

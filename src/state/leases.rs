@@ -50,7 +50,7 @@ impl Lease {
         self.ttl_ms == 0
     }
 
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
         match &self.owner {
             Some(owner) => postcard::to_io(owner, plain).expect("plain data is always serialized").into(),
@@ -239,7 +239,7 @@ impl<'a> LeaseChanges<'a> {
     }
 }
 
-fn attached(lease: LeaseId, key: &[u8]) -> InternalKey<'static> {
+pub(super) fn attached(lease: LeaseId, key: &[u8]) -> InternalKey<'static> {
     InternalKey::Attached(lease, xxh3_128(key))
 }
 

@@ -4,6 +4,8 @@
 //! checkpoints. This code reads no clock, random number or environment. Readers see applied entries after
 //! [`StateMachine::publish`].
 
+mod adopt;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -6,12 +6,16 @@
 //! A directory that holds anything else is refused and left unchanged. No node starts in a directory with an unfinished
 //! restore. An interrupted restore reuses what it has downloaded.
 
+mod builder;
+
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+pub(crate) use builder::ClusterBuilder;
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
 use crate::backup::plan::RestorePoint;

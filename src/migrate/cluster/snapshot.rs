@@ -1,0 +1,133 @@
+//! Migrates from an etcd snapshot file. The file is read page by page, so its size does not affect memory use.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Cursor, Read, Write as _};
+use std::path::Path;
+
+use flate2::read::MultiGzDecoder;
+use prost::Message;
+
+use super::users::EtcdAuth;
+use super::{Metadata, Migrated, Migration};
+use crate::encryption::DataFile;
+use crate::etcd_proto::mvccpb::KeyValue;
+use crate::migrate::Error;
+use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_snapshot};
+use crate::migrate::input::{GZIP_MAGIC, unsupported};
+
+/// Enough of a file's start to detect its format.
+const HEAD_BYTES: u64 = 512;
+
+/// A stream is copied to a temporary file in parts of this size.
+const BUFFER_BYTES: usize = 1024 * 1024;
+
+/// A record of etcd's bucket `lease`.
+#[derive(Message)]
+struct StoredLease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+}
+
+/// A file that begins like an etcd snapshot.
+pub(crate) enum SnapshotInput {
+    /// It can be read in place.
+    File(File),
+    /// It is compressed, or a pipe.
+    Stream(Box<dyn Read>),
+}
+
+/// The first bytes of a stream, and the whole stream.
+fn peek(mut stream: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+    let mut head = Vec::new();
+    stream.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(stream))))
+}
+
+fn unreadable(error: io::Error) -> Error {
+    Error::invalid(format!("can't read the etcd snapshot: {error}"))
+}
+
+pub(super) fn decode<T: Message + Default>(bytes: &[u8]) -> Result<T, Error> {
+    T::decode(bytes).map_err(|error| Error::Corrupt(format!("the etcd snapshot is corrupt: {error}")))
+}
+
+/// The first number of a revision as etcd stores it.
+fn main_revision(bytes: &[u8]) -> i64 {
+    bytes.first_chunk().copied().map_or(0, i64::from_be_bytes)
+}
+
+impl SnapshotInput {
+    /// Opens a file, and checks its format.
+    pub(crate) fn open(path: &Path) -> Result<Self, Error> {
+        let file = File::open(path).map_err(unreadable)?;
+        let (mut head, mut stream) = file.try_clone().and_then(peek).map_err(unreadable)?;
+        let is_gzip = head.starts_with(GZIP_MAGIC);
+        if is_gzip {
+            (head, stream) = peek(MultiGzDecoder::new(stream)).map_err(unreadable)?;
+        }
+        if !is_snapshot(&head) {
+            let advice = unsupported(&head).filter(|advice| advice.contains("quorate restore")).unwrap_or(
+                "this is not an etcd snapshot; give a file from 'etcdctl snapshot save', as it is or compressed with \
+                 gzip, or use 'quorate import' for other formats",
+            );
+            return Err(Error::invalid(advice));
+        }
+        let is_file = file.metadata().map_err(unreadable)?.is_file();
+        Ok(if is_file && !is_gzip { Self::File(file) } else { Self::Stream(stream) })
+    }
+
+    /// Migrates the keys with this prefix.
+    pub(crate) async fn migrate(self, migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
+        match self {
+            Self::File(file) => {
+                let len = file.metadata().map_err(unreadable)?.len();
+                migrate(&Database::open_file(&file, len)?, migration, prefix).await
+            }
+            Self::Stream(mut stream) => {
+                let path = migration.builder.stage().join("etcd.db");
+                let failed = |error| Error::invalid(format!("can't unpack the etcd snapshot into {path:?}: {error}"));
+                let mut copy = BufWriter::with_capacity(BUFFER_BYTES, DataFile::create(&path).map_err(failed)?);
+                let len = io::copy(&mut stream, &mut copy).and_then(|len| copy.flush().map(|()| len));
+                migrate(&Database::open_file(copy.get_ref(), len.map_err(failed)?)?, migration, prefix).await
+            }
+        }
+    }
+}
+
+async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
+    let auth = if migration.with_users { EtcdAuth::read(database)? } else { EtcdAuth::default() };
+    // An empty etcd is at revision 1. A compaction may have removed the last revision, if that was a delete.
+    let mut last = 1;
+    database.visit("meta", |name, value| {
+        if matches!(&name[..], b"finishedCompactRev" | b"scheduledCompactRev") {
+            last = main_revision(&value).max(last);
+        }
+        Ok(())
+    })?;
+    let has_keys = database.visit("key", |revision, value| {
+        // A tombstone has its revision only in its name, which ends with a marker.
+        let kv = KeyValue { mod_revision: main_revision(&revision), ..decode(&value)? };
+        last = kv.mod_revision.max(last);
+        if kv.key.starts_with(prefix) { migration.add(kv, revision.len() > REVISION_BYTES) } else { Ok(()) }
+    })?;
+    if !has_keys {
+        return Err(Error::invalid(NO_KEYS));
+    }
+    let mut metadata = Metadata { auth, ..Metadata::default() };
+    database.visit("lease", |_, value| {
+        let StoredLease { id, ttl } = decode(&value)?;
+        metadata.leases.insert(id, ttl);
+        Ok(())
+    })?;
+    let mut migrated = migration.finish(last, metadata, prefix.is_empty()).await?;
+    if !database.has_hash() {
+        migrated.warnings.push(
+            "the snapshot has no checksum, so it was not verified; a copy of member/snap/db can lack the newest \
+             writes, so prefer 'etcdctl snapshot save'"
+                .to_owned(),
+        );
+    }
+    Ok(migrated)
+}

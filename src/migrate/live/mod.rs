@@ -1,0 +1,12 @@
+//! Reads a running etcd through gRPC: all keys of a prefix, then every change.
+//!
+//! [`Tracker`] returns the changes. It survives a compaction, a restart and an expired token at the source.
+
+mod connection;
+mod pager;
+mod tracker;
+mod watch;
+
+pub(crate) use connection::{Connection, RESPONSE_TIMEOUT, SourceError, SourceOptions, with_patience};
+pub(crate) use pager::Pager;
+pub(crate) use tracker::{Tracker, is_delete};

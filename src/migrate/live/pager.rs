@@ -1,0 +1,151 @@
+//! Chooses the ranges in which the keys of an etcd are read, so that etcd's work is about linear in their number.
+//!
+//! etcd counts all keys of a requested range, whatever the limit. Pages with an open end therefore cost it quadratic
+//! time. The pager walks the key space as a binary trie instead: after a page with many keys left, it narrows the range
+//! to the subtree of that page, and after a finished subtree it requests the sibling.
+
+use bytes::Bytes;
+
+use crate::types::KeyRange;
+
+/// A range is narrowed if it has more than this many further pages.
+const PAGES_LEFT_MAX: u64 = 4;
+
+/// One request costs etcd about as much as counting this many keys.
+const REQUEST_COST_KEYS: u64 = 2_000;
+
+/// To etcd, this is the first key at the start of a range, and no limit at its end.
+pub(super) const OPEN: Bytes = Bytes::from_static(&[0]);
+
+/// The position of one pass over a range of keys.
+#[derive(Debug)]
+pub(crate) struct Pager {
+    /// All keys before this one have been read.
+    start: Bytes,
+    /// The end of the next request; `None` is the end of the key space.
+    end: Option<Bytes>,
+    final_end: Option<Bytes>,
+    /// An estimate of the keys from `start` to `final_end`.
+    keys_left: u64,
+    /// Requests since the last full page.
+    short_pages: u64,
+    is_done: bool,
+}
+
+impl Pager {
+    pub(crate) fn new(range: &KeyRange) -> Self {
+        let (start, end) = (range.start().clone(), range.end().cloned());
+        Self { start, final_end: end.clone(), end, keys_left: 0, short_pages: 0, is_done: false }
+    }
+
+    /// The `key` and `range_end` of the next request.
+    pub(crate) fn next_range(&self) -> (Bytes, Bytes) {
+        (if self.start.is_empty() { OPEN } else { self.start.clone() }, self.end.clone().unwrap_or(OPEN))
+    }
+
+    /// The first key that has not been read; `None` once all are.
+    pub(crate) fn cursor(&self) -> Option<&Bytes> {
+        (!self.is_done).then_some(&self.start)
+    }
+
+    /// Takes the response to [`Self::next_range`]: its keys, and its fields `more` and `count`.
+    pub(crate) fn advance(&mut self, keys: &[&[u8]], more: bool, count: u64) {
+        let len = keys.len() as u64;
+        let is_last_range = self.end == self.final_end;
+        self.keys_left = if is_last_range { count } else { self.keys_left }.saturating_sub(len);
+        match (keys.first().zip(keys.last()).filter(|_| more), self.end.clone()) {
+            (Some((first, last)), _) => {
+                self.start = [last, &[0][..]].concat().into();
+                self.short_pages = 0;
+                if count.saturating_sub(len) > PAGES_LEFT_MAX * len {
+                    self.narrow(subtree_end(last, common_bits(first, last)));
+                }
+            }
+            (None, Some(end)) if !is_last_range => {
+                self.short_pages += 1;
+                self.end.clone_from(&self.final_end);
+                // Long keys have many empty siblings. Stop visiting them once that costs more than counting the rest.
+                if self.keys_left > self.short_pages * REQUEST_COST_KEYS {
+                    let unused_bits = end.last().map_or(0, |byte| byte.trailing_zeros() as usize);
+                    self.narrow(subtree_end(&end, end.len() * 8 - unused_bits));
+                }
+                self.start = end;
+            }
+            (None, _) => self.is_done = true,
+        }
+    }
+
+    fn narrow(&mut self, end: Option<Bytes>) {
+        self.end = [self.end.take(), end].into_iter().flatten().min();
+    }
+}
+
+/// The length of the common prefix of two keys, in bits.
+fn common_bits(first: &[u8], last: &[u8]) -> usize {
+    let difference = first.iter().zip(last).map(|(a, b)| a ^ b).enumerate().find(|(_, bits)| *bits != 0);
+    difference.map_or(first.len().min(last.len()) * 8, |(at, bits)| at * 8 + bits.leading_zeros() as usize)
+}
+
+/// The first key after all keys that begin with the first `bits` of `key`; `None` if there is none.
+fn subtree_end(key: &[u8], bits: usize) -> Option<Bytes> {
+    let mut end = key[..bits.div_ceil(8)].to_vec();
+    if !bits.is_multiple_of(8) {
+        *end.last_mut()? |= 0xFF >> (bits % 8);
+    }
+    end.truncate(end.iter().rposition(|byte| *byte != 0xFF)? + 1);
+    *end.last_mut()? += 1;
+    Some(end.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+
+    /// Reads the keys of a range, checks that each comes once, and returns etcd's work in counted keys.
+    fn cost_of_reading(mut keys: Vec<Vec<u8>>, range: &KeyRange, limit: usize) -> u64 {
+        keys.sort_unstable();
+        keys.dedup();
+        let (mut pager, mut read, mut cost) = (Pager::new(range), Vec::new(), 0);
+        while pager.cursor().is_some() {
+            let (start, end) = pager.next_range();
+            let from = keys.partition_point(|key| key[..] < start[..]);
+            let to = if end == OPEN { keys.len() } else { keys.partition_point(|key| key[..] < end[..]) };
+            let page: Vec<&[u8]> = keys[from..to].iter().take(limit).map(Vec::as_slice).collect();
+            pager.advance(&page, to - from > limit, (to - from) as u64);
+            cost += (to - from) as u64 + REQUEST_COST_KEYS;
+            read.extend(page);
+        }
+        assert!(read.into_iter().eq(keys.iter().map(Vec::as_slice).filter(|key| range.contains(key))));
+        cost
+    }
+
+    #[test]
+    fn ten_times_the_keys_cost_about_ten_times_as_much() {
+        let shapes: [fn(u64) -> Vec<u8>; 3] = [
+            |at| format!("/app/key-{at:09}").into(),
+            |at| at.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes().into(),
+            |at| format!("/registry/kind{}/namespace-{}/some-deployment-{:x}", at % 3, at % 97, at * 7_919).into(),
+        ];
+        for shape in shapes {
+            let cost = |keys| cost_of_reading((0..keys).map(shape).collect(), &KeyRange::all(), 200);
+            let (small, large) = (cost(20_000), cost(200_000));
+            // With open ends, the factor is 85.
+            assert!(large < 25 * small, "{small} and {large}");
+        }
+    }
+
+    #[test]
+    fn every_key_is_read_once_whatever_its_bytes() {
+        let mut random = StdRng::seed_from_u64(1);
+        for (limit, prefix) in [(1, &b""[..]), (2, b"\0"), (7, b"\xFF"), (50, b""), (3, b"\x7F")] {
+            let mut key = |_| {
+                let len = random.random_range(1..10);
+                (0..len).map(|_| [0, 1, 0x7F, 0x80, 0xFF][random.random_range(0..5)]).collect()
+            };
+            cost_of_reading((0..30_000).map(&mut key).collect(), &KeyRange::prefix(prefix).unwrap(), limit);
+        }
+    }
+}

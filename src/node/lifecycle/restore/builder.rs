@@ -1,0 +1,113 @@
+//! Builds the only member of a new cluster from the data of another store, one revision at a time.
+//!
+//! The state store and the snapshot grow together, so that little is left to do when the source stops. As in a restore,
+//! they are swapped in last, and no node starts in the directory before that.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::{RestoreDirectory, RestoreError};
+use crate::clock;
+use crate::node::datadir::directory::{Identity, write_identity};
+use crate::node::datadir::swap::{self, Preparation};
+use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
+use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
+use crate::state::snapshot::Draft;
+use crate::state::{Change, Command, Level, Operation, Outcome, Principal, StateConfig, StateMachine};
+use crate::storage::{self, SledConfig};
+use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, Revision, Term};
+
+/// Memory in bytes: for pages that were read, pages that were written, the overlay, and the newest values.
+const PAGE_CACHE_BYTES: usize = 32 << 20;
+const WRITTEN_PAGES_BYTES: u64 = 128 << 20;
+const OVERLAY_BYTES: usize = 96 << 20;
+const VALUE_CACHE_BYTES: usize = 8 << 20;
+
+/// See the module. Its methods block on the disk.
+pub(crate) struct ClusterBuilder {
+    machine: StateMachine,
+    draft: Draft,
+    preparation: Preparation,
+    directory: RestoreDirectory,
+}
+
+impl ClusterBuilder {
+    /// Starts with an empty state at the newest format level. Removes what an interrupted attempt left.
+    pub(crate) fn new(directory: RestoreDirectory) -> Result<Self, RestoreError> {
+        // While this folder exists, a node refuses to start instead of bootstrapping an empty cluster.
+        let stage = directory.stage();
+        fs::create_dir_all(&stage).map_err(swap::failed("create", &stage))?;
+        swap::sync(directory.0.path())?;
+        let preparation = swap::begin(directory.0.path())?;
+        let (folder, draft) = (raft::first_engine(&preparation.path())?, raft::begin_snapshot(&preparation.path())?);
+        let config =
+            SledConfig { cache_bytes: PAGE_CACHE_BYTES, pinned_bytes: WRITTEN_PAGES_BYTES, ..SledConfig::default() };
+        let engine = Arc::from(storage::open(&folder, &config)?);
+        let machine = StateMachine::open(engine, StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES))?;
+        let mut builder = Self { machine, draft, preparation, directory };
+        // A level can always be raised.
+        drop(builder.apply(Operation::Raise(Level::NEWEST))?);
+        Ok(builder)
+    }
+
+    /// A folder for temporary files. They are encrypted if the directory is, and removed at the end.
+    pub(crate) fn stage(&self) -> PathBuf {
+        self.directory.stage()
+    }
+
+    /// Adds the changes of a revision, which must be above all earlier ones.
+    pub(crate) fn add_revision(
+        &mut self,
+        revision: Revision,
+        changes: BTreeMap<Key, Change>,
+    ) -> Result<(), RestoreError> {
+        for record in self.machine.adopt_revision(revision, changes)? {
+            self.draft.push::<storage::Error>(&record).map_err(raft::RecoverError::from)?;
+        }
+        self.limit_memory()
+    }
+
+    /// Adds a lease with its keys.
+    pub(crate) fn add_lease(&mut self, id: LeaseId, ttl_ms: u64, keys: &[Key]) -> Result<(), RestoreError> {
+        self.machine.adopt_lease(id, ttl_ms, keys)?;
+        self.limit_memory()
+    }
+
+    /// Applies a command of the cluster itself, such as a change of users.
+    pub(crate) fn apply(&mut self, operation: Operation) -> Result<Outcome, RestoreError> {
+        let index = self.machine.applied().position.map_or(LogIndex::new(1), |last| last.index.next());
+        let position = LogPosition { term: Term::new(1), leader: FIRST_ID, index };
+        let command = Command { proposed_at: clock::wall(), principal: Principal::System, request: None, operation };
+        Ok(self.machine.apply(position, &[command])?.remove(0))
+    }
+
+    fn limit_memory(&mut self) -> Result<(), RestoreError> {
+        if self.machine.has_capacity() { Ok(()) } else { self.checkpoint() }
+    }
+
+    /// Writes the overlay to the state store, which shortens [`Self::finish`].
+    pub(crate) fn checkpoint(&mut self) -> Result<(), RestoreError> {
+        self.machine.publish();
+        self.machine.checkpointer().run()?;
+        Ok(())
+    }
+
+    /// Creates the cluster at this revision, with all earlier history compacted.
+    pub(crate) async fn finish(self, revision: Revision, member: Member) -> Result<NewCluster, RestoreError> {
+        let Self { mut machine, draft, preparation, directory } = self;
+        machine.finish_adoption(revision);
+        let (place, name) = (preparation.path(), member.name.clone());
+        let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id: FIRST_ID, member };
+        let made = raft::create_cluster(machine, draft, &founder, RevisionBump::By(0), &place, LogConfig::default());
+        let made = made.await?;
+        write_identity(
+            &place,
+            &Identity { cluster: founder.cluster, id: FIRST_ID, name, has_log: true },
+            Level::FIRST,
+        )?;
+        directory.take_place(&preparation.complete()?)?;
+        Ok(NewCluster { founder, made: Some(made), aside: None })
+    }
+}

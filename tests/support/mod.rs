@@ -87,6 +87,14 @@ pub(crate) async fn single_node_with_jwt(keys: JwtKeys) -> TestNode {
     start_single(FrontEnd { jwt: Some(keys), ..FrontEnd::default() }).await
 }
 
+/// The node `n1` on a directory that has its data already.
+pub(crate) async fn single_node_in(dir: &Path, peers: std::net::TcpListener) -> TestNode {
+    let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
+    let mut node = run("n1", dir, &first, Timers::default(), FrontEnd::default(), bind(), peers);
+    ready(&mut node).await;
+    node
+}
+
 /// The settings of a node's API.
 #[derive(Default)]
 struct FrontEnd {
@@ -182,7 +190,7 @@ fn raise_file_limit() {
     }
 }
 
-fn bind() -> std::net::TcpListener {
+pub(crate) fn bind() -> std::net::TcpListener {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     listener

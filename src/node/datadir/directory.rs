@@ -129,7 +129,7 @@ pub enum DirectoryError {
     /// `quorate restore` was interrupted before it had made anything that could be started.
     #[error(
         "{path} holds a restore that was not finished; run the same 'quorate restore' again to resume it, or remove \
-         the directory"
+         the directory; after an interrupted 'quorate migrate', run that again"
     )]
     Restoring {
         /// The directory.

@@ -155,8 +155,7 @@ impl Import {
         } else {
             parsed = self.read().map_err(|reason| Failure::usage(format!("{name}: {reason}")))?;
             note(&format!("{name}: read as {}", parsed.description));
-            let source_prefix = self.running.source.prefix();
-            parsed.pairs.retain(|pair| pair.key.starts_with(&source_prefix));
+            parsed.keep_prefix(&self.running.source.prefix());
         }
         let prefix = Bytes::copy_from_slice(self.prefix.as_encoded_bytes());
         let importer = Importer { prefix: &prefix, existing: self.existing.into(), dry_run: self.dry_run };

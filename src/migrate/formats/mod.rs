@@ -73,6 +73,11 @@ pub(crate) struct Parsed {
 }
 
 impl Parsed {
+    /// Drops the keys that do not have this prefix.
+    pub(crate) fn keep_prefix(&mut self, prefix: &[u8]) {
+        self.pairs.retain(|pair| pair.key.starts_with(prefix));
+    }
+
     pub(crate) fn new(description: impl Into<String>) -> Self {
         Self { description: description.into(), ..Self::default() }
     }

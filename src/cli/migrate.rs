@@ -128,7 +128,7 @@ impl Migrate {
                 return Ok(live.finish(false).await?);
             }
             let mut signals = Signals::listen()?;
-            live.follow(async { drop(signals.next().await) }).await?;
+            live.follow(signals.next()).await?;
             tokio::select! {
                 finished = live.finish(true) => Ok(finished?),
                 _ = signals.next() => Err(Failure::unavailable("interrupted; migrate again into an empty directory")),

@@ -248,7 +248,8 @@ async fn the_last_revision_is_kept_when_no_key_has_it() {
 
 fn assert_no_node_starts_in(dir: &Path) {
     let dir = dir.display().to_string();
-    let addresses = ["--client-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"];
+    let [client, peer] = [support::bind(), support::bind()].map(|free| free.local_addr().unwrap().to_string());
+    let addresses = ["--client-addr", &client, "--peer-addr", &peer];
     let mut serve = Running::start(&[&["serve", "--name", "n1", "--data-dir", &dir][..], &addresses].concat());
     serve.wait_for("not finished");
     assert!(!serve.child.wait().unwrap().success());
@@ -299,7 +300,8 @@ fn disturb(store: &mut Store) {
 
 fn disturbed() -> Store {
     let mut store = populated();
-    (store.token, store.before_page) = (Some(1), Some(disturb));
+    store.token = Some(1);
+    store.before_page = Some(disturb);
     store
 }
 

@@ -126,7 +126,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
     }
 
     /// Applies every change until `stop` completes. Waits for an unavailable etcd without a time limit.
-    pub(crate) async fn follow(&mut self, stop: impl Future<Output = ()>) -> Result<(), Error> {
+    pub(crate) async fn follow(&mut self, stop: impl Future) -> Result<(), Error> {
         let (mut stop, mut interval) = (pin!(stop), Duration::ZERO);
         loop {
             let (started, mut measured) = (clock::now(), self.tracker.poll_newest().await);

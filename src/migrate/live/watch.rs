@@ -1,7 +1,7 @@
 //! A watch on all keys of an etcd, which returns whole revisions without gaps.
 //!
 //! Every revision of etcd has at least one event, so the events alone prove how far the watch has come. A watch on a
-//! prefix would depend on progress notifications, which overtake events before etcd 3.4.25 and 3.5.8.
+//! prefix would depend on progress notifications, which can overtake events in older versions of etcd.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -141,7 +141,7 @@ impl Watch {
         }
         let mut last = self.received;
         for revision in self.fragments.iter().map(revision_of) {
-            // Before 3.5.16, a compaction removes the deletes of its own revision without cancelling the watch.
+            // In older versions, a compaction removes the deletes of its own revision without cancelling the watch.
             if revision <= self.received || !(last..=last + 1).contains(&revision) {
                 return Err(self.lost());
             }

@@ -103,7 +103,7 @@ const MODULES: &[Module] = &[
     Module {
         name: "service",
         may_use: &["types", "codec", "host", "latest_value", "net", "clock", "rate_limit", "audit", "state", "node"],
-        crates: &["jsonwebtoken", "argon2"],
+        crates: &["jsonwebtoken", "argon2", "bcrypt"],
     },
     Module { name: "wire", may_use: &["types", "codec", "state", "node"], crates: &["utoipa"] },
     Module {

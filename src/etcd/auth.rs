@@ -75,10 +75,6 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-fn header(call: &Call) -> Option<ResponseHeader> {
-    call.header(call.service.revision())
-}
-
 /// The denial in an error, whether this node or `apply` decided it.
 const fn denial(error: &ServiceError) -> Option<&Denial> {
     match error {
@@ -103,7 +99,7 @@ async fn edit(call: &Call, edit: UserEdit, conflict: Option<(Denial, Error)>) ->
         Some((expected, reported)) if denial(&error) == Some(&expected) => reported,
         _ => auth_error(error),
     })?;
-    Ok(header(call))
+    Ok(call.current_header().await)
 }
 
 fn stored_role(name: &str) -> String {
@@ -125,19 +121,19 @@ async fn enable(call: Arc<Call>, _: pb::AuthEnableRequest) -> Result<pb::AuthEna
 
 async fn disable(call: Arc<Call>, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Error> {
     call.service.disable_auth(call.request(())).await?;
-    Ok(pb::AuthDisableResponse { header: header(&call) })
+    Ok(pb::AuthDisableResponse { header: call.current_header().await })
 }
 
 async fn status(call: Arc<Call>, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Error> {
     let enabled = call.service.is_auth_enabled(call.deadline).await?;
     // The caller is not authenticated, so it does not learn the revision of a cluster that requires that.
-    let header = if enabled { call.header(Revision::ZERO) } else { header(&call) };
+    let header = if enabled { call.header(Revision::ZERO) } else { call.current_header().await };
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 0 })
 }
 
 async fn authenticate(call: Arc<Call>, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Error> {
     match call.service.open_session(call.request((request.name, request.password))).await {
-        Ok(Some(token)) => Ok(pb::AuthenticateResponse { header: header(&call), token }),
+        Ok(Some(token)) => Ok(pb::AuthenticateResponse { header: call.current_header().await, token }),
         Ok(None) => Err(AUTH_NOT_ENABLED),
         Err(error) if denial(&error) == Some(&Denial::NotSignedIn) => Err(Error::AUTH_FAILED),
         Err(error) => Err(error.into()),
@@ -168,14 +164,17 @@ async fn add_user(call: Arc<Call>, request: pb::AuthUserAddRequest) -> Result<pb
 
 async fn get_user(call: Arc<Call>, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Error> {
     let roles = call.service.roles_of_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
-    Ok(pb::AuthUserGetResponse { header: header(&call), roles: etcd_roles(&roles) })
+    Ok(pb::AuthUserGetResponse { header: call.current_header().await, roles: etcd_roles(&roles) })
 }
 
 async fn list_users(call: Arc<Call>, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Error> {
     // etcd's lists are linearizable.
     call.service.read(call.request(Freshness::default()), None).await?;
     let users = call.service.users(call.request(())).await?;
-    Ok(pb::AuthUserListResponse { header: header(&call), users: users.into_iter().map(|(name, _)| name).collect() })
+    Ok(pb::AuthUserListResponse {
+        header: call.current_header().await,
+        users: users.into_iter().map(|(name, _)| name).collect(),
+    })
 }
 
 /// As in etcd, root and its role can't be removed while authentication is enabled.
@@ -186,7 +185,7 @@ async fn protect_root(call: &Call, is_root: bool) -> Result<(), Error> {
 async fn delete_user(call: Arc<Call>, request: pb::AuthUserDeleteRequest) -> Result<pb::AuthUserDeleteResponse, Error> {
     protect_root(&call, request.name == ROOT_USER).await?;
     call.service.remove_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
-    Ok(pb::AuthUserDeleteResponse { header: header(&call) })
+    Ok(pb::AuthUserDeleteResponse { header: call.current_header().await })
 }
 
 async fn change_password(
@@ -254,7 +253,7 @@ async fn get_role(call: Arc<Call>, request: pb::AuthRoleGetRequest) -> Result<pb
         // etcd starts root's range at the empty key.
         perm.iter_mut().for_each(|permission| permission.key.clear());
     }
-    Ok(pb::AuthRoleGetResponse { header: header(&call), perm })
+    Ok(pb::AuthRoleGetResponse { header: call.current_header().await, perm })
 }
 
 async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Error> {
@@ -265,7 +264,7 @@ async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::A
     if !users.iter().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE) {
         roles.remove(ADMIN_ROLE);
     }
-    Ok(pb::AuthRoleListResponse { header: header(&call), roles: etcd_roles(roles.keys()) })
+    Ok(pb::AuthRoleListResponse { header: call.current_header().await, roles: etcd_roles(roles.keys()) })
 }
 
 async fn delete_role(call: Arc<Call>, request: pb::AuthRoleDeleteRequest) -> Result<pb::AuthRoleDeleteResponse, Error> {
@@ -274,7 +273,7 @@ async fn delete_role(call: Arc<Call>, request: pb::AuthRoleDeleteRequest) -> Res
         return Err(INVALID_MANAGEMENT);
     }
     call.service.remove_role(call.request(name)).await.map_err(auth_error)?;
-    Ok(pb::AuthRoleDeleteResponse { header: header(&call) })
+    Ok(pb::AuthRoleDeleteResponse { header: call.current_header().await })
 }
 
 async fn grant_permission(

@@ -35,6 +35,15 @@ impl Call {
         self.service.record_denial(&self.caller, self.method.name());
     }
 
+    /// The header of a response at the newest revision here, for a method that neither reads nor writes keys.
+    pub(super) async fn current_header(&self) -> Option<ResponseHeader> {
+        // The response does not depend on the first revision, so it is also sent if that can't be taken now.
+        if !self.service.has_first_revision() && self.service.leader().is_some() {
+            let _ = self.ensure_ready(None).await;
+        }
+        self.header(self.service.revision())
+    }
+
     /// The header of a response at this revision.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         let (cluster_id, member_id, raft_term) = self.service.responder();

@@ -50,6 +50,7 @@ fn is_no_space(alarm: &Alarm) -> bool {
 }
 
 async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Error> {
+    let header = call.current_header().await;
     let status = call.service.status(&call.caller)?;
     let mut errors = Vec::new();
     if status.leader.is_none() {
@@ -61,7 +62,7 @@ async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusRespo
     // etcdctl divides by the size.
     let db_size = (status.sizes.state_bytes + status.sizes.overlay_bytes).max(1).cast_signed();
     Ok(pb::StatusResponse {
-        header: call.header(status.revision),
+        header,
         version: VERSION.to_owned(),
         db_size,
         db_size_in_use: db_size,
@@ -90,7 +91,7 @@ async fn alarm(call: Arc<Call>, request: pb::AlarmRequest) -> Result<pb::AlarmRe
         }
     }
     let alarms = members.into_iter().map(|member_id| pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
-    Ok(pb::AlarmResponse { header: call.header(call.service.revision()), alarms: alarms.collect() })
+    Ok(pb::AlarmResponse { header: call.current_header().await, alarms: alarms.collect() })
 }
 
 /// Disk space is freed in the background, so there is nothing to do.
@@ -100,11 +101,13 @@ async fn defragment(call: Arc<Call>, _: pb::DefragmentRequest) -> Result<pb::Def
 }
 
 async fn hash(call: Arc<Call>, _: pb::HashRequest) -> Result<pb::HashResponse, Error> {
+    call.ensure_ready(None).await?;
     let (hash, revision) = call.service.state_hash(call.request(())).await?;
     Ok(pb::HashResponse { header: call.header(revision), hash: hash as u32 })
 }
 
 async fn hash_kv(call: Arc<Call>, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
+    call.ensure_ready(None).await?;
     let at = (request.revision > 0).then(|| Revision::new(request.revision.cast_unsigned()));
     let found = call.service.keys_hash(call.request(at)).await?;
     Ok(pb::HashKvResponse {

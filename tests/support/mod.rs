@@ -10,9 +10,9 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate::api::{ApiConfig, JwtKeys};
+use quorate::api::{ApiConfig, JwtKeys, SetupSecret};
 use quorate::config::DECLARE;
-use quorate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin, Role};
+use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use quorate::server::{Audit, Extras, Server, ServerConfig};
 use quorate::state::{Grant, Level, Right, StateConfig};
@@ -79,7 +79,7 @@ pub(crate) async fn single_node() -> TestNode {
 pub(crate) async fn single_node_with(change: impl FnOnce(&mut ApiConfig)) -> TestNode {
     let mut api = ApiConfig::default();
     change(&mut api);
-    start_single(FrontEnd { api, jwt: None }).await
+    start_single(FrontEnd { api, ..FrontEnd::default() }).await
 }
 
 /// A node that also accepts JWTs signed with these keys.
@@ -95,11 +95,32 @@ pub(crate) async fn single_node_in(dir: &Path, peers: std::net::TcpListener) -> 
     node
 }
 
-/// The settings of a node's API.
+/// A node that requires this secret for admin requests until authentication is enabled.
+pub(crate) async fn single_node_with_setup_secret(secret: &str) -> TestNode {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, secret).unwrap();
+    start_single(FrontEnd { setup_secret: Some(SetupSecret::read(file.path()).unwrap()), ..FrontEnd::default() }).await
+}
+
+/// A node with this peer listener that has joined the cluster of `member`, asking for a vote.
+pub(crate) async fn joining_node(name: &str, member: &TestNode, peers: std::net::TcpListener) -> TestNode {
+    let dir = tempfile::tempdir().unwrap();
+    let own = BTreeMap::from([(name.to_owned(), peers.local_addr().unwrap().to_string())]);
+    let join = Some(Join { addresses: vec![member.node.status().member.peer_addr], votes: true, replaces: None });
+    let mut node =
+        run(name, dir.path(), &own, Timers::default(), FrontEnd { join, ..FrontEnd::default() }, bind(), peers);
+    ready(&mut node).await;
+    node._dir = Some(dir);
+    node
+}
+
+/// The settings of a node's API, and the cluster that it joins.
 #[derive(Default)]
 struct FrontEnd {
     api: ApiConfig,
     jwt: Option<JwtKeys>,
+    setup_secret: Option<SetupSecret>,
+    join: Option<Join>,
 }
 
 async fn start_single(front_end: FrontEnd) -> TestNode {
@@ -210,7 +231,7 @@ fn run(
     dir: &Path,
     first: &BTreeMap<String, String>,
     timers: Timers,
-    FrontEnd { api, jwt }: FrontEnd,
+    FrontEnd { api, jwt, setup_secret, join }: FrontEnd,
     clients: std::net::TcpListener,
     peers: std::net::TcpListener,
 ) -> TestNode {
@@ -227,7 +248,7 @@ fn run(
     };
     let (peer_addr, client_url) = (first[name].clone(), url.clone());
     let member = Member { name: name.into(), peer_addr, client_url, ..Member::default() };
-    let origin = Origin::FirstMembers(first.clone());
+    let origin = join.map_or_else(|| Origin::FirstMembers(first.clone()), Origin::Join);
     let node = NodeConfig {
         data_dir: dir.to_owned(),
         member,
@@ -249,7 +270,7 @@ fn run(
                 // As every node that is started by a command has an audit log.
                 let rule = |right| Grant { right, prefix: "audited/".into() };
                 let audit = Audit { rules: vec![rule(Right::Read), rule(Right::Write)], bytes_max: 1024 * 1024 };
-                let extras = Extras { audit: Some(audit), jwt, ..Extras::default() };
+                let extras = Extras { audit: Some(audit), jwt, setup_secret, ..Extras::default() };
                 let server = Server::open_on_with(extras, config, clients, peers).unwrap();
                 opened.send(server.node().clone()).unwrap();
                 tokio::select! {

@@ -24,7 +24,9 @@ pub(super) async fn follow_own_entry(
     let mut told = LastMembers::read(local.directory().path());
     loop {
         let roster = raft.roster();
-        let name = roster.members.get(&raft.id()).filter(|_| roster.committed).map(|member| member.name.clone());
+        // A node that joins as an unstarted member replays the placeholder name before its own.
+        let own = roster.members.get(&raft.id()).filter(|member| roster.committed && !member.is_unstarted());
+        let name = own.map(|member| member.name.clone());
         if let Some(name) = name {
             let others = LastMembers::of(cluster, &roster, raft.id());
             let is_news = told.as_ref() != Some(&others);

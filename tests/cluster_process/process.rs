@@ -4,7 +4,6 @@
 //! [`PATIENCE`]. Leaves out: load (`load`) and the network between them (`links`).
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use quorate::api::model::{NodeRole, StatusReply};
 use quorate::tls::ClientTls;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
 /// How long anything may take before a test fails.
@@ -261,7 +261,10 @@ pub(crate) fn port() -> u16 {
     for _ in PORTS {
         let at = (first + NEXT.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
         let port = PORTS.start + at;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // It must not listen: a process that another test is just starting would keep the port occupied until its `exec`.
+        let probe = TcpSocket::new_v4().unwrap();
+        probe.set_reuseaddr(true).unwrap();
+        if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {
             return port;
         }
     }

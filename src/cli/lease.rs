@@ -107,7 +107,7 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
             Ok(kept) => {
                 let ttl = Duration::from_secs(kept.value.ttl_seconds);
                 expires_at = Some(sent_at + ttl);
-                tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
+                tokio::time::sleep_until(sent_at + ttl / RENEWALS_PER_TTL).await;
             }
             // Nobody may answer for a while, as when all nodes start again.
             Err(error)

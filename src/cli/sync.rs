@@ -14,7 +14,7 @@ use super::export::Export;
 use super::failure::note;
 use super::fields::{size, time};
 use super::output::{Format, heading};
-use crate::client::SyncAction;
+use crate::client::{Client, SyncAction};
 use crate::config::{BaseUrl, Name, Size, Span};
 use crate::migrate::compare::keep_differing;
 use crate::types::{Sink, WallTime};
@@ -360,8 +360,11 @@ impl Rejoin {
 
 /// Waits until a sync has compared all keys. Fails if it is stuck or paused.
 async fn wait_until_following(global: &Global, name: &Name) -> Result<SyncInfo, Failure> {
+    let client = global.client()?;
     loop {
-        match known_to_leader(global).await?.syncs.into_iter().find(|sync| sync.name == name.as_str()) {
+        client.leave_leaderless_member().await;
+        match known_to_leader_through(global, &client).await?.syncs.into_iter().find(|sync| sync.name == name.as_str())
+        {
             None => return Err(Failure::refused(format!("{name} was removed while waiting for it"))),
             Some(sync) if sync.state == SyncState::Following => return Ok(sync),
             Some(sync) if sync.trouble.is_some() || sync.state == SyncState::Paused => {
@@ -402,7 +405,10 @@ async fn list(global: &Global) -> Result<(), Failure> {
 
 /// Lists the syncs, from the leader if it is reachable.
 pub(super) async fn known_to_leader(global: &Global) -> Result<SyncsReply, Failure> {
-    let client = global.client()?;
+    known_to_leader_through(global, &global.client()?).await
+}
+
+async fn known_to_leader_through(global: &Global, client: &Client) -> Result<SyncsReply, Failure> {
     let reply = client.syncs().await?.value;
     // The leader may know why a feed is paused.
     let is_complete = |sync: &SyncInfo| match sync.state {

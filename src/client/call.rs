@@ -38,6 +38,9 @@ const SERVER_TIME_MAX: Duration = Duration::from_secs(60);
 /// The least time an attempt of a read gets before another endpoint is asked.
 const READ_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
+/// The time that each endpoint gets in the first round of an urgent call.
+const URGENT_ATTEMPT_MAX: Duration = Duration::from_secs(1);
+
 /// The largest response that is read into memory. Older servers bound a page before escaping it: 16 MiB can become 96 MiB.
 const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
 
@@ -80,6 +83,8 @@ pub(super) struct Call {
     pub(super) takes_idempotency_key: bool,
     /// Whether a conflict that may pass is not waited for.
     pub(super) fails_on_conflict: bool,
+    /// Whether every endpoint is tried briefly before any is waited for. Only for calls that can be repeated.
+    pub(super) is_urgent: bool,
 }
 
 /// An answer of success.
@@ -185,6 +190,7 @@ impl Call {
             may_be_absent: false,
             takes_idempotency_key: false,
             fails_on_conflict: false,
+            is_urgent: false,
         }
     }
 
@@ -214,6 +220,11 @@ impl Call {
 
     pub(super) fn fails_on_conflict(mut self) -> Self {
         self.fails_on_conflict = true;
+        self
+    }
+
+    pub(super) fn urgent(mut self) -> Self {
+        self.is_urgent = true;
         self
     }
 
@@ -276,7 +287,7 @@ impl Client {
             let endpoint = endpoints.at(place);
             attempts += 1;
             let began = clock::now();
-            let miss = match self.attempt(call, authorization.as_ref(), endpoint, end, collect).await {
+            let miss = match self.attempt(call, authorization.as_ref(), (endpoint, attempts), end, collect).await {
                 Ok(response) => {
                     endpoints.prefer(place);
                     self.shared.credentials.iter().for_each(Credentials::mark_accepted);
@@ -336,12 +347,12 @@ impl Client {
         }
     }
 
-    /// Sends the request once.
+    /// Sends the request once. Attempts are numbered from 1.
     async fn attempt(
         &self,
         call: &Call,
         authorization: Option<&HeaderValue>,
-        endpoint: &str,
+        (endpoint, attempt): (&str, u32),
         until: Instant,
         collect: bool,
     ) -> Result<RawResponse, AttemptError> {
@@ -355,7 +366,9 @@ impl Client {
             Effect::Read if self.shared.endpoints.len() > 1 => left.min(READ_ATTEMPT_MIN.max(left / 2)),
             Effect::Read => left,
         };
-        let budget = budget.min(SERVER_TIME_MAX);
+        let endpoints = self.shared.endpoints.len();
+        let is_brief = call.is_urgent && endpoints > 1 && attempt as usize <= endpoints;
+        let budget = budget.min(if is_brief { URGENT_ATTEMPT_MAX } else { SERVER_TIME_MAX });
         let give_up = clock::now() + budget + ANSWER_GRACE;
         let mut request = self.shared.http.request(call.method.clone(), format!("{endpoint}{}", call.target));
         request = request.header(TIMEOUT_HEADER, format!("{}ms", budget.as_millis().max(1)));

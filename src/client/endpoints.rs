@@ -56,6 +56,14 @@ impl Endpoints {
     pub(super) fn prefer(&self, place: usize) {
         self.preferred.store(place % self.urls.len(), Ordering::Relaxed);
     }
+
+    /// Calls go to the next endpoint first, if they went to the one that served `url`.
+    pub(super) fn avoid(&self, url: &str) {
+        let place = self.preferred();
+        if url.strip_prefix(self.at(place)).is_some_and(|path| path.starts_with('/')) {
+            self.prefer(place + 1);
+        }
+    }
 }
 
 /// One endpoint, checked, without its trailing slash.

@@ -68,6 +68,8 @@ impl Client {
 
     /// Restarts the TTL of a lease. The lease lasts at least one TTL from the start of this call.
     ///
+    /// With several endpoints, each gets one second at first, so that a member that is cut off does not cost the lease.
+    ///
     /// # Errors
     /// [`Error`]; `lease_not_found` if it has expired or was revoked.
     pub async fn keep_lease_alive(
@@ -76,7 +78,7 @@ impl Client {
         timeout: Option<Duration>,
     ) -> Result<Response<LeaseReply>, Error> {
         let call = Call::read(Method::POST, format!("/v1/leases/{lease}/keepalive"));
-        self.call(call.timeout(timeout)).await?.json()
+        self.call(call.timeout(timeout).urgent()).await?.json()
     }
 
     /// Revokes a lease and deletes its keys.

@@ -110,6 +110,14 @@ impl Client {
         Ok(self.call(Call::read(Method::GET, target)).await?.json::<LeasesReply>()?.revision)
     }
 
+    /// Makes the next call go to a member that has a leader, if there is one. For callers that poll a member's local state, which
+    /// a member that is cut off still serves.
+    pub(crate) async fn leave_leaderless_member(&self) {
+        if self.shared.endpoints.len() > 1 && self.status().await.is_ok_and(|status| status.value.leader.is_none()) {
+            let _ = self.read_barrier().await;
+        }
+    }
+
     /// The TTL in seconds of the lease that a key is attached to. Permission to read the key is enough.
     pub(crate) async fn lease_ttl(&self, lease: LeaseId, key: &Key) -> Result<u64, Error> {
         let target = format!("/v1/leases/{lease}?key={}", percent_encode(key.as_ref(), SEGMENT));

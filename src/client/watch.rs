@@ -2,6 +2,9 @@
 //!
 //! Each change is delivered once and in order: after a disconnect, the watch resumes after the last message. It ends
 //! only if the history was compacted or the cluster rejects it.
+//!
+//! A watch leaves a member that is silent or reports that it has no leader. While no member has a leader, it tries them
+//! in turn.
 
 use std::time::Duration;
 
@@ -16,10 +19,17 @@ use super::{Client, Error};
 use crate::types::{Revision, Selector};
 use crate::wire::WatchMessage;
 
-/// The interval of progress notifications.
-const PROGRESS: Duration = Duration::from_secs(5);
+/// The interval of progress notifications. They show whether the member has a leader.
+const PROGRESS: Duration = Duration::from_secs(1);
 
-/// Silent for so long, a node or the way to it is gone.
+/// The caller gets one in this many consecutive progress notifications.
+const PROGRESS_PER_DELIVERY: u32 = 5;
+
+/// A member is left after this time without data.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// The same when the previous connection was left for its silence, or there is no other: the next message may be large
+/// and take long to encode.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Pause before another node is asked.
@@ -51,7 +61,16 @@ struct WatchState {
     searched: usize,
     /// Whether it ends with its first connection.
     is_single: bool,
+    has_connected: bool,
     is_over: bool,
+    /// Whether the next message is the first of its connection.
+    is_first: bool,
+    /// The progress notifications since the last message that the caller got.
+    skipped: u32,
+    /// How many members in a row were left because they had no leader.
+    leaderless_members: usize,
+    /// Whether a connection was left for its silence, and no later one has delivered more than its first message.
+    was_silent: bool,
 }
 
 impl Client {
@@ -64,7 +83,7 @@ impl Client {
         self.watching(selector, options, false)
     }
 
-    /// Like [`Self::watch`], but ends when its connection does, so that the caller can check the next node before it
+    /// Like [`Self::watch`], but ends instead of reconnecting, so that the caller can check the next node before it
     /// resumes.
     pub fn watch_once(
         &self,
@@ -88,8 +107,20 @@ impl Client {
         query.extend(options.previous.then(|| "prev=true".to_owned()));
         query.extend(options.deletes.map(|deletes| format!("type={}", if deletes { "delete" } else { "put" })));
         let delivered = options.from_revision.map(|from| from.get().saturating_sub(1));
-        let watching =
-            WatchState { client: self.clone(), query, delivered, answer: None, searched: 0, is_single, is_over: false };
+        let watching = WatchState {
+            client: self.clone(),
+            query,
+            delivered,
+            answer: None,
+            searched: 0,
+            is_single,
+            has_connected: false,
+            is_over: false,
+            is_first: true,
+            skipped: 0,
+            leaderless_members: 0,
+            was_silent: false,
+        };
         stream::unfold(watching, |mut watching| async move {
             if watching.is_over {
                 return None;
@@ -104,14 +135,12 @@ impl Client {
 impl WatchState {
     /// The next message; `None` where that would take another connection and is to take none.
     async fn next(&mut self) -> Result<Option<WatchMessage>, Error> {
-        let mut began = self.answer.is_some();
         loop {
             let Some((answer, text)) = &mut self.answer else {
-                if began && self.is_single {
+                if self.has_connected && self.is_single {
                     return Ok(None);
                 }
-                began = true;
-                self.searched = 0;
+                (self.has_connected, self.is_first, self.searched) = (true, true, 0);
                 self.answer = Some((self.open().await?, BytesMut::new()));
                 continue;
             };
@@ -119,24 +148,66 @@ impl WatchState {
                 let line = text.split_to(std::mem::take(&mut self.searched) + end + 1);
                 let message = WatchMessage::from_json(&line).map_err(|error| Error::Integrity(error.to_string()))?;
                 self.delivered = self.delivered.max(Some(message.revision()));
-                if !matches!(message, WatchMessage::End { .. }) {
+                if self.receive(&message) {
+                    self.skipped = 0;
                     return Ok(Some(message));
                 }
-                self.answer = None;
                 continue;
             }
             self.searched = text.len();
-            match tokio::time::timeout(SILENCE_MAX, answer.chunk()).await {
+            let silence = if self.is_single || self.was_silent { SILENCE_MAX } else { SILENCE };
+            match tokio::time::timeout(silence, answer.chunk()).await {
                 Ok(Ok(Some(chunk))) if text.len() + chunk.len() <= MESSAGE_BYTES_MAX => text.extend_from_slice(&chunk),
                 Ok(Ok(Some(_))) => {
                     return Err(Error::Integrity(format!("a message has more than {MESSAGE_BYTES_MAX} bytes")));
                 }
                 // What had come of a message comes again, whole.
-                Ok(Ok(None) | Err(_)) | Err(_) => {
+                Ok(Ok(None) | Err(_)) => {
                     self.answer = None;
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
+                Err(_) => {
+                    self.was_silent = true;
+                    self.leave_member();
+                }
             }
+        }
+    }
+
+    /// Acts on a message, and returns whether the caller gets it.
+    fn receive(&mut self, message: &WatchMessage) -> bool {
+        // A member without a leader may still have changes to deliver after its first message.
+        let is_first = std::mem::take(&mut self.is_first);
+        self.was_silent &= is_first;
+        match message {
+            WatchMessage::End { .. } => {
+                self.leave_member();
+                false
+            }
+            WatchMessage::Progress { leader, .. } if !is_first => {
+                self.skipped += 1;
+                let is_due = self.skipped >= PROGRESS_PER_DELIVERY;
+                if leader.is_some() {
+                    self.leaderless_members = 0;
+                } else if is_due || self.leaderless_members < self.client.shared.endpoints.len() {
+                    self.leaderless_members += 1;
+                    self.leave_member();
+                    return true;
+                }
+                is_due
+            }
+            WatchMessage::Changes { .. } => {
+                self.leaderless_members = 0;
+                true
+            }
+            _ => true,
+        }
+    }
+
+    /// Closes the connection. The next one goes to another endpoint, if there is one.
+    fn leave_member(&mut self) {
+        if let Some((answer, _)) = self.answer.take() {
+            self.client.shared.endpoints.avoid(answer.url().as_str());
         }
     }
 

@@ -33,6 +33,8 @@ pub(crate) enum Reaction {
     Last { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
     /// Announces the whole answer, sends half of the body and hangs up.
     Half { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
+    /// Sends the start of a successful response, and keeps the connection.
+    Unfinished(Vec<u8>),
     /// Hangs up without an answer.
     HangUp,
     /// Says nothing and keeps the connection.
@@ -134,6 +136,10 @@ fn serve(
                 stream.write_all(&head(status, &headers, body.len()))?;
                 stream.write_all(&body[..body.len() / 2])?;
                 return stream.shutdown(Shutdown::Both);
+            }
+            Reaction::Unfinished(body) => {
+                stream.write_all(&head(200, &[], body.len() + 1))?;
+                stream.write_all(&body)?;
             }
             Reaction::HangUp => return stream.shutdown(Shutdown::Both),
             Reaction::Silence => {

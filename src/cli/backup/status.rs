@@ -150,6 +150,7 @@ impl Run {
         }
         let (deadline, settled) = (clock::now() + self.patience.0, clock::now() + SETTLED_AFTER);
         loop {
+            client.leave_leaderless_member().await;
             let (full, under_way) = snapshot_status().await?;
             // Where nothing was written since, the same snapshot is sent again.
             let done = |at: u64| Some(at) > before || !under_way && clock::now() >= settled;

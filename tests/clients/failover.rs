@@ -1,0 +1,76 @@
+//! Watches and keepalives leave a member that has no leader or is silent.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use quorate::client::{Client, WatchOptions};
+use quorate::types::{Key, LeaseId, Selector};
+use quorate::wire::WatchMessage;
+
+use crate::fake::{Reaction, Server, json};
+
+const PATIENCE: Duration = Duration::from_secs(50);
+
+fn client(servers: &[&Server]) -> Client {
+    Client::builder().endpoints(servers.iter().map(|server| server.url.clone())).timeout(PATIENCE).build().unwrap()
+}
+
+fn progress(revision: u64, leader: Option<&str>) -> WatchMessage {
+    WatchMessage::Progress { revision, leader: leader.map(str::to_owned), at_unix_ms: 0 }
+}
+
+fn changes(revision: u64) -> WatchMessage {
+    WatchMessage::Changes { revision, events: Vec::new() }
+}
+
+/// A member that sends these messages to each watch, and then nothing.
+fn member(messages: &[WatchMessage]) -> Server {
+    let lines: String = messages.iter().map(|message| serde_json::to_string(message).unwrap() + "\n").collect();
+    Server::script([Reaction::Unfinished(lines.into())])
+}
+
+/// The first messages of a watch.
+async fn watch(servers: &[&Server], count: usize) -> Vec<WatchMessage> {
+    let messages = client(servers).watch(&Selector::Key(Key::new("k").unwrap()), WatchOptions::default());
+    tokio::time::timeout(PATIENCE, messages.take(count).map(Result::unwrap).collect()).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_watch_takes_the_changes_of_a_member_without_a_leader_and_resumes_at_the_next() {
+    let cut_off = member(&[progress(1, None), changes(2), progress(3, None), changes(99)]);
+    let healthy = member(&[progress(3, Some("n2")), changes(4)]);
+    let expected = [progress(1, None), changes(2), progress(3, None), progress(3, Some("n2")), changes(4)];
+    assert_eq!(watch(&[&cut_off, &healthy], 5).await, expected);
+    assert!(healthy.requests()[0].target.ends_with("from_revision=4"));
+}
+
+#[tokio::test]
+async fn a_watch_leaves_a_member_that_is_silent_or_ends_it() {
+    let silent = member(&[progress(1, Some("n1"))]);
+    let stopping = member(&[WatchMessage::End { revision: 1, reason: "it stops".to_owned() }]);
+    let healthy = member(&[changes(2)]);
+    assert_eq!(watch(&[&silent, &stopping, &healthy], 2).await, [progress(1, Some("n1")), changes(2)]);
+}
+
+#[tokio::test]
+async fn a_watch_reconnects_less_often_once_no_member_had_a_leader() {
+    let leaderless = member(&(1..=6).map(|revision| progress(revision, None)).collect::<Vec<_>>());
+    let revisions: Vec<_> = watch(&[&leaderless], 5).await.iter().map(WatchMessage::revision).collect();
+    assert_eq!(revisions, [1, 2, 1, 6, 1]);
+}
+
+#[tokio::test]
+async fn a_keepalive_tries_every_member_briefly_before_it_waits_for_one() {
+    let renewed = json(200, r#"{"id":1,"ttl_seconds":5}"#);
+    let (first, second) = (Server::script([Reaction::Silence, renewed]), Server::script([Reaction::HangUp]));
+    client(&[&first, &second]).keep_lease_alive(LeaseId::new(1), None).await.unwrap();
+    let timeouts = |server: &Server| -> Vec<u64> {
+        let requests = server.requests();
+        requests
+            .iter()
+            .map(|sent| sent.header("quorate-timeout").unwrap().trim_end_matches("ms").parse().unwrap())
+            .collect()
+    };
+    assert!(matches!(timeouts(&first)[..], [1_000, 1_001..]), "{:?}", timeouts(&first));
+    assert_eq!(timeouts(&second), [1_000]);
+}

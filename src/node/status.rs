@@ -13,7 +13,7 @@ use super::kv::read::barrier_error;
 use super::request::ReadError;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::raft::{BarrierError, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
+use crate::raft::{BarrierError, Leader, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
 use crate::state::Quota;
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
@@ -189,6 +189,21 @@ impl SnapshotFile {
 }
 
 impl Node {
+    /// Whether [`Self::leader`] would name one, without looking up its entry in the membership.
+    pub(crate) fn has_leader(&self) -> bool {
+        let silence = self.0.context.timers.leader_silence();
+        self.0.context.started().is_some_and(|raft| raft.leader_heard(silence) != Leader::None)
+    }
+
+    /// Returns once this node has had no leader with a quorum, and seen no election, for several election timeouts.
+    /// Never returns if it is called before the node has started.
+    pub(crate) async fn cut_off(&self) {
+        match self.0.context.started() {
+            Some(raft) => raft.cut_off().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// This node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {

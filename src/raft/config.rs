@@ -51,7 +51,16 @@ impl Timers {
 /// Silent for this many longest election timeouts, a leader counts as gone.
 const SILENCE_ELECTIONS: u32 = 2;
 
+/// A member is cut off after this many longest election timeouts without a leader or an election. A connected majority
+/// starts its election in about half that time.
+const CUT_OFF_ELECTIONS: u32 = 4;
+
 impl Timers {
+    /// How long a member goes without a leader that has a quorum, and without an election, before it counts as cut off.
+    pub(super) fn cut_off_after(&self) -> Duration {
+        self.election_max * CUT_OFF_ELECTIONS
+    }
+
     /// How long a leader may be silent before it is not called leader any more: in a connected majority another one was
     /// elected by then.
     #[must_use]

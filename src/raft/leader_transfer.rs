@@ -111,12 +111,16 @@ impl LeaderTransfer {
                 }
             }
         };
-        let elected = tokio::time::timeout_at(deadline, elected).await;
+        let elected = tokio::select! {
+            biased;
+            elected = tokio::time::timeout_at(deadline, elected) => elected.ok(),
+            () = self.leadership.cut_off() => None,
+        };
         drop(turn);
         match elected {
-            Ok(id) if id == to => self.metrics.moved.inc(),
-            Ok(_) | Err(_) => self.metrics.failed.inc(),
+            Some(id) if id == to => self.metrics.moved.inc(),
+            Some(_) | None => self.metrics.failed.inc(),
         };
-        elected.map_err(|_| LeaderTransferError::Unknown)
+        elected.ok_or(LeaderTransferError::Unknown)
     }
 }

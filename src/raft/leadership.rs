@@ -4,10 +4,14 @@
 //! leader until it hears of a successor. Here it counts as no leader, and waiting requests are rejected at once instead
 //! of at their deadlines.
 //!
+//! A member is *cut off* after several election timeouts without a leader that has a quorum, and without a new term.
+//! With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member that
+//! is cut off lets no request wait for a leader, so that its clients try another member.
+//!
 //! The result is a hint, not a proof: another member may be the leader by now.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -16,6 +20,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
+use super::config::Timers;
 use super::membership_change::Roster;
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
@@ -31,6 +36,21 @@ pub enum Leader {
     Other(NodeId, Member),
     /// This node knows of no leader.
     None,
+}
+
+/// Why requests should not wait at this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Outage {
+    /// This node leads, and has lost its quorum.
+    pub(super) lost_quorum: bool,
+    /// This node is cut off.
+    pub(super) cut_off: bool,
+}
+
+impl Outage {
+    pub(super) fn is_active(self) -> bool {
+        self.lost_quorum || self.cut_off
+    }
 }
 
 /// It has not happened yet.
@@ -53,20 +73,46 @@ pub(super) struct Leadership {
     epoch: Instant,
     /// When this node last began to hand over, as `heard_ms`.
     handed_ms: Arc<AtomicU64>,
-    /// Whether this node leads and has lost its quorum, as far as [`Self::watch_quorum`] found.
-    lost: Arc<latest_value::Sender<bool>>,
+    /// Counts the calls of a leader that is not known to lack a quorum.
+    contacts: Arc<AtomicU64>,
+    /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
+    leader_lacks_quorum: Arc<AtomicBool>,
+    /// What [`Self::watch_quorum`] found.
+    outage: Arc<latest_value::Sender<Outage>>,
 }
 
 impl Leadership {
     pub(super) fn new(me: NodeId, metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Self {
-        let lost = Arc::new(latest_value::Sender::new(false));
+        let (contacts, leader_lacks_quorum, outage) = Default::default();
         let never = || Arc::new(AtomicU64::new(NEVER));
-        Self { me, metrics, heard_ms: never(), epoch: clock::now(), handed_ms: never(), lost }
+        Self {
+            me,
+            metrics,
+            heard_ms: never(),
+            epoch: clock::now(),
+            handed_ms: never(),
+            contacts,
+            leader_lacks_quorum,
+            outage,
+        }
     }
 
     /// The leader called: it is alive, and reaches this node.
     pub(super) fn heard(&self) {
         self.note(&self.heard_ms);
+        // A leader in a minority still sends a heartbeat now and then.
+        if self.leader_lacks_quorum.load(Ordering::Relaxed) {
+            return;
+        }
+        self.contacts.fetch_add(1, Ordering::SeqCst);
+        if self.is_cut_off() {
+            self.outage.send_modify(|outage| outage.cut_off = false);
+        }
+    }
+
+    /// Records whether the leader could be reached for a read index, and then had no quorum to confirm it.
+    pub(super) fn set_leader_lacks_quorum(&self, lacks_quorum: bool) {
+        self.leader_lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
     }
 
     /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.
@@ -85,15 +131,16 @@ impl Leadership {
         Some((self.epoch + Duration::from_millis(noted)).elapsed())
     }
 
-    /// Looks again and again whether this node leads without a quorum, until `shutdown`. A quorum is lost when none has
-    /// confirmed the leadership for as long as `lease`.
+    /// Checks periodically whether this node leads without a quorum or is cut off, until `shutdown`. A quorum is lost
+    /// when none has confirmed the leadership for the longest election timeout.
     pub(super) async fn watch_quorum(
         self,
         raft: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-        lease: Duration,
-        pause: Duration,
+        timers: Timers,
         shutdown: CancellationToken,
     ) {
+        let (lease, pause) = (timers.election_max, timers.heartbeat);
+        let (mut last_seen, mut without_leader) = ((0, self.term()), Duration::ZERO);
         let mut changes = self.subscribe();
         let mut found = 0;
         let mut unconfirmed = None;
@@ -114,20 +161,51 @@ impl Leadership {
             let overdue = !begin_transfer && age.is_some_and(|age| age > lease);
             found = if overdue { found + looked } else { 0 };
             let lost = found >= LOST_LOOKS;
-            if self.lost.send_if_modified(|before| std::mem::replace(before, lost) != lost) && lost {
-                tracing::warn!("the leader lost its quorum; rejecting requests until a quorum responds");
-            }
+            let seen = (self.contacts.load(Ordering::SeqCst), self.term());
+            // Counted in checks, so that time in which this process was suspended does not count.
+            without_leader = match std::mem::replace(&mut last_seen, seen) == seen {
+                true if lost => without_leader.max(lease) + pause * looked,
+                true if self.leader() != Leader::Me => without_leader + pause * looked,
+                _ => Duration::ZERO,
+            };
+            self.publish(Outage { lost_quorum: lost, cut_off: without_leader >= timers.cut_off_after() }, seen.0);
         }
     }
 
-    /// Whether this node leads, but has lost its quorum, and when that changes.
-    pub(super) fn lost_quorum(&self) -> latest_value::Receiver<bool> {
-        self.lost.subscribe()
+    /// Publishes the result of a check that was made after this many contacts.
+    fn publish(&self, mut found: Outage, contacts: u64) {
+        let mut before = found;
+        self.outage.send_if_modified(|outage| {
+            // Under the lock, so that a heartbeat since the check is not overruled.
+            found.cut_off &= self.contacts.load(Ordering::SeqCst) == contacts;
+            before = std::mem::replace(outage, found);
+            before != found
+        });
+        if found.lost_quorum && !before.lost_quorum {
+            tracing::warn!("the leader lost its quorum; rejecting requests until a quorum responds");
+        } else if found.cut_off && !before.is_active() {
+            tracing::warn!("no leader and no election; rejecting requests until a leader responds");
+        }
+    }
+
+    /// Why requests should not wait at this node, and when that changes.
+    pub(super) fn outages(&self) -> latest_value::Receiver<Outage> {
+        self.outage.subscribe()
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.outage.borrow().cut_off
+    }
+
+    /// Returns once this node is cut off.
+    pub(super) async fn cut_off(&self) {
+        // Can't fail: `self` holds the sender.
+        let _ = self.outages().wait_for(|outage| outage.cut_off).await;
     }
 
     /// Whether this node leads, and has a quorum as far as it knows.
     pub(super) fn leads(&self) -> bool {
-        self.leader() == Leader::Me && !*self.lost.borrow()
+        self.leader() == Leader::Me && !self.outage.borrow().lost_quorum
     }
 
     /// As [`Self::leader`], but this node counts as none if it has lost its quorum, and so does another leader that was
@@ -136,9 +214,10 @@ impl Leadership {
     pub(super) fn leader_heard(&self, silence: Duration) -> Leader {
         // After a start the vote on disk names a leader of the last life.
         let silent = self.since(&self.heard_ms).is_none_or(|heard| heard > silence);
+        let outage = *self.outage.borrow();
         match self.leader() {
-            Leader::Other(..) if silent => Leader::None,
-            Leader::Me if *self.lost.borrow() => Leader::None,
+            Leader::Other(..) if silent || outage.cut_off => Leader::None,
+            Leader::Me if outage.lost_quorum => Leader::None,
             leader => leader,
         }
     }

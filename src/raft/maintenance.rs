@@ -173,8 +173,7 @@ pub(super) fn watch_leadership(
 ) {
     host::spawn(tasks, peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()));
     host::spawn(tasks, leadership.clone().log_changes(timers.leader_silence(), shutdown.clone()));
-    let Timers { heartbeat, election_max, .. } = timers;
-    host::spawn(tasks, leadership.clone().watch_quorum(raft.metrics(), election_max, heartbeat, shutdown.clone()));
+    host::spawn(tasks, leadership.clone().watch_quorum(raft.metrics(), timers, shutdown.clone()));
 }
 
 /// What this node knows of the others; nothing where it does not lead.

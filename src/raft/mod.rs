@@ -13,6 +13,7 @@ mod batching;
 mod collector;
 mod config;
 mod fatal;
+mod leader_probe;
 mod leader_transfer;
 mod leadership;
 mod log_store;

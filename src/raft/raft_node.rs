@@ -7,6 +7,7 @@ mod auth;
 mod committed;
 mod compat;
 mod open;
+mod outage;
 mod peers;
 mod status;
 
@@ -246,7 +247,11 @@ impl RaftNode {
         voters: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
-        membership_change::change(&self.0.raft, &self.0.tasks, seen, members, voters, deadline).await
+        tokio::select! {
+            biased;
+            result = membership_change::change(&self.0.raft, &self.0.tasks, seen, members, voters, deadline) => result,
+            () = self.cut_off() => Err(ChangeError::Unknown("the leader lost its quorum during the change".into())),
+        }
     }
 
     /// Writes an empty entry and returns its index once it is committed. No other caller in this cluster ever gets that
@@ -255,7 +260,11 @@ impl RaftNode {
     /// # Errors
     /// [`ChangeError`], all but `Unknown`.
     pub async fn fresh_index(&self, deadline: Instant) -> Result<u64, ChangeError> {
-        membership_change::fresh_index(&self.0.raft, deadline).await
+        tokio::select! {
+            biased;
+            result = membership_change::fresh_index(&self.0.raft, deadline) => result,
+            () = self.cut_off() => Err(ChangeError::NotLeader),
+        }
     }
 
     /// From now on this node does not ask for votes any more.

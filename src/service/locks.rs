@@ -281,6 +281,8 @@ impl Service {
                 deleted = self.wait_until_deleted(previous, revision) => deleted?,
                 deleted = self.wait_until_deleted(own.key.clone(), revision) => deleted?,
                 () = tokio::time::sleep_until(until) => return Err(LockError::Taken(claim.wait)),
+                // This member would not learn of a release.
+                () = self.cut_off() => return Err(WriteError::NoLeader.into()),
                 error = &mut renewing => return Err(error.into()),
                 error = access.revoked() => return Err(error.into()),
             }

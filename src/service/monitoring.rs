@@ -120,6 +120,17 @@ impl Service {
         (id != self.node.status_without_sizes().id).then_some(leader)
     }
 
+    /// Whether this member is the leader, or has heard from one recently.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.node.has_leader()
+    }
+
+    /// Returns once this member has had no leader with a quorum for several election timeouts, so that its clients should
+    /// use another member. Cancel-safe.
+    pub(crate) async fn cut_off(&self) {
+        self.node.cut_off().await;
+    }
+
     /// Proves by a read barrier that linearizable reads are served.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), ServiceError> {
         Ok(self.node.ready(deadline).await.map_err(ReadError::NotReady)?)

@@ -27,6 +27,9 @@ use bytes::Bytes;
 
 use crate::clock::Instant;
 
+/// The reason in the error of an abandoned call.
+const ABANDONED: &str = "it stopped responding";
+
 /// The kinds of traffic; each has connections of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
@@ -135,6 +138,25 @@ pub trait Transport: Send + Sync + 'static {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
+
+    /// Like [`Self::call`], but also stops waiting once `abandoned` completes. Unless the transport knows that nothing was
+    /// sent, the error is then [`CallError::NoAnswer`].
+    fn call_until<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        deadline: Instant,
+        abandoned: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                result = self.call(peer, channel, request, deadline) => result,
+                () = abandoned => Err(CallError::NoAnswer { peer: peer.to_owned(), reason: ABANDONED.to_owned() }),
+            }
+        })
+    }
 
     /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one.
     fn ask_anybody<'a>(

@@ -30,7 +30,7 @@ use super::frames::{FramedConnection, WriteError};
 use super::handshake::{self, SUPPORTED_VERSIONS};
 use super::metrics::{ChannelMetrics, TransportMetrics};
 use super::pipe::TcpPipe;
-use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
+use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use crate::clock::{self, Instant};
 use crate::tls::{NodeTls, Stream};
 
@@ -216,12 +216,21 @@ impl TcpTransport {
         channel: Channel,
         request: Bytes,
         deadline: Instant,
+        abandoned: impl Future<Output = ()>,
     ) -> Result<Bytes, CallError> {
         let peer = self.peer(address);
         let pool = peer.pool(channel);
         let started = clock::now();
         let mut sent = None;
-        let result = self.bounded_call(pool, address, &request, started, deadline, &mut sent).await;
+        let result = tokio::select! {
+            biased;
+            result = self.bounded_call(pool, address, &request, started, deadline, &mut sent) => Some(result),
+            () = abandoned => None,
+        };
+        let result = result.unwrap_or_else(|| match sent {
+            Some(_) => Err(ExchangeError::Sent(ABANDONED.to_owned()).of(address)),
+            None => Err(ExchangeError::NotSent(ABANDONED.to_owned()).of(address)),
+        });
         match &result {
             Ok(answer) => {
                 let ended = clock::now();
@@ -517,7 +526,18 @@ impl Transport for TcpTransport {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(self.measured_call(peer, channel, request, deadline))
+        Box::pin(self.measured_call(peer, channel, request, deadline, std::future::pending()))
+    }
+
+    fn call_until<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        deadline: Instant,
+        abandoned: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(self.measured_call(peer, channel, request, deadline, abandoned))
     }
 
     fn ask_anybody<'a>(

@@ -18,6 +18,7 @@ mod catch_up;
 mod clocks;
 mod compaction;
 mod crashes;
+mod cut_off;
 mod cuts;
 mod disk;
 mod disk_failures;

@@ -240,7 +240,7 @@ impl Transfers {
             };
             match result {
                 // It has changed meanwhile, or there is none yet.
-                Err(TransferError::NotLeader) if clock::now() + RETRY_PAUSE < deadline => {
+                Err(TransferError::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !self.raft.is_cut_off() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(TransferError::NotLeader) => return Err(TransferError::NoLeader),
@@ -261,8 +261,9 @@ impl Transfers {
         let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let request = TransferRequest { cluster: self.cluster, to: leader, target, timeout_ms };
+        let (address, unresponsive) = (&member.peer_addr, self.raft.leader_unresponsive(leader, &member.peer_addr));
         // Not where votes travel: they may be asked for while this waits for its answer.
-        let call = self.transport.call(&member.peer_addr, Channel::Forward, encode(&request), deadline);
+        let call = self.transport.call_until(address, Channel::Forward, encode(&request), deadline, unresponsive);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|| {
                 let why = format!("can't decode the response of {}; check that it runs the same version", member.name);

@@ -330,11 +330,18 @@ impl LeaseManager {
         loop {
             let answer = match raft.leader() {
                 Leader::Me => self.as_leader(lease, keep, deadline).await,
+                Leader::Other(..) if raft.is_cut_off() => LeaseResponse::NotLeader,
                 Leader::Other(to, leader) => {
                     let left = deadline.saturating_duration_since(clock::now());
                     let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
                     let question = encode(&LeaseRequest { cluster: self.cluster, to, lease, keep, timeout_ms });
-                    match self.transport.call(&leader.peer_addr, Channel::Forward, question, deadline).await {
+                    // Asking twice does no harm, so nothing waits for a former leader.
+                    let replaced = Box::pin(self.leader_gone(to));
+                    match self
+                        .transport
+                        .call_until(&leader.peer_addr, Channel::Forward, question, deadline, replaced)
+                        .await
+                    {
                         Ok(answer) => decode(&answer).unwrap_or(LeaseResponse::NotLeader),
                         Err(
                             CallError::NoAnswer { .. } | CallError::Unreachable { .. } | CallError::TooLarge { .. },
@@ -347,10 +354,22 @@ impl LeaseManager {
                 LeaseResponse::Time(time) => return Ok(time),
                 LeaseResponse::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
                 LeaseResponse::NoQuorum => return Err(WriteError::NoQuorum),
-                LeaseResponse::NotLeader if clock::now() + RETRY_PAUSE < deadline => {
+                LeaseResponse::NotLeader if clock::now() + RETRY_PAUSE < deadline && !raft.is_cut_off() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 LeaseResponse::NotLeader => return Err(WriteError::NoLeader),
+            }
+        }
+    }
+
+    /// Returns once this node no longer follows `leader`, or is cut off.
+    async fn leader_gone(&self, leader: NodeId) {
+        let mut changes = self.raft.changes();
+        while matches!(self.raft.leader(), Leader::Other(id, _) if id == leader) {
+            tokio::select! {
+                biased;
+                () = self.raft.cut_off() => return,
+                () = changes.changed() => {}
             }
         }
     }

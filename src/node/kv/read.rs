@@ -58,11 +58,15 @@ async fn bounded(raft: &RaftNode, bound: Duration, options: &ReadOptions) -> Res
 async fn wait_for_revision(raft: &RaftNode, revision: Revision, deadline: Instant) -> Result<(), ReadError> {
     let mut applied = raft.applied();
     let reached = |applied: &AppliedTo| applied.revision >= revision;
-    let waited = tokio::time::timeout_at(deadline, applied.wait_for(reached)).await.map(|applied| applied.is_ok());
+    let waited = tokio::select! {
+        biased;
+        waited = tokio::time::timeout_at(deadline, applied.wait_for(reached)) => waited.ok().map(|waited| waited.is_ok()),
+        () = raft.cut_off() => None,
+    };
     match waited {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(ReadError::NotReady("it is stopping".into())),
-        Err(_) => {
+        Some(true) => Ok(()),
+        Some(false) => Err(ReadError::NotReady("it is stopping".into())),
+        None => {
             let newest = raft.applied().borrow().revision;
             Err(ReadError::NotReady(format!("revision {revision} has not arrived here; the newest is {newest}")))
         }

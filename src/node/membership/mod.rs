@@ -236,7 +236,7 @@ impl Membership {
             };
             match result {
                 // It has changed meanwhile, or there is none yet.
-                Err(MemberError::NotLeader) if clock::now() + RETRY_PAUSE < deadline => {
+                Err(MemberError::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !self.raft().is_cut_off() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(MemberError::NotLeader) => return Err(MemberError::NoLeader),
@@ -261,7 +261,8 @@ impl Membership {
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
         // Not where votes travel: they may be asked for while this waits for its answer.
-        let call = self.transfers.transport.call(&address, Channel::Forward, encode(&request), deadline);
+        let (transport, unresponsive) = (&self.transfers.transport, self.raft().leader_unresponsive(leader, &address));
+        let call = transport.call_until(&address, Channel::Forward, encode(&request), deadline, unresponsive);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|why| Err(MemberError::Unknown(why))),
             Err(error @ CallError::NoAnswer { .. }) => Err(MemberError::Unknown(error.to_string())),

@@ -3,8 +3,9 @@
 //! A commit round costs about the same however many commands it carries, so the next round fills while others are in
 //! flight. On the leader, a round is one Raft entry. On a follower, it is one forwarded call.
 //!
-//! A round ends when its outcome is known or its last caller has stopped waiting. After a leader change, a round in
-//! flight to the old leader may still complete, but no longer delays new rounds.
+//! A round ends when its outcome is known or its last caller has stopped waiting. It ends with an unknown outcome when
+//! its leader is cut off or stops responding. After a leader change, a round in flight to the old leader may still
+//! complete, but no longer delays new rounds.
 //!
 //! - "Not proposed" is returned only for a command that was not and never will be proposed.
 //! - A command whose outcome is unknown is never retried.
@@ -24,6 +25,7 @@ use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
 use super::config::Timers;
+use super::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
 use super::log_store::FlushTime;
 use super::metrics::ProposerMetrics;
@@ -151,7 +153,8 @@ impl Proposer {
     ) -> (Self, ProposerLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
-        let sender = RoundSender { raft, peers, metrics };
+        let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers: pace.0 };
+        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics };
         let queue_end = Queue::new(waiting, queued.clone());
         let driver = ProposerLoop::new(sender, leadership.clone(), pace, queue_end, shutdown);
         (Self { queue, queued, waiting_bytes: Arc::default(), leadership }, driver)

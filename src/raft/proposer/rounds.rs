@@ -270,6 +270,8 @@ impl Queue {
 pub(in crate::raft) struct ProposerLoop {
     sender: RoundSender,
     leadership: Leadership,
+    /// Nothing is forwarded to a leader that was silent for longer: its outcome would most likely be unknown.
+    silence: Duration,
     queue: Queue,
     in_flight: InFlight,
     /// Until when nothing is tried again, unless the leadership changes before.
@@ -285,8 +287,9 @@ impl ProposerLoop {
         queue: Queue,
         shutdown: CancellationToken,
     ) -> Self {
+        let silence = in_flight.0.leader_silence();
         let in_flight = InFlight::new(in_flight.0, in_flight.1);
-        Self { sender, leadership, queue, in_flight, pause: None, shutdown }
+        Self { sender, leadership, silence, queue, in_flight, pause: None, shutdown }
     }
 
     pub(in crate::raft) async fn run(mut self) {
@@ -301,13 +304,14 @@ impl ProposerLoop {
     /// Returns once no more commands can be submitted.
     async fn drive(&mut self) {
         let mut changes = self.leadership.subscribe();
-        let mut lost = self.leadership.lost_quorum();
+        let mut outages = self.leadership.outages();
         loop {
-            let lost_quorum = *lost.borrow_and_update();
-            if lost_quorum {
-                self.reject_waiting();
+            let outage = *outages.borrow_and_update();
+            let is_rejecting = outage.is_active();
+            if is_rejecting {
+                self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
-            let leader = self.leadership.leader();
+            let leader = self.leadership.leader_heard(self.silence);
             match &leader {
                 Leader::Me => self.in_flight.set_destination(Destination::Own),
                 Leader::Other(id, _) => self.in_flight.set_destination(Destination::Other(*id)),
@@ -331,13 +335,13 @@ impl ProposerLoop {
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,
                 () = pause_end(rest), if rest.is_some() => {}
-                Ok(()) = lost.changed() => {}
-                more = self.queue.more(), if lost_quorum || (!paused && self.in_flight.awaits_more()) => {
+                Ok(()) = outages.changed() => {}
+                more = self.queue.more(), if is_rejecting || (!paused && self.in_flight.awaits_more()) => {
                     if !more {
                         return;
                     }
                     // Under load others have come with it.
-                    if self.in_flight.last > 1 && !lost_quorum {
+                    if self.in_flight.last > 1 && !is_rejecting {
                         tokio::task::yield_now().await;
                     }
                 }
@@ -359,10 +363,10 @@ impl ProposerLoop {
         }
     }
 
-    /// Refuses all that waits: this node leads, but without a quorum nothing would come of it.
-    fn reject_waiting(&mut self) {
+    /// Rejects every queued command, none of which was proposed.
+    fn reject_waiting(&mut self, error: &ProposeError) {
         while let Some(group) = self.queue.pop() {
-            refuse(vec![group], |_| true, &ProposeError::NoQuorum);
+            refuse(vec![group], |_| true, error);
         }
     }
 

@@ -2,19 +2,20 @@
 //!
 //! Every group of commands gets a result, or is returned to `rounds` because it was certainly not proposed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{ClientWriteError, RaftError};
 
 use super::{ProposalGroup, ProposeError};
 use crate::clock;
+use crate::raft::leader_probe::LeaderProbe;
 use crate::raft::metrics::ProposerMetrics;
 use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
 use crate::raft::replication::network::{Peers, unexpected};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::TypeConfig;
 use crate::state::{Batch, Command, Outcome};
-use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 
 /// What a forwarding node keeps of its callers' time for the way back, as a part of what is left ...
@@ -28,6 +29,7 @@ const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) struct RoundSender {
     pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
     pub(super) peers: Peers,
+    pub(super) probe: Arc<LeaderProbe>,
     pub(super) metrics: ProposerMetrics,
 }
 
@@ -48,8 +50,16 @@ impl RoundSender {
         self.metrics.commands_per_round.observe(commands.len() as f64);
         // Without a quorum the response may never come. After the last deadline no caller waits for it.
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
-        let write = self.raft.client_write(batch);
-        let Ok(result) = tokio::time::timeout_at(deadline, write).await else { return Vec::new() };
+        let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
+        let result = tokio::select! {
+            biased;
+            result = write => result,
+            () = self.probe.leadership.cut_off() => {
+                let reason = "the leader lost its quorum while the write was in flight";
+                return refuse(groups, |_| true, &ProposeError::Unknown(reason.into()));
+            }
+        };
+        let Ok(result) = result else { return Vec::new() };
         self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
         match result {
             Ok(response) => {
@@ -83,7 +93,8 @@ impl RoundSender {
         };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
-        let result = self.peers.call(leader, &member, Channel::Forward, &request, timeout).await;
+        let unresponsive = Box::pin(self.probe.unresponsive(leader, &member.peer_addr));
+        let result = self.peers.forward(leader, &member, &request, timeout, unresponsive).await;
         self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
         let unknown = match result {
             Ok(Response::Forward(Ok(outcomes))) if outcomes.len() == commands.len() => {
@@ -151,8 +162,6 @@ pub(super) fn refuse(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::sync::oneshot;
 
     use super::*;

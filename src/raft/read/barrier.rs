@@ -32,7 +32,7 @@ use crate::raft::batching::let_batch_fill;
 use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
-use crate::raft::replication::network::Peers;
+use crate::raft::replication::network::{PeerError, Peers};
 use crate::raft::store::state_store::{AppliedTo, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::transport::Channel;
@@ -131,13 +131,15 @@ impl ReadBarrier {
     }
 
     /// Returns once everything acknowledged before the call is applied here. Tries until `deadline`, or until this node
-    /// is a leader that has lost its quorum.
+    /// is cut off or is a leader that has lost its quorum.
     pub(in crate::raft) async fn wait(&self, deadline: Instant) -> Result<(), BarrierError> {
-        let mut lost = self.leadership.lost_quorum();
+        let mut outages = self.leadership.outages();
         tokio::select! {
             biased;
             result = self.attempts(deadline) => result,
-            Ok(_) = lost.wait_for(|lost| *lost) => Err(BarrierError::NoQuorum),
+            Ok(outage) = outages.wait_for(|outage| outage.is_active()) => {
+                Err(if outage.lost_quorum { BarrierError::NoQuorum } else { BarrierError::NoLeader })
+            }
         }
     }
 
@@ -233,12 +235,18 @@ impl ReadIndexSource {
                 ReadIndexRefusal::NoQuorum => BarrierError::NoQuorum,
             }),
             Leader::Other(id, member) => {
-                if let Some(index) = self.confirm_leadership(id, Some(&member), Witnesses::Needed).await? {
-                    return Ok(index);
+                if let Some(result) = self.confirm_leadership(id, Some(&member), Witnesses::Needed).await.transpose() {
+                    self.leadership.set_leader_lacks_quorum(false);
+                    return result;
                 }
                 let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 let request = Request::ReadIndex { timeout_ms };
                 let answer = self.peers.call(id, &member, Channel::Heartbeat, &request, timeout).await;
+                // A leader without a quorum may use up all the time that it was given.
+                self.leadership.set_leader_lacks_quorum(matches!(
+                    answer,
+                    Ok(Response::ReadIndex(Err(ReadIndexRefusal::NoQuorum))) | Err(PeerError::Call(_))
+                ));
                 match answer {
                     Ok(Response::ReadIndex(Ok(index))) => Ok(index),
                     Ok(Response::ReadIndex(Err(ReadIndexRefusal::NoQuorum))) => Err(BarrierError::NoQuorum),

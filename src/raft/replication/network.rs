@@ -90,6 +90,21 @@ impl Peers {
         parse_response(&self.transport.call(&member.peer_addr, channel, bytes, deadline).await?)
     }
 
+    /// Forwards a request to the leader, and stops waiting once `abandoned` completes.
+    pub(in crate::raft) async fn forward(
+        &self,
+        to: NodeId,
+        member: &Member,
+        request: &Request,
+        timeout: Duration,
+        abandoned: BoxFuture<'_, ()>,
+    ) -> Result<Response, PeerError> {
+        let deadline = clock::now() + timeout;
+        let bytes = self.encode(to, member, request).await?;
+        let call = self.transport.call_until(&member.peer_addr, Channel::Forward, bytes, deadline, abandoned);
+        parse_response(&call.await?)
+    }
+
     /// The bytes of a request to a member, packed where that is worth it.
     async fn encode(&self, to: NodeId, member: &Member, request: &Request) -> Result<Bytes, PeerError> {
         let envelope = Envelope { cluster: self.cluster, from: self.me, to };

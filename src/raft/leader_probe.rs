@@ -1,0 +1,46 @@
+//! Detects that the leader to which a request was forwarded no longer responds.
+//!
+//! A partition breaks no connection, so the request would otherwise wait for its deadline, long after another leader
+//! was elected. A leader that is slow, or has transferred its leadership, still responds to probes. It then reports the
+//! outcome itself.
+
+use super::config::Timers;
+use super::leadership::Leadership;
+use super::replication::messages::Request;
+use super::replication::network::{PeerError, Peers};
+use crate::transport::Channel;
+use crate::types::{Member, NodeId};
+
+/// How many consecutive probes must fail while the leader's heartbeats still arrive. The link may only be congested.
+const FAILURES_WHILE_HEARD: u32 = 4;
+
+/// Probes the leader on behalf of forwarded requests. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct LeaderProbe {
+    pub(super) peers: Peers,
+    pub(super) leadership: Leadership,
+    pub(super) timers: Timers,
+}
+
+impl LeaderProbe {
+    /// Returns once the member at `address` does not respond, after two election timeouts at the earliest.
+    pub(super) async fn unresponsive(&self, leader: NodeId, address: &str) {
+        let timeout = self.timers.election_max;
+        tokio::time::sleep(timeout).await;
+        // Boxed, because few requests get this far.
+        Box::pin(async {
+            let member = Member { peer_addr: address.to_owned(), ..Member::default() };
+            let mut failures = 0;
+            loop {
+                let probe = self.peers.call(leader, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
+                let (response, ()) = tokio::join!(biased; probe, tokio::time::sleep(timeout));
+                failures = if matches!(response, Err(PeerError::Call(_))) { failures + 1 } else { 0 };
+                let is_heard = self.leadership.leader_heard(timeout).id() == Some(leader);
+                if failures >= if is_heard { FAILURES_WHILE_HEARD } else { 1 } {
+                    return;
+                }
+            }
+        })
+        .await;
+    }
+}

@@ -1,0 +1,26 @@
+//! Lets requests stop waiting when this node is cut off, or the leader that they were forwarded to is.
+
+use super::RaftNode;
+use crate::raft::leader_probe::LeaderProbe;
+use crate::transport::BoxFuture;
+use crate::types::NodeId;
+
+impl RaftNode {
+    /// Whether this node has had no leader with a quorum, and seen no election, for several election timeouts.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.0.leadership.is_cut_off()
+    }
+
+    /// Returns once [`Self::is_cut_off`] holds.
+    pub(crate) async fn cut_off(&self) {
+        self.0.leadership.cut_off().await;
+    }
+
+    /// Completes once the leader at `address` does not respond. For a request that was just forwarded there.
+    pub(crate) fn leader_unresponsive<'a>(&self, leader: NodeId, address: &'a str) -> BoxFuture<'a, ()> {
+        let source = &self.0.server.read_index;
+        let (peers, leadership) = (source.peers.clone(), source.leadership.clone());
+        let probe = LeaderProbe { peers, leadership, timers: source.timers };
+        Box::pin(async move { probe.unresponsive(leader, address).await })
+    }
+}

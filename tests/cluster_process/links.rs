@@ -6,6 +6,7 @@
 //! packet is a stall of its connection, as TCP makes it one; a severed connection ends wherever it stands. Leaves out:
 //! bandwidth.
 
+use std::collections::HashMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::process::{Cluster, Settings, address};
@@ -158,7 +159,7 @@ async fn relay(listener: TcpListener, target: String, callee: usize, pids: Arc<M
         connections.spawn(async move {
             let to = inbound.local_addr().unwrap();
             let asked_at = Instant::now();
-            let caller = tokio::task::spawn_blocking(move || owner(from, to, &pids)).await.unwrap();
+            let caller = owner(from, to, pids).await;
             // A caller that has gone already, or one that is no member: nothing to relay.
             let Some(caller) = caller else { return };
             let (call, back) = ((caller, callee), (callee, caller));
@@ -226,19 +227,41 @@ async fn pump(
     }
 }
 
-/// Which member's process has the socket at the other end of a connection.
-fn owner(from: SocketAddr, to: SocketAddr, pids: &[Option<u32>]) -> Option<usize> {
+/// The inodes of the machine's open TCP sockets, by local and remote port.
+type Sockets = HashMap<(u16, u16), u64>;
+
+fn read_sockets() -> Sockets {
     // "sl local remote state tx:rx tr:when retrnsmt uid timeout inode", addresses in hexadecimal.
-    let ends = (format!(":{:04X}", from.port()), format!(":{:04X}", to.port()));
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let inode = table.lines().find_map(|line| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        (fields.get(1)?.ends_with(&ends.0) && fields.get(2)?.ends_with(&ends.1)).then(|| fields[9].to_owned())
-    })?;
-    let wanted = format!("socket:[{inode}]");
-    pids.iter().position(|pid| {
+    let parse = |line: &str| {
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let mut port = || u16::from_str_radix(fields.next()?.rsplit_once(':')?.1, 16).ok();
+        let ports = (port()?, port()?);
+        Some((ports, fields.nth(6)?.parse().ok().filter(|inode| *inode != 0)?))
+    };
+    fs::read_to_string("/proc/net/tcp").unwrap_or_default().lines().filter_map(parse).collect()
+}
+
+/// The inode of a socket that exists already.
+///
+/// Reading the table takes milliseconds of CPU, so all waiting connections share one read. A member reconnects after
+/// each late heartbeat: with a read for each connection, a busy machine would only get busier.
+async fn inode(from: SocketAddr, to: SocketAddr) -> Option<u64> {
+    static LATEST: tokio::sync::Mutex<Option<(Instant, Sockets)>> = tokio::sync::Mutex::const_new(None);
+    let asked_at = Instant::now();
+    let mut latest = LATEST.lock().await;
+    if latest.as_ref().is_none_or(|(read_at, _)| *read_at <= asked_at) {
+        *latest = Some((Instant::now(), spawn_blocking(read_sockets).await.ok()?));
+    }
+    latest.as_ref()?.1.get(&(from.port(), to.port())).copied()
+}
+
+/// Which member's process has the socket at the other end of a connection.
+async fn owner(from: SocketAddr, to: SocketAddr, pids: Vec<Option<u32>>) -> Option<usize> {
+    let wanted = format!("socket:[{}]", inode(from, to).await?);
+    let has_socket = move |pid: &Option<u32>| {
         let Some(pid) = pid else { return false };
         let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         files.filter_map(|file| fs::read_link(file.path()).ok()).any(|target| target.to_string_lossy() == wanted)
-    })
+    };
+    spawn_blocking(move || pids.iter().position(has_socket)).await.ok()?
 }

@@ -209,7 +209,7 @@ impl FrontEnd {
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
         let deadline = service.deadline(asked.map(|asked| asked.saturating_duration_since(record.started)));
         let permit = service.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
-        if requires_leader && service.leader().is_none() {
+        if requires_leader && !service.has_leader() {
             return Err(Error::NO_LEADER);
         }
         let value_bytes_max = settings.value_bytes_max;
@@ -284,17 +284,9 @@ impl FrontEnd {
                 biased;
                 () = shared.settings.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
                 () = overdue => Error::DEADLINE_EXCEEDED,
-                () = leader_lost(&shared.service), if needs_leader => Error::NO_LEADER,
+                () = shared.service.cut_off(), if needs_leader => Error::NO_LEADER,
             }
         })
-    }
-}
-
-async fn leader_lost(service: &Service) {
-    let mut misses = 0;
-    while misses < 4 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        misses = if service.leader().is_some() { 0 } else { misses + 1 };
     }
 }
 

@@ -71,6 +71,6 @@ async fn a_keepalive_tries_every_member_briefly_before_it_waits_for_one() {
             .map(|sent| sent.header("quorate-timeout").unwrap().trim_end_matches("ms").parse().unwrap())
             .collect()
     };
-    assert!(matches!(timeouts(&first)[..], [1_000, 1_001..]), "{:?}", timeouts(&first));
+    assert!(matches!(timeouts(&first)[..], [1_000, later] if later > 1_000), "{:?}", timeouts(&first));
     assert_eq!(timeouts(&second), [1_000]);
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::node::{Change, ChangeOptions, MemberPatch, Node, Role};
+use quorate::state::{Level, Principal, Txn};
 use quorate::types::Revision;
 
 use crate::invariants::Violation;
@@ -71,6 +72,7 @@ impl World {
                 self.order(fault);
             }
             Fault::Compact { place, kept } => self.give_up_history(*place, *kept),
+            Fault::FirstRevision { place } => self.take_first_revision(*place),
             Fault::Quota { place, prefix, limit, force } => self.limit(*place, PREFIXES[*prefix], *limit, *force),
             Fault::Join { place } => {
                 if !self.machines[*place].runs() && !self.members[*place] {
@@ -234,6 +236,19 @@ impl World {
             runtime.spawn(async move {
                 let answer = node.compact(revision, Node::deadline_in(ORDER)).await;
                 answers.lock().push((revision, answer));
+            });
+        });
+    }
+
+    /// Proposes what the service proposes for the first request of an etcd client.
+    fn take_first_revision(&self, place: MachineIndex) {
+        self.machines[place].within(|node, runtime| {
+            let node = node.clone();
+            runtime.spawn(async move {
+                let deadline = Node::deadline_in(ORDER);
+                if node.raise_level(Level::CHECKED_APPLY, deadline).await.is_ok() {
+                    let _ = node.write(Txn::default(), Principal::System, None, deadline).await;
+                }
             });
         });
     }

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT};
 use machine::{DiskBehaviour, Settings};
 use network::LinkConditions;
-use plan::{Access, Action, Fault, Kind, LEADER, Plan};
+use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
 use quorate::state::Level;
 use world::{Failure, Options, Planted, Report, run};
 
@@ -176,6 +176,25 @@ fn history_is_given_up_while_members_crash() {
     let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
     let Events { compactions, refused, compacted, installations, .. } = report.came_about;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
+}
+
+/// Until the clients begin, snapshots, the archive and the member that joins hold a revision that has no record.
+#[test]
+fn an_empty_store_takes_its_first_revision_while_members_crash() {
+    let requests = (0..3).map(|place| (1_500, Fault::FirstRevision { place }));
+    let snapshots = (0..3).map(|place| (2_600, Fault::Snapshot { place }));
+    let faults = [
+        (1_530, Fault::Kill { place: LEADER, back_after: 150 }),
+        (2_200, Fault::FirstRevision { place: 0 }),
+        (3_000, Fault::Blackout { kept: 0, back_after: 100 }),
+        (3_800, Fault::Join { place: 3 }),
+        (5_500, Fault::FirstRevision { place: 1 }),
+    ];
+    let plan = staged(6_500, requests.chain(snapshots).chain(faults));
+    let settings = Settings { archive: Some(plan::archiving(&mut random_for(plan.seed, 1))), ..plan.settings };
+    let report = run_through(&Plan { settings, clients_from: 5_000, ..plan });
+    let Events { has_empty_revision, archived: (_, _, restored), watched, .. } = report.came_about;
+    assert!(has_empty_revision && restored > 0 && watched > 0, "{report}");
 }
 
 /// The first declaration raises the format level; leaders are killed while they count what is stored.

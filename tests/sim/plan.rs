@@ -73,6 +73,8 @@ pub(crate) enum Fault {
     Snapshot { place: MachineIndex },
     /// History is given up, but for so many revisions before the newest that anybody was told of.
     Compact { place: MachineIndex, kept: u64 },
+    /// An etcd client's request arrives, so the level is raised and an empty store takes revision 1. Only staged plans have it.
+    FirstRevision { place: MachineIndex },
     /// Keys with the prefix of this number ([`PREFIXES`]) may take so many bytes; as many as they like without a number.
     Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },
     /// The object store is like this.
@@ -102,6 +104,7 @@ impl Fault {
             | Self::Transfer { to: place }
             | Self::Snapshot { place }
             | Self::Compact { place, .. }
+            | Self::FirstRevision { place }
             | Self::Quota { place, .. }
             | Self::StoreCut { place, .. }
             | Self::Join { place }
@@ -152,6 +155,8 @@ pub(crate) struct Plan {
     pub(crate) mood: DiskBehaviour,
     pub(crate) store: StoreBehaviour,
     pub(crate) clients: usize,
+    /// The step at which the clients begin.
+    pub(crate) clients_from: u64,
     pub(crate) keys: usize,
     /// The kinds of faults there are.
     pub(crate) kinds: Vec<Kind>,
@@ -243,7 +248,8 @@ impl Plan {
         }
         let pace = Pace::draw(&mut random, &timers);
         let actions = actions(&mut random, &kinds, pace, steps);
-        Self { seed, steps, settings, weather, mood, store, clients, keys, kinds, actions, access: Access::of(seed) }
+        let (clients_from, access) = (600, Access::of(seed));
+        Self { seed, steps, settings, weather, mood, store, clients, clients_from, keys, kinds, actions, access }
     }
 
     /// The same with only those actions that are named, by their place in the list.
@@ -253,7 +259,7 @@ impl Plan {
     }
 }
 
-fn archiving(random: &mut SmallRng) -> Archiving {
+pub(crate) fn archiving(random: &mut SmallRng) -> Archiving {
     Archiving {
         flush: random.random_range(100..1_500),
         flush_bytes: *[4 << 10, 64 << 10, 1 << 20].choose(random).expect("not empty"),

@@ -269,7 +269,8 @@ impl World {
         }
         store.set_forgets(options.planted == Some(Planted::LostObject));
         let wire = Network::new(random_for(plan.seed, 2), plan.weather);
-        let clients = (0..plan.clients).map(|_| Client { busy: None, again: None, next_at: 600 }).collect();
+        let clients =
+            (0..plan.clients).map(|_| Client { busy: None, again: None, next_at: plan.clients_from }).collect();
         let founders = plan.settings.founders;
         Self {
             now: 0,

@@ -127,6 +127,8 @@ pub(crate) struct Events {
     /// How often history came to begin later, and reads that were refused for it.
     pub(crate) compactions: u64,
     pub(crate) refused: u64,
+    /// Whether the store took revision 1 without a change.
+    pub(crate) has_empty_revision: bool,
     /// Machines that had removed versions by the end.
     pub(crate) compacted: usize,
     /// Quotas that came to be counted, those of them that another leader counted than the one that declared them, and writes that
@@ -220,6 +222,7 @@ impl Checks {
             archived,
             compactions: self.reference.compactions(),
             refused: self.history.refused(),
+            has_empty_revision: self.reference.has_empty_revision(),
             quotas: self.reference.quota_events().told(),
             outlived: self.acknowledged.outlived(),
             repeated: self.reference.repeated(),

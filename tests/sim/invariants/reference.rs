@@ -213,6 +213,11 @@ impl Reference {
         self.oldest
     }
 
+    pub(super) fn has_empty_revision(&self) -> bool {
+        let first = Revision::new(1);
+        self.machine.applied().revision >= first && self.changes(first, first).is_empty()
+    }
+
     pub(super) fn compactions(&self) -> u64 {
         self.compactions
     }

@@ -120,7 +120,7 @@ async fn admin(http: &Http, token: &str, method: &str, path: &str, body: Value) 
     response.json().await.unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn puts_and_deletes_return_previous_records_and_the_revision_after_them() {
     let (_node, client) = start().await;
     let first = put_with(&client, PutRequest { prev_kv: true, ..put_of("a", "1") }).await.unwrap();
@@ -142,7 +142,7 @@ async fn puts_and_deletes_return_previous_records_and_the_revision_after_them() 
     assert_eq!((revision(all.header), all.deleted, &keys(&all.prev_kvs)[..], &all.prev_kvs[0]), (6, 2, "ab", &kept));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn ranges_filter_then_sort_then_limit_alone_and_in_transactions() {
     let (_node, client) = start().await;
     for (key, value) in [("c", "1"), ("a", "9"), ("d", "5"), ("b", "5"), ("a", "7")] {
@@ -196,7 +196,7 @@ async fn ranges_filter_then_sort_then_limit_alone_and_in_transactions() {
     assert_eq!((&keys(&kvs)[..], kvs[0].value.len()), ("a", 0));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn comparisons_treat_absent_keys_empty_ranges_and_negative_numbers_as_etcd_does() {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
@@ -226,7 +226,7 @@ async fn comparisons_treat_absent_keys_empty_ranges_and_negative_numbers_as_etcd
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn operations_see_earlier_ones_and_report_the_new_revision_from_the_first_change_on() {
     let (_node, client) = start().await;
     put(&client, "a", "1").await.unwrap();
@@ -252,7 +252,7 @@ async fn operations_see_earlier_ones_and_report_the_new_revision_from_the_first_
     assert_eq!((&keys(&after.kvs)[..], &after.kvs[2].value[..], after.kvs[2].mod_revision), ("abc", &b"else"[..], 3));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     let node = single_node_with(|api| api.value_bytes_max = 100).await;
     let client = connect(&node.url);
@@ -300,7 +300,7 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     assert_eq!(revision(txn(&client, all_of([put_op("c", ""), delete_op("a", "c")])).await.unwrap().header), 3);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_repeated_compaction_fails_on_every_member_but_not_over_http() {
     let cluster = cluster(3).await;
     let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
@@ -328,7 +328,7 @@ async fn a_repeated_compaction_fails_on_every_member_but_not_over_http() {
     admin(&Http::new(&cluster.nodes[2].url), "", "POST", "/v1/compact", json!({"revision": 3})).await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn reads_do_not_go_through_the_log() {
     let (node, client) = start().await;
     put(&client, "a", "1").await.unwrap();
@@ -340,7 +340,7 @@ async fn reads_do_not_go_through_the_log() {
     assert_eq!(node.node.status().applied_index, applied);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn permissions_cover_both_branches_and_a_denied_request_takes_no_revision() {
     let (node, anonymous) = start().await;
     let http = Http::new(&node.url);
@@ -384,7 +384,7 @@ async fn permissions_cover_both_branches_and_a_denied_request_takes_no_revision(
     compact(&with_token(&anonymous, &root), 2).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_full_quota_refuses_puts_and_accepts_reads_and_deletes() {
     let (node, client) = start().await;
     admin(&Http::new(&node.url), "", "PUT", "/v1/quotas/q/", json!({"limit_bytes": 100})).await;
@@ -396,7 +396,7 @@ async fn a_full_quota_refuses_puts_and_accepts_reads_and_deletes() {
     put(&client, "q/b", &"v".repeat(60)).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn range_stream_is_unimplemented_so_that_kubernetes_falls_back() {
     let (_node, client) = start().await;
     let request = futures::stream::iter([between("a", "z")]);

@@ -53,7 +53,7 @@ async fn list_while_writing(clients: &[Client]) {
 }
 
 // If every page counted the rest of the range, these lists would read 30 rows for each key.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_different_members() {
     for (members, rows_per_key) in [(1, 3), (3, 7)] {
         let cluster = cluster(members).await;
@@ -66,7 +66,7 @@ async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_differe
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn counts_of_a_large_prefix_read_few_rows_while_it_changes() {
     let (node, client) = start().await;
     let (http, nodes) = (Http::new(&node.url), [node]);
@@ -85,7 +85,7 @@ async fn counts_of_a_large_prefix_read_few_rows_while_it_changes() {
     assert!(rows < KEYS, "30 counts read {rows} rows");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor() {
     let nodes = [single_node().await];
     let http = Http::new(&nodes[0].url);
@@ -106,7 +106,7 @@ async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor()
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_range_is_never_cut_short() {
     let (node, client) = start().await;
     fill(&node, KEYS, "v").await;
@@ -126,7 +126,7 @@ async fn a_range_is_never_cut_short() {
     assert_eq!(get(&client, "y").await.unwrap().count, 0);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_range_larger_than_the_memory_for_responses_is_served() {
     const MIB: usize = 1024 * 1024;
     let node = single_node_with(|api| api.answer_bytes_max = 16 * MIB).await;

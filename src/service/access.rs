@@ -95,15 +95,18 @@ pub(crate) struct Caller {
     client: Option<IpAddr>,
     /// Collects what the audit log may have to record.
     pub(super) trail: Option<Arc<AuditTrail>>,
+    /// Whether its writes wait under overload, because its client does not retry them.
+    pub(super) queues_writes: bool,
 }
 
 impl Caller {
     /// The node itself, acting for a caller that was authorized.
-    pub(super) const SYSTEM: Self = Self { principal: Principal::System, client: None, trail: None };
+    pub(super) const SYSTEM: Self =
+        Self { principal: Principal::System, client: None, trail: None, queues_writes: false };
 
     /// A caller that is not authenticated yet.
     pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self { principal: Principal::Anonymous, client, trail }
+        Self { principal: Principal::Anonymous, client, trail, queues_writes: false }
     }
 
     /// When the caller's credential expires, if it does.

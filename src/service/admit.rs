@@ -107,6 +107,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
         let permit = self.admit(kind, caller, shown, deadline).await?;
+        caller.queues_writes = true;
         if kind != RequestKind::Probe && self.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }

@@ -173,7 +173,10 @@ impl Service {
             return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
         let backlog = || self.node.apply_backlog_percent();
-        let work = self.admission.writes.begin_queued(bytes, backlog, deadline).await?;
+        let work = match caller.queues_writes {
+            true => self.admission.writes.begin_by(bytes, backlog, deadline).await?,
+            false => self.admission.writes.begin_queued(bytes, backlog, deadline).await?,
+        };
         let outcome = self.node.write(txn, caller.principal, name, deadline).await;
         // How long it takes to find no leader says nothing about how much can be written.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {

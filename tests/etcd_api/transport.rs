@@ -1,13 +1,335 @@
-//! The gRPC transport: limits, metadata, health and reflection.
+//! The gRPC transport: limits, metadata, TLS, audit, metrics, health and reflection.
 
-use tonic::Code;
+use std::time::Duration;
 
-use crate::client::connect;
-use crate::support;
+use bytes::Bytes;
+use futures::{StreamExt, future, stream};
+use prost::Message;
+use quorate::api::{Api, ApiConfig, ApiMetrics};
+use quorate::etcd_proto::Client;
+use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::etcd_proto::etcdserverpb::{
+    AuthUserAddRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use quorate::raft::Timers;
+use quorate::state::Level;
+use quorate::tls::{CertificateAuthority, ClientTls, NodeTls, TlsFiles};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status, Streaming};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
+use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
+
+use crate::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::http::{Headers, Http, header};
+use crate::support::{self, PATIENCE};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+
+/// Repeats a check until it holds.
+pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let checking = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, checking).await.expect(what);
+}
+
+/// Returns once the node has closed an idle connection that is newer than all others.
+pub(crate) async fn outlast_idle_timeout(url: &str) {
+    let mut idle = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    idle.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+    idle.read_to_end(&mut Vec::new()).await.unwrap();
+}
+
+/// Enables authentication, and returns the token of the administrator `root`.
+pub(crate) async fn enable_auth(url: &str) -> String {
+    let enabled = Http::new(url).send("POST", "/v1/auth/enable", &[], r#"{"user":"root"}"#).await;
+    enabled.json::<Value>().await.unwrap()["token"].as_str().unwrap().to_owned()
+}
+
+/// A stream with one watcher that has been created.
+async fn watch(client: &Client, key: &str) -> Result<Streaming<WatchResponse>, Status> {
+    let create = WatchCreateRequest { key: bytes(key), ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = stream::iter([request]).chain(stream::pending());
+    let mut responses: Streaming<WatchResponse> = client.stream("/etcdserverpb.Watch/Watch", requests).await?;
+    assert!(responses.message().await?.unwrap().created);
+    Ok(responses)
+}
+
+fn with_metadata(client: &Client, name: &'static str, value: &str) -> Client {
+    let mut client = client.clone();
+    client.metadata.insert(name, value.parse().unwrap());
+    client
+}
+
+fn frame(message: &[u8]) -> Vec<u8> {
+    [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat()
+}
+
+fn put_frame() -> Vec<u8> {
+    frame(&PutRequest { key: bytes("a"), ..PutRequest::default() }.encode_to_vec())
+}
+
+fn http2() -> reqwest::ClientBuilder {
+    quorate::tls::install();
+    reqwest::Client::builder().no_proxy().http2_prior_knowledge()
+}
+
+/// Sends any bytes as a put. Returns the code and message of an error, or empty texts if a response follows.
+async fn raw_put(client: &reqwest::Client, url: &str, headers: Headers<'_>, body: reqwest::Body) -> (String, String) {
+    let request = client.post(format!("{url}{PUT}")).header("content-type", "application/grpc").body(body);
+    let response = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let response = response.send().await.unwrap();
+    assert_eq!(response.status(), 200);
+    (header(response.headers(), "grpc-status"), header(response.headers(), "grpc-message"))
+}
 
 #[tokio::test]
 async fn an_unknown_method_is_unimplemented() {
     let node = support::single_node().await;
-    let status = connect(&node.url).unary::<(), ()>("/etcdserverpb.KV/Nothing", ()).await.unwrap_err();
-    assert_eq!(status.code(), Code::Unimplemented);
+    let client = connect(&node.url);
+    let unknown = client.unary::<(), ()>("/etcdserverpb.KV/Nothing", ()).await;
+    assert_error(unknown, Code::Unimplemented, "unknown method Nothing for service etcdserverpb.KV");
+    assert_error(
+        client.unary::<(), ()>("/other.Service/Put", ()).await,
+        Code::Unimplemented,
+        "unknown service other.Service",
+    );
+}
+
+#[tokio::test]
+async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
+    let node = support::single_node_with(|api| api.body_timeout = Duration::from_secs(2)).await;
+    let (client, raw, good) = (connect(&node.url), http2().build().unwrap(), put_frame());
+    let revision = put(&client, "large", &"x".repeat(1_500_000)).await.unwrap().header.unwrap().revision;
+    assert_eq!(get(&client, "large").await.unwrap().kvs[0].value.len(), 1_500_000);
+    let too_large = put(&client, "a", &"x".repeat(1536 * 1024)).await;
+    assert_error(too_large, Code::InvalidArgument, "etcdserver: request is too large");
+    let unfinished = stream::iter([Ok::<_, std::io::Error>(good.clone())]).chain(stream::pending());
+    let cases: [(Headers<'_>, reqwest::Body, &str, &str); 10] = [
+        (&[], Vec::new().into(), "13", "exactly one request message"),
+        (&[], good.repeat(2).into(), "13", "exactly one request message"),
+        (&[], good[..good.len() - 1].to_vec().into(), "13", "unexpected EOF"),
+        (&[], [&good[..], &[0]].concat().into(), "13", "unexpected EOF"),
+        (&[], frame(&[0xff]).into(), "13", "grpc: error unmarshalling request"),
+        (&[], [&[1], &good[1..]].concat().into(), "13", "grpc: compressed flag set with identity or empty encoding"),
+        (&[], vec![0, 0, 0x20, 0, 1].into(), "8", "grpc: received message larger than max (2097153 vs. 2097152)"),
+        (&[("grpc-encoding", "gzip")], good.clone().into(), "12", "Decompressor is not installed"),
+        (&[("grpc-timeout", "soon")], good.clone().into(), "3", "invalid grpc-timeout: soon"),
+        (&[], reqwest::Body::wrap_stream(unfinished), "4", "did not arrive in time"),
+    ];
+    for (headers, body, code, text) in cases {
+        let (status, message) = raw_put(&raw, &node.url, headers, body).await;
+        assert!(status == code && message.contains(text), "{text}: {status} {message}");
+    }
+    let late = raw_put(&raw, &node.url, &[("grpc-timeout", "1n")], good.clone().into()).await;
+    assert_eq!(late, ("4".to_owned(), "context deadline exceeded".to_owned()));
+    let from_page = raw.post(format!("{}{PUT}", node.url)).header("content-type", "application/grpc");
+    assert_eq!(from_page.header("origin", "null").body(good.clone()).send().await.unwrap().status(), 403);
+    assert_eq!(get(&client, "a").await.unwrap().header.unwrap().revision, revision);
+    // The same message is accepted, however it is split.
+    let bytewise = stream::iter(good).map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
+    assert_eq!(raw_put(&raw, &node.url, &[], reqwest::Body::wrap_stream(bytewise)).await.0, "");
+    assert_eq!(get(&client, "a").await.unwrap().kvs[0].mod_revision, revision + 1);
+}
+
+#[tokio::test]
+async fn a_quiet_stream_outlives_the_idle_timeout() {
+    let node = support::single_node_with(|api| {
+        (api.idle_timeout, api.header_timeout) = (Duration::from_millis(1_500), Duration::from_secs(1));
+    })
+    .await;
+    let mut events = watch(&connect(&node.url), "a").await.unwrap();
+    outlast_idle_timeout(&node.url).await;
+    outlast_idle_timeout(&node.url).await;
+    put(&connect(&node.url), "a", "1").await.unwrap();
+    assert_eq!(events.message().await.unwrap().unwrap().events.len(), 1);
+}
+
+#[tokio::test]
+async fn sixteen_streams_share_a_connection_slot_and_are_no_requests_in_flight() {
+    let node = support::single_node_with(|api| {
+        (api.connections_per_ip_max, api.spare_connections, api.in_flight_max) = (8, 0, 1);
+    })
+    .await;
+    let (client, mut streams) = (connect(&node.url), Vec::new());
+    for _ in 0..8 * 16 {
+        streams.push(watch(&client, "a").await.unwrap());
+    }
+    assert_error(get(&client, "a").await, Code::ResourceExhausted, "etcdserver: too many requests");
+    streams.truncate(1);
+    eventually("the slots are released", async || put(&connect(&node.url), "a", "1").await.is_ok()).await;
+    assert_eq!(streams[0].message().await.unwrap().unwrap().events.len(), 1);
+}
+
+#[tokio::test]
+async fn writes_beyond_the_write_limit_wait_instead_of_failing() {
+    let node = support::single_node().await;
+    let (client, value) = (with_metadata(&connect(&node.url), "grpc-timeout", "60S"), "x".repeat(32 * 1024));
+    put(&client, "first", "").await.unwrap();
+    // Six times the initial limit.
+    let keys: Vec<_> = (0..400).map(|number| format!("key/{number}")).collect();
+    future::try_join_all(keys.iter().map(|key| put(&client, key, &value))).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stream_ends_at_its_deadline_without_a_leader_on_request_and_when_the_node_stops() {
+    let mut cluster = support::cluster_with(3, Timers::default()).await;
+    let client = connect(&cluster.nodes[0].url);
+    let mut patient = watch(&client, "a").await.unwrap();
+    let mut limited = watch(&with_metadata(&client, "grpc-timeout", "3S"), "a").await.unwrap();
+    let strict = with_metadata(&client, "hasleader", "true");
+    let mut with_leader = watch(&strict, "a").await.unwrap();
+    let health = client.stream("/grpc.health.v1.Health/Watch", stream::iter([HealthCheckRequest::default()]));
+    let mut health: Streaming<HealthCheckResponse> = health.await.unwrap();
+    assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    assert_error(limited.message().await, Code::DeadlineExceeded, "context deadline exceeded");
+    assert_error(with_leader.message().await, Code::Unavailable, "etcdserver: no leader");
+    assert_error(watch(&strict, "a").await, Code::Unavailable, "etcdserver: no leader");
+    assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
+    let unhealthy = Http::new("").client.get(format!("{}/health", cluster.nodes[0].url)).send().await.unwrap();
+    assert_eq!(unhealthy.status(), 503);
+    assert_eq!(unhealthy.json::<Value>().await.unwrap(), json!({"health": "false", "reason": "RAFT NO LEADER"}));
+    let ((), ended) = tokio::join!(cluster.stop(0), patient.message());
+    assert_error(ended, Code::Unavailable, "etcdserver: server stopped");
+}
+
+#[tokio::test]
+async fn below_format_level_9_the_error_says_what_to_do() {
+    let node = support::single_node_at_first_level().await;
+    let client = connect(&node.url);
+    let text = "quorate: the cluster is at format level 1, and this request needs level 9; raise it with 'quorate level raise'";
+    assert_error(put(&client, "a", "1").await, Code::FailedPrecondition, text);
+    assert_eq!((node.node.levels().level, node.node.revision().get()), (Level::FIRST, 0));
+    node.node.raise_level(Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
+    put(&client, "a", "1").await.unwrap();
+}
+
+#[tokio::test]
+async fn calls_are_authenticated_audited_and_counted() {
+    let node = support::single_node().await;
+    let (anonymous, token) = (connect(&node.url), enable_auth(&node.url).await);
+    let (root, bearer) = (with_token(&anonymous, &token), format!("Bearer {token}"));
+    assert_error(put(&anonymous, "a", "").await, Code::InvalidArgument, "etcdserver: user name is empty");
+    let foreign = with_token(&anonymous, "AbCdEfGhIjKlMnOp.12");
+    assert_error(put(&foreign, "a", "").await, Code::Unauthenticated, "etcdserver: invalid auth token");
+    let _open = watch(&root, "audited/watched").await.unwrap();
+    put(&root, "audited/a", "secret value").await.unwrap();
+    put(&root, "other", "").await.unwrap();
+    let user = AuthUserAddRequest { name: "ada".into(), password: "secret password".into(), ..Default::default() };
+    root.unary::<_, ()>("/etcdserverpb.Auth/UserAdd", user).await.unwrap();
+
+    let http = Http::new(&node.url);
+    let read = async |path| http.send("GET", path, &[("authorization", &bearer)], "").await.text().await.unwrap();
+    let log = read("/v1/audit").await;
+    assert!(!log.contains("secret") && !log.contains(&token), "{log}");
+    let records = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let calls: Vec<_> = records
+        .filter(|record| record["request"].as_str().unwrap().starts_with("etcdserverpb"))
+        .map(|record| {
+            json!([record["request"], record["user"], record["status"], record["keys"][0]["key"], record["order"]])
+        })
+        .collect();
+    let expected = json!([
+        ["etcdserverpb.KV/Put", null, 401, null, null],
+        ["etcdserverpb.KV/Put", null, 401, null, null],
+        ["etcdserverpb.Watch/Watch", "root", null, "audited/watched", null],
+        ["etcdserverpb.KV/Put", "root", 200, "audited/a", null],
+        ["etcdserverpb.Auth/UserAdd", "root", 200, null, {"name": "ada"}],
+    ]);
+    assert_eq!(Value::from(calls), expected, "{log}");
+    let metrics = read("/metrics").await;
+    for series in [
+        r#"quorate_grpc_requests_total{method="etcdserverpb.KV/Put",code="OK"} 2"#,
+        r#"quorate_grpc_requests_total{method="etcdserverpb.KV/Put",code="Unauthenticated"} 1"#,
+        r#"quorate_grpc_request_duration_seconds_count{method="etcdserverpb.KV/Put"} 4"#,
+        "quorate_grpc_streams 1",
+    ] {
+        assert!(metrics.lines().any(|line| line == series), "{series} is not in {metrics}");
+    }
+}
+
+#[tokio::test]
+async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused() {
+    let (node, dir) = (support::single_node().await, tempfile::tempdir().unwrap());
+    enable_auth(&node.url).await;
+    let ca = CertificateAuthority::new("test".parse().unwrap(), 1).unwrap();
+    let save = |name: &str, text: &str| {
+        std::fs::write(dir.path().join(name), text).unwrap();
+        dir.path().join(name)
+    };
+    let member = ca.member("n1".parse().unwrap(), &["127.0.0.1".to_owned()], 1).unwrap();
+    let authority = save("ca", &ca.files().certificate);
+    let (certificate, key) = (save("n1", &member.certificate), save("n1.key", &member.key));
+    let files = TlsFiles { certificate, key, authority: authority.clone(), clients: Some(authority.clone()) };
+    let (listener, stop) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), CancellationToken::new());
+    let address = listener.local_addr().unwrap();
+    let api =
+        Api::new(node.node.clone(), ApiConfig::default(), ApiMetrics::register(&mut Default::default()), String::new);
+    let tls = NodeTls::open(files, "n1", false).unwrap();
+    let serving = tokio::spawn(quorate::api::serve_with(Some(tls), listener, api, stop.clone()));
+    for (user, status) in [("root", ""), ("nobody", "7")] {
+        let issued = ca.client(&user.parse().unwrap(), 1).unwrap();
+        let (certificate, key) = (save(user, &issued.certificate), save("user.key", &issued.key));
+        let mut config = ClientTls::new(Some(&authority), Some((&certificate, &key))).unwrap().config();
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let client = http2().tls_backend_preconfigured(config).build().unwrap();
+        assert_eq!(raw_put(&client, &format!("https://{address}"), &[], put_frame().into()).await.0, status, "{user}");
+    }
+    let plaintext = put(&connect(&format!("http://{address}")), "a", "").await;
+    assert_error(
+        plaintext,
+        Code::FailedPrecondition,
+        "quorate: this port requires TLS: use https:// instead of http://",
+    );
+    assert_eq!(node.node.revision().get(), 2);
+    stop.cancel();
+    serving.await.unwrap();
+}
+
+#[tokio::test]
+async fn health_and_reflection_answer_without_credentials() {
+    let node = support::single_node().await;
+    enable_auth(&node.url).await;
+    let client = connect(&node.url);
+    let check = async |service: &str| {
+        let request = HealthCheckRequest { service: service.to_owned() };
+        client.unary::<_, HealthCheckResponse>("/grpc.health.v1.Health/Check", request).await
+    };
+    assert_eq!(check("").await.unwrap().status(), ServingStatus::Serving);
+    assert_error(check("other").await, Code::NotFound, "unknown service");
+    let requests = [
+        MessageRequest::ListServices(String::new()),
+        MessageRequest::FileContainingSymbol("other".into()),
+        MessageRequest::FileContainingSymbol("v3lockpb.Lock.Unlock".into()),
+    ];
+    let requests =
+        requests.map(|request| ServerReflectionRequest { message_request: Some(request), host: String::new() });
+    let path = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
+    let responses: Streaming<ServerReflectionResponse> = client.stream(path, stream::iter(requests)).await.unwrap();
+    let responses: Vec<_> = responses.map(|response| response.unwrap().message_response.unwrap()).collect().await;
+    let [
+        MessageResponse::ListServicesResponse(list),
+        MessageResponse::ErrorResponse(_),
+        MessageResponse::FileDescriptorResponse(files),
+    ] = &responses[..]
+    else {
+        panic!("{responses:?}");
+    };
+    assert!(list.service.iter().any(|service| service.name == "etcdserverpb.KV"), "{list:?}");
+    // This fails if a dependency is missing.
+    let mut pool = prost_reflect::DescriptorPool::new();
+    let decode = |file: &Vec<u8>| prost_reflect::prost_types::FileDescriptorProto::decode(&file[..]).unwrap();
+    pool.add_file_descriptor_protos(files.file_descriptor_proto.iter().map(decode)).unwrap();
+    assert!(pool.get_service_by_name("v3lockpb.Lock").is_some());
 }

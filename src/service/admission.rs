@@ -146,6 +146,13 @@ impl Admission {
         Ok(self.reserve_response(bytes.len())?.answer(bytes))
     }
 
+    /// As [`Self::answer`], but one response at a time may exceed the memory for responses. Otherwise a busy node could
+    /// never send a large range.
+    pub(crate) fn answer_or_oversized(&self, bytes: Bytes) -> Result<Bytes, OverloadReason> {
+        self.answer(bytes.clone())
+            .or_else(|_| Ok(CountedBytes { bytes, _passes: [Some(self.oversized.enter(1)?), None] }.into()))
+    }
+
     /// Reserves memory for a response that can't be rejected once it exists. If the reservation turns out too small, the
     /// excess counts against later responses.
     pub(crate) fn reserve_response(&self, bytes: usize) -> Result<ResponseReservation, OverloadReason> {
@@ -286,6 +293,16 @@ mod tests {
         assert!(admission.answer(vec![3; 50_000]).is_err());
         drop(rest);
         assert_eq!(admission.answer_bytes(), 0);
+    }
+
+    #[test]
+    fn one_oversized_response_at_a_time_is_sent_beside_others() {
+        let admission = Admission::new(&limits());
+        let large = || admission.answer_or_oversized(vec![2; 150_000].into());
+        let (_other, first) = (admission.answer(vec![1; 20_000]).unwrap(), large().unwrap());
+        assert!(large().is_err() && admission.answer(vec![1; 20_000]).is_ok());
+        drop(first);
+        assert!(large().is_ok());
     }
 
     #[tokio::test]

@@ -258,7 +258,8 @@ impl FrontEnd {
         };
         Ok(HandlerReply::Unary(match reservation {
             Some(reservation) => reservation.answer(response),
-            None if is_range || method.kind == RequestKind::AdminRead => service.admission().answer(response)?,
+            None if is_range => service.admission().answer_or_oversized(response)?,
+            None if method.kind == RequestKind::AdminRead => service.admission().answer(response)?,
             None => response,
         }))
     }

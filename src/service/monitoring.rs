@@ -105,8 +105,8 @@ impl Service {
 
     /// The cluster, member and term that the responses of etcd's API carry.
     pub(crate) fn responder(&self) -> (u64, u64, u64) {
-        let status = self.node.status_without_sizes();
-        (status.cluster_id.get(), status.id.get(), status.term.get())
+        let (cluster, member, term) = self.node.ids_and_term();
+        (cluster.get(), member.get(), term.get())
     }
 
     /// The leader, for the hint in a refusal.

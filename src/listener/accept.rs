@@ -39,7 +39,7 @@ const SPARE_TIME: Duration = Duration::from_secs(5);
 
 /// On shutdown an idle connection stays open for so long: what is on its way already is answered, as the last of that connection.
 /// To hang up at once would leave a client without an answer to a write.
-const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
+pub(super) const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
 
 /// The loop itself, for any handler.
 pub(super) async fn run<H, F>(

@@ -24,6 +24,7 @@ use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::accept::LAST_REQUEST_TIME;
 use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
 use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
@@ -72,6 +73,13 @@ pub(super) struct Settings<'a> {
     pub(super) shutdown: &'a CancellationToken,
 }
 
+/// What a request holds until its response is sent.
+pub(super) struct OpenRequest {
+    _slot: RequestSlot,
+    /// Its reference count is the number of open requests of the connection, plus one.
+    _counted: Arc<()>,
+}
+
 /// Serves a connection to its end. On shutdown, or once it is overdue, the client is asked to send no more requests.
 pub(super) async fn serve<H, F>(
     io: MonitoredStream,
@@ -84,7 +92,7 @@ where
     H: Fn(Request, SlotKind) -> F,
     F: Future<Output = Response> + Send + 'static,
 {
-    let (shared_slots, kept_alive) = (SharedSlots::default(), OnceLock::new());
+    let (shared_slots, kept_alive, open) = (SharedSlots::default(), OnceLock::new(), Arc::new(()));
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let (work, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
         let is_call = etcd::FrontEnd::is_grpc(&request) || etcd::FrontEnd::is_long_gateway_call(&request);
@@ -95,6 +103,7 @@ where
             let (taken, slot, _) = slots.take(ip);
             (RequestSlot::Own(taken), if of_connection == SlotKind::Plaintext { of_connection } else { slot })
         };
+        let taken = OpenRequest { _slot: taken, _counted: Arc::clone(&open) };
         handler(request.map(Body::new), slot).map(move |response| {
             drop(work);
             let reset = RESET.try_with(CancellationToken::clone).ok();
@@ -124,7 +133,20 @@ where
         () = activity.overdue.cancelled() => {}
     }
     http.as_mut().graceful_shutdown();
-    Ok(io.drive(http).await??)
+    // A client need not read an idle connection, so its confirmation is not waited for.
+    let unused = async {
+        loop {
+            tokio::time::sleep(LAST_REQUEST_TIME).await;
+            if Arc::strong_count(&open) == 1 && io.is_flushed() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = io.drive(http) => Ok(result??),
+        () = unused => Ok(()),
+    }
 }
 
 /// Runs the requests of one connection beside each other, and none of them longer than the connection.

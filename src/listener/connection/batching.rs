@@ -51,6 +51,11 @@ impl<S: Write + Unpin> BatchingStream<S> {
         Self(Arc::new(Mutex::new(Batch { stream, unsent: BytesMut::new(), is_dirty: false })))
     }
 
+    /// Whether the socket has taken all that was written.
+    pub(in crate::listener) fn is_flushed(&self) -> bool {
+        !self.0.lock().is_dirty
+    }
+
     /// Runs the connection that writes to this stream, and sends what it has written.
     pub(in crate::listener) async fn drive<F: Future>(&self, mut connection: Pin<&mut F>) -> io::Result<F::Output> {
         let mut has_yielded = false;

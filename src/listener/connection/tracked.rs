@@ -12,7 +12,7 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::listener::slots::RequestSlot;
+use crate::listener::http2::OpenRequest;
 use crate::net::{ActiveRequest, Activity, Unsent};
 
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
@@ -27,7 +27,7 @@ pub(in crate::listener) struct TrackedBody {
     /// can't be reset.
     sending: Option<oneshot::Receiver<()>>,
     /// On HTTP/2, held until the last frame is sent.
-    slot: Option<Arc<RequestSlot>>,
+    slot: Option<Arc<OpenRequest>>,
     /// Whether the connection is kept while the body has nothing to send.
     is_long_call: bool,
     waiting: Option<ActiveRequest>,
@@ -42,7 +42,7 @@ impl TrackedBody {
         body: Body,
         activity: Arc<Activity>,
         reset: Option<CancellationToken>,
-        slot: RequestSlot,
+        slot: OpenRequest,
     ) -> Self {
         Self { reset, slot: Some(Arc::new(slot)), ..Self::http1(body, activity, false) }
     }
@@ -95,7 +95,7 @@ pub(in crate::listener) struct TrackedData {
     data: Bytes,
     unsent: Option<Unsent>,
     _sending: Option<oneshot::Sender<()>>,
-    _slot: Option<Arc<RequestSlot>>,
+    _slot: Option<Arc<OpenRequest>>,
 }
 
 impl Buf for TrackedData {

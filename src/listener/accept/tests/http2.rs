@@ -128,6 +128,16 @@ async fn pings_keep_no_connection_that_asks_for_nothing_or_takes_no_answer() {
 }
 
 #[tokio::test]
+async fn a_stop_does_not_wait_for_an_idle_client_that_answers_nothing() {
+    let server = start(ApiConfig { drain_timeout: 2 * PATIENCE, ..ApiConfig::default() }).await;
+    let mut stream = server.connect().await;
+    // The preface, and a frame without settings.
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream.read_u8().await.unwrap();
+    tokio::time::timeout(PATIENCE, server.stop()).await.expect("the listener stops");
+}
+
+#[tokio::test]
 async fn half_a_preface_gets_the_time_of_a_head() {
     let server = start(quick()).await;
     let mut stream = server.connect().await;

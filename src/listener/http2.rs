@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::accept::LAST_REQUEST_TIME;
+use super::authority::AuthorityFilter;
 use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
 use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
@@ -124,7 +125,7 @@ where
         .timer(TokioTimer::new())
         .keep_alive_interval(idle_timeout * 2 / 5)
         .keep_alive_timeout(idle_timeout)
-        .serve_connection(io.clone(), service);
+        .serve_connection(AuthorityFilter::new(io.clone()), service);
     tokio::pin!(http);
     tokio::select! {
         biased;

@@ -3,6 +3,7 @@
 //! This file dispatches each request to a front end. The files below it know nothing of routes.
 
 mod accept;
+mod authority;
 mod connection;
 mod http2;
 mod slots;

@@ -6,6 +6,7 @@ mod http;
 mod support;
 
 mod auth;
+mod authority;
 mod client;
 mod cluster;
 mod differential;

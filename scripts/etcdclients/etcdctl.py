@@ -89,7 +89,7 @@ def long_running_commands(lab: Lab, ctl: Etcdctl) -> None:
     ctl.start("keep-alive", f"lease keep-alive {lease}")
     revision = ctl.json(f"put m/0 first --lease {lease}")["header"]["revision"]
     ctl.start("watch", f"watch m/ --prefix --rev {revision}")
-    ctl.start("mirror", f"make-mirror --prefix m/ --dest-prefix m/ {destination.urls['n1']}")
+    ctl.start("mirror", f"make-mirror {destination.urls['n1']}")
     ctl.start("holder", "lock mutex --ttl 30")
     ctl.start("candidate1", "elect office one")
     ctl.wait_for_output("holder", "mutex/")
@@ -111,7 +111,7 @@ def long_running_commands(lab: Lab, ctl: Etcdctl) -> None:
     expect_equal(
         list(dict.fromkeys(re.findall(r"PUT\n(m/\d)", lab.log("watch")))), [f"m/{number}" for number in range(6)], "the watched keys"
     )
-    until("the mirror has caught up", lambda: mirror("get m/ --prefix") == ctl("get m/ --prefix"))
+    until("the mirror has caught up", lambda: mirror("get a --from-key") == ctl("get a --from-key"))
     renewals = lab.log("keep-alive").count("keepalived")
     until("the lease is renewed again", lambda: lab.log("keep-alive").count("keepalived") > renewals)
     expect("acquired" not in lab.log("waiter") and "two" not in lab.log("candidate2"), "a rival did not wait")

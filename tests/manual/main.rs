@@ -40,9 +40,13 @@ scenes! {
     "syncs" => a_copy_follows_takes_over_and_is_followed,
 }
 
-/// Blocks that no test runs: page, words, and why. Reasons are cargo itself, root, and hours.
+/// Blocks that no test runs: page, words, and why. Reasons are cargo itself, root, other programs, and hours.
 const EXEMPT: &[(&str, &str, &str)] = &[
     ("README", "cargo install", "cargo itself"),
+    ("etcd", "put greeting", "etcdctl; scripts/etcd-clients does the same"),
+    ("etcd", "make-mirror", "etcdctl and etcd; scripts/etcd-clients does the same"),
+    ("etcd", "restore plan", "Kubernetes; scripts/etcd-clients does the same"),
+    ("testing", "scripts/etcd-clients", "package registries, and minutes"),
     ("testing", "scripts/check", "cargo itself"),
     ("testing", "scripts/sim", "cargo itself, with a profile of its own"),
     ("testing", "scripts/faults", "root, and hours"),

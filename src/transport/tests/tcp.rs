@@ -265,6 +265,38 @@ async fn what_is_no_member_is_unreachable() {
 }
 
 #[tokio::test]
+async fn an_abandoned_call_reports_whether_it_was_sent() {
+    for is_accepted in [false, true] {
+        let stalled = CancellationToken::new();
+        let signal = stalled.clone();
+        let address = impostor(move |mut stream| {
+            let signal = signal.clone();
+            async move {
+                let mut buffer = [0; 8];
+                stream.read_exact(&mut buffer).await.unwrap();
+                if is_accepted {
+                    stream.write_all(ACCEPTED).await.unwrap();
+                    stream.read_exact(&mut buffer[..5]).await.unwrap();
+                }
+                signal.cancel();
+                // Until the caller closes the connection.
+                let _ = stream.read(&mut buffer).await;
+            }
+        })
+        .await;
+        let transport = TcpTransport::new(TransportMetrics::default());
+        let (request, abandoned) = (Bytes::from_static(b"x"), Box::pin(stalled.cancelled()));
+        let result = transport.call_until(&address, Channel::Append, request, clock::now() + AMPLE, abandoned).await;
+        match (result, is_accepted) {
+            (Err(CallError::NoAnswer { reason, .. }), true) | (Err(CallError::Unreachable { reason, .. }), false) => {
+                assert_eq!(reason, crate::transport::ABANDONED);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_request_whose_connection_breaks_is_not_sent_again() {
     let requests = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&requests);

@@ -2,7 +2,8 @@
 //! errors.
 //!
 //! - A snapshot is triggered when the log exceeds both the configured size and the last snapshot, so snapshots at most
-//!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot.
+//!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
+//!   and when an idle node has a log that is several times as large as that snapshot.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
 //! - Files of abandoned snapshot transfers are removed.
@@ -24,7 +25,7 @@ use super::log_store::LogStore;
 use super::read::barrier::ReadBarrier;
 use super::replication::network::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
-use super::store::retention::{self, Follower, LogView};
+use super::store::retention::{self, Follower, LogActivity, LogView};
 use super::store::snapshot_store::SnapshotHandle;
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
@@ -106,23 +107,31 @@ impl LogKeeper {
         let (mut asked_at, mut looked_at) = (None, clock::now());
         let found = self.log.size_on_disk();
         let written = || found + self.log.metrics().appended_bytes.get();
+        let mut written_at_check = written();
+        let mut activity = LogActivity { at: clock::now(), written: written() };
         loop {
             ticks.tick().await;
+            let written_before = std::mem::replace(&mut written_at_check, written());
             let newest = self.state.snapshots.newest();
             let newest_position = newest.as_ref().map(|file| file.meta().position);
             if newest_position != position {
                 position = newest_position;
-                covered = asked_at.take().unwrap_or_else(written);
+                covered = asked_at.take().unwrap_or(written_before);
             }
             let newest_bytes = newest.as_ref().map_or(0, SnapshotHandle::file_bytes);
             let due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
-            if let Some(index) = self.removable(due_bytes, newest_bytes) {
+            let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
+            let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
+            if let Some(index) = self.removable(due_bytes, newest_bytes, idle_bytes_max) {
                 if self.raft.trigger().purge_log(index).await.is_err() {
                     return;
                 }
                 self.holds.removed(index);
             }
-            let mut due = written().saturating_sub(covered) >= due_bytes;
+            // After a restart, the log that was found may be covered already. The same snapshot again would free nothing.
+            let is_current = newest_position == Some(self.state.applied().borrow().position);
+            let uncovered = written().saturating_sub(covered);
+            let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
             if clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
                 self.state.reader().check_for_purged_chunks();
                 due = due || newest.is_some_and(|newest| self.is_outgrown(&newest));
@@ -146,7 +155,7 @@ impl LogKeeper {
     }
 
     /// Up to where the log should be removed now, if at all.
-    fn removable(&self, due_bytes: u64, newest_bytes: u64) -> Option<u64> {
+    fn removable(&self, due_bytes: u64, newest_bytes: u64, idle_bytes_max: Option<u64>) -> Option<u64> {
         let usual_due_bytes =
             retention::due_bytes(self.snapshot_log_bytes, newest_bytes.max(self.snapshot_log_bytes), self.me);
         let purged = self.log.purged().map(|position| position.index.get());
@@ -157,8 +166,8 @@ impl LogKeeper {
         let followers = followers(&self.raft.metrics().borrow_watched(), self.me);
         let by_members = retention::needed(followers.into_iter(), purged);
         let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
-        LogView { purged, snapshots: &snapshots, needed, bytes: self.log.size_on_disk(), due_bytes, usual_due_bytes }
-            .removable()
+        let bytes = self.log.size_on_disk();
+        LogView { purged, snapshots: &snapshots, needed, bytes, due_bytes, usual_due_bytes, idle_bytes_max }.removable()
     }
 }
 

@@ -1,10 +1,12 @@
 //! The policy for how much log a node keeps and when it takes a snapshot. `maintenance` carries it out.
 //!
 //! Only entries covered by a verified snapshot are purged. Entries that a member will soon need are kept, up to
-//! [`LOG_SIZES_HELD`] times the snapshot threshold, so that no member can fill another's disk.
+//! [`LOG_SIZES_HELD`] times the snapshot threshold, so that no member can fill another's disk. An idle node keeps only
+//! a small multiple of its snapshot's size ([`idle_bytes_max`]).
 
 use std::time::Duration;
 
+use crate::clock::Instant;
 use crate::types::NodeId;
 
 /// The log entries retained before a snapshot, so that a follower that was briefly away need not load it. A busy leader
@@ -43,6 +45,16 @@ const OUTGROWN_BYTES_MIN: u64 = if cfg!(test) { 64 * 1024 } else { 32 * 1024 * 1
 /// By how much of itself, as a divisor, the size of the log that makes a snapshot due differs from node to node at most.
 const SPREAD_PART: u64 = 4;
 
+/// A node is idle once its log has hardly grown for this long.
+pub(in crate::raft) const IDLE_AFTER: Duration = Duration::from_secs(60);
+
+/// Growth up to this part of the configured threshold, as a divisor, does not end idleness: 1 MiB by default.
+const IDLE_GROWTH_PART: u64 = 256;
+
+/// An idle node keeps a log of this many times its snapshot's size. Beyond that, a member that was away catches up
+/// sooner from the snapshot.
+const IDLE_TIMES: u64 = 4;
+
 /// A number whose multiples spread evenly over the range of a `u64`: 2^64 by the golden ratio.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
@@ -61,6 +73,8 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) due_bytes: u64,
     /// The size that makes one due where the last is not small.
     pub(in crate::raft) usual_due_bytes: u64,
+    /// The size to shrink it to, if the node is idle.
+    pub(in crate::raft) idle_bytes_max: Option<u64>,
 }
 
 impl LogView<'_> {
@@ -73,7 +87,8 @@ impl LogView<'_> {
         let over = |sizes: u64, due_bytes: u64| self.bytes > due_bytes.saturating_mul(sizes);
         // An older snapshot if that frees anything, so that a member that was away for a while finds more.
         let older = self.snapshots.iter().copied().find(|covered| *covered > purged).unwrap_or(0);
-        let by_size = if over(LOG_SIZES_KEPT, self.due_bytes) { older } else { 0 };
+        let is_large = over(LOG_SIZES_KEPT, self.due_bytes) || self.idle_bytes_max.is_some_and(|max| self.bytes > max);
+        let by_size = if is_large { older } else { 0 };
         let mut upto = by_count.max(by_size);
         if !over(LOG_SIZES_HELD, self.usual_due_bytes) {
             upto = upto.min(self.needed.unwrap_or(u64::MAX));
@@ -110,6 +125,28 @@ pub(in crate::raft) fn due_bytes(set: u64, newest_bytes: u64, me: NodeId) -> u64
     bytes.saturating_add(u64::try_from(more).unwrap_or(0))
 }
 
+/// How much log an idle node keeps, given the configured threshold and the size of the newest snapshot.
+pub(in crate::raft) fn idle_bytes_max(set: u64, newest_bytes: u64) -> u64 {
+    newest_bytes.saturating_mul(IDLE_TIMES).max(set / SMALL_PART)
+}
+
+/// When the log last grew notably, and how many bytes had been written to it by then.
+#[derive(Debug)]
+pub(in crate::raft) struct LogActivity {
+    pub(in crate::raft) at: Instant,
+    pub(in crate::raft) written: u64,
+}
+
+impl LogActivity {
+    /// Records the bytes written so far, and returns whether the node is idle. `set` is the configured threshold.
+    pub(in crate::raft) fn is_idle(&mut self, now: Instant, written: u64, set: u64) -> bool {
+        if written.saturating_sub(self.written) > set / IDLE_GROWTH_PART {
+            *self = Self { at: now, written };
+        }
+        now.saturating_duration_since(self.at) >= IDLE_AFTER
+    }
+}
+
 /// Whether a snapshot is mostly of what is gone since, by its size and that of what it would be made of today: the state, or a newer
 /// snapshot.
 pub(in crate::raft) fn is_outgrown(snapshot_bytes: u64, today_bytes: u64) -> bool {
@@ -129,7 +166,28 @@ mod tests {
         bytes: 300 * MIB,
         due_bytes: 256 * MIB,
         usual_due_bytes: 256 * MIB,
+        idle_bytes_max: None,
     };
+
+    #[test]
+    fn an_idle_node_keeps_little_log_unless_a_member_needs_it() {
+        let busy = LogView { purged: None, snapshots: &[10, 20], bytes: 500 * MIB, ..VIEW };
+        let idle = LogView { idle_bytes_max: Some(idle_bytes_max(256 * MIB, 20 * MIB)), ..busy };
+        assert_eq!((busy.removable(), idle.removable()), (None, Some(10)));
+        assert_eq!(LogView { purged: Some(10), ..idle }.removable(), Some(20));
+        assert_eq!(LogView { bytes: 80 * MIB, ..idle }.removable(), None);
+        assert_eq!(LogView { needed: Some(5), ..idle }.removable(), Some(5));
+        assert_eq!(idle_bytes_max(256 * MIB, 0), 64 * MIB);
+    }
+
+    #[test]
+    fn a_trickle_of_writes_does_not_end_idleness() {
+        let start = crate::clock::now();
+        let mut activity = LogActivity { at: start, written: 0 };
+        let mut is_idle = |seconds, written| activity.is_idle(start + Duration::from_secs(seconds), written, 256 * MIB);
+        assert_eq!([is_idle(59, 0), is_idle(60, MIB)], [false, true]);
+        assert_eq!([is_idle(61, MIB + 1), is_idle(120, MIB + 1), is_idle(121, 2 * MIB)], [false, false, true]);
+    }
 
     #[test]
     fn nothing_is_removed_that_no_snapshot_covers() {

@@ -1,8 +1,11 @@
 //! Tests of snapshots: triggering by log size, purging only after verification, and transfer to lagging members.
 
+use sha2::{Digest as _, Sha256};
+
 use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer};
+use crate::raft::store::retention::IDLE_AFTER;
 use crate::raft::types::Vote;
 use crate::state::snapshot;
 
@@ -89,9 +92,11 @@ async fn a_member_far_behind_is_brought_up_by_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_that_was_cut_goes_on_where_it_was() {
-    let (mut cluster, behind, file) = one_behind(12).await;
+    // Many small parts of a small file: without optimization, loading takes 0.15 s of CPU per MiB, at a low priority.
+    const PART_BYTES: u64 = 64 * 1024;
+    let cluster = Cluster::start_limited(3, u64::MAX, 2 * 1024 * 1024, steady()).await;
+    let (mut cluster, behind, file) = one_behind_in(cluster, 2).await;
     let leader = cluster.leader().await;
-    cluster.network.delay(&address(leader), &address(behind), Duration::from_millis(20));
     cluster.open(behind).await;
     let parts = |cluster: &Cluster| cluster.gate(behind).calls(Channel::Snapshot);
     until("some parts have arrived", || parts(&cluster) >= 8).await;
@@ -102,9 +107,34 @@ async fn a_transfer_that_was_cut_goes_on_where_it_was() {
     cluster.network.heal(&address(leader), &address(behind));
     cluster.open(behind).await;
     caught_up(&cluster, behind).await;
-    let whole = file.file_bytes().div_ceil(1024 * 1024);
+    let whole = file.file_bytes().div_ceil(PART_BYTES);
     let sent_again = parts(&cluster);
     assert!(sent_again < whole, "{whole} parts in all, {before} calls before the cut, {sent_again} after it");
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
+    const SET: u64 = 2 * 1024 * 1024;
+    let cluster = Cluster::start_with(1, SET).await;
+    let node = cluster.node(1);
+    // Values that stay, so that the snapshot does not count as small: 160 KiB that can't be compressed.
+    let noise: Vec<u8> = (0..5_120_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
+    node.propose(put("stays", noise), soon(20_000)).await.unwrap().unwrap();
+    let first = node.snapshot(soon(20_000)).await.unwrap().meta().position;
+    // Less than makes a snapshot due. They take no space in one.
+    for at in 0..28 {
+        node.propose(put("overwritten", vec![at; 64 * 1024]), soon(20_000)).await.unwrap().unwrap();
+    }
+    tokio::time::sleep(LOOKS_AT_THE_LOG).await;
+    assert_eq!((snapshot_at(&cluster, 1), node.status().purged()), (first, None));
+    assert!(node.log_bytes() > SET * 7 / 8);
+
+    tokio::time::pause();
+    tokio::time::advance(IDLE_AFTER).await;
+    tokio::time::resume();
+    until("the log has shrunk", || node.log_bytes() < SET / 3).await;
+    assert!(snapshot_at(&cluster, 1) > first && cluster.value(1, "stays").is_some());
     cluster.stop_all().await;
 }
 

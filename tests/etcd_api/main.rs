@@ -16,5 +16,6 @@ mod lease;
 mod lock;
 mod maintenance;
 mod migrate;
+mod permissions;
 mod transport;
 mod watch;

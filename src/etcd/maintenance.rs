@@ -1,7 +1,7 @@
 //! etcd's Maintenance service: translates its messages to operations of the service.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +13,6 @@ use super::call::Call;
 use super::error::Error;
 use super::methods::{Messages, Method, encode};
 use crate::codec::sha256::Sha256;
-use crate::encryption::DataFile;
 use crate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
@@ -135,8 +134,8 @@ async fn downgrade(call: Arc<Call>, _: pb::DowngradeRequest) -> Result<pb::Downg
 async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<Messages<Bytes>, Error> {
     let request = Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(()) };
     let (snapshot, permit) = call.service.snapshot(request).await?;
-    let path = snapshot.path.clone();
-    let file = host::blocking(move || DataFile::open(&path)).await.map_err(io::Error::from).flatten();
+    let opening = snapshot.clone();
+    let file = host::blocking(move || opening.reader()).await.map_err(io::Error::from).flatten();
     let download = Download {
         file: file.map_err(unreadable)?,
         remaining: snapshot.size + etcd_padding(snapshot.size) as u64,
@@ -166,7 +165,7 @@ fn unreadable(error: io::Error) -> Error {
 
 /// A snapshot that is being sent in etcd's framing: the file, zeros up to a whole sector, and the SHA-256 of both.
 struct Download {
-    file: DataFile,
+    file: Box<dyn Read + Send>,
     /// The bytes before the SHA-256 that are still to be sent.
     remaining: u64,
     sha256: Sha256,

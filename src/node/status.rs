@@ -2,6 +2,7 @@
 //!
 //! Reading the node's status never waits for the network.
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use super::cluster::probes::PeerLatency;
 use super::kv::read::barrier_error;
 use super::request::ReadError;
 use crate::clock::{self, Instant};
+use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::{BarrierError, Leader, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
 use crate::state::Quota;
@@ -174,6 +176,11 @@ impl SnapshotFile {
         // A file from before the last restart is read in full for its digest.
         let file = host::blocking(move || Self::open(handle)).await;
         file.map_err(|error| ReadError::NotReady(error.to_string()))?
+    }
+
+    /// Opens the file for reading its plaintext. Blocks on the disk.
+    pub(crate) fn reader(&self) -> io::Result<Box<dyn io::Read + Send>> {
+        Ok(Box::new(DataFile::open(&self.path)?))
     }
 
     fn open(handle: SnapshotHandle) -> Result<Self, ReadError> {

@@ -1,4 +1,4 @@
-//! etcd's KV service, through gRPC.
+//! etcd's KV service through gRPC: its responses and errors, and how it works with permissions and quotas.
 
 mod revisions;
 mod scale;

@@ -46,7 +46,7 @@ async fn keep_alive(client: &Client, ids: &[i64]) -> Result<Vec<(i64, i64)>, Sta
     responses.map_ok(|response: LeaseKeepAliveResponse| (response.id, response.ttl)).try_collect().await
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn leases_have_the_ids_bounds_and_errors_of_etcd() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -78,7 +78,7 @@ async fn leases_have_the_ids_bounds_and_errors_of_etcd() {
     assert_eq!(get(&client, "a").await.unwrap().count, 0);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn http_gives_and_accepts_every_id_as_a_string() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -112,7 +112,7 @@ async fn http_gives_and_accepts_every_id_as_a_string() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn leases_survive_a_failover_and_each_expires_at_its_own_revision() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -141,7 +141,7 @@ async fn leases_survive_a_failover_and_each_expires_at_its_own_revision() {
     assert_eq!(list(&client).await, [-1]);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lease_serves_only_the_user_who_granted_it() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));

@@ -48,7 +48,7 @@ async fn prepare(client: &Client, leases: &[i64]) -> Watches {
     claims
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lock_held_through_grpc_http_or_the_recipe_is_held_for_the_others() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -74,7 +74,7 @@ async fn a_lock_held_through_grpc_http_or_the_recipe_is_held_for_the_others() {
     assert_eq!(outcome(waiting).await.unwrap().header.unwrap().revision, revoked);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_waiter_leaves_the_queue_when_it_gives_up_or_its_lease_ends() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -93,7 +93,7 @@ async fn a_waiter_leaves_the_queue_when_it_gives_up_or_its_lease_ends() {
     assert_eq!(without_lease, format!("other/{lease:x}"));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_waiter_keeps_its_position_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -108,7 +108,7 @@ async fn a_waiter_keeps_its_position_across_a_failover() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lock_needs_the_lock_permission_until_it_is_held() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -148,7 +148,7 @@ async fn resign(client: &Client, leader: &LeaderKey) -> i64 {
     response.header.unwrap().revision
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_observer_sees_every_leader_and_every_value_in_order() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));

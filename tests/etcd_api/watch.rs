@@ -136,7 +136,7 @@ pub(crate) async fn add_user(http: &Http, root: &str, name: &str, rights: &[(&st
     ask(http, root, "POST", "/v1/auth/tokens", json!({ "user": name })).await["token"].as_str().unwrap().to_owned()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -171,7 +171,7 @@ async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
     assert_eq!((shown(&response.events), revision(&response)), ("a=2@3".to_owned(), 3), "after a half-close");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn each_watch_gets_its_own_keys_kinds_and_previous_values() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -206,7 +206,7 @@ async fn each_watch_gets_its_own_keys_kinds_and_previous_values() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -224,7 +224,7 @@ async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
     assert_eq!(shown(&watches.next().await.events), "-p/a@3 p/a=2@4 p/a=3@5<2");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_watch_that_starts_in_the_future_gets_no_progress_and_delays_no_other() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -241,7 +241,7 @@ async fn a_watch_that_starts_in_the_future_gets_no_progress_and_delays_no_other(
     assert_eq!((shown(&events[&0]), progress), ("a=now@3".to_owned(), 3));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_an_idle_watch_that_asks_for_it_is_notified_of_progress() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -258,7 +258,7 @@ async fn only_an_idle_watch_that_asks_for_it_is_notified_of_progress() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn progress_covers_exactly_the_events_before_it_while_writes_go_on() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -292,7 +292,7 @@ async fn progress_covers_exactly_the_events_before_it_while_writes_go_on() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_large_revision_is_split_only_for_a_watch_that_asks_for_fragments() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -311,7 +311,7 @@ async fn a_large_revision_is_split_only_for_a_watch_that_asks_for_fragments() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_client() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -341,7 +341,7 @@ async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_c
     assert!(end.compact_revision == 52 && last < 30, "{last}");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_stream_refuses_watches_beyond_its_limit_and_goes_on() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -357,7 +357,7 @@ async fn a_stream_refuses_watches_beyond_its_limit_and_goes_on() {
     assert_eq!(watches.next().await.watch_id, 9_999);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_watch_needs_its_permission_for_as_long_as_it_is_open() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -380,7 +380,7 @@ async fn a_watch_needs_its_permission_for_as_long_as_it_is_open() {
     assert_error(watches.try_next().await, Code::Unavailable, "etcdserver: invalid auth token");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn watches_miss_and_repeat_nothing_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;

@@ -87,9 +87,7 @@ fn prefix_of(name: &[u8]) -> Bytes {
 }
 
 fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
-    // As Go prints a negative number.
-    let sign = if lease.signed() < 0 { "-" } else { "" };
-    Key::new([&prefix_of(name)[..], format!("{sign}{:x}", lease.signed().unsigned_abs()).as_bytes()].concat())
+    Key::new([&prefix_of(name)[..], lease.to_hex().as_bytes()].concat())
         .map_err(|error| LockError::Name(error.to_string()))
 }
 

@@ -263,6 +263,14 @@ mod tests {
     }
 
     #[test]
+    fn an_event_has_its_lease_also_as_a_string() {
+        let change = WatchEvent::Put { record: Record { lease: u64::MAX, ..record("k", Vec::new()) }, prev: None };
+        let events =
+            EventBuilder::new(ClusterId::new(7), vec![part("", "")]).change(&change, &server(DatarefForm::Value));
+        assert_eq!(read(&events[0])["data"]["lease_string"], "-1");
+    }
+
+    #[test]
     fn a_change_becomes_a_cloud_event_under_its_new_name() {
         let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
         let server = server(DatarefForm::Value);

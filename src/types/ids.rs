@@ -97,6 +97,12 @@ impl LeaseId {
     pub const fn signed(self) -> i64 {
         self.0.cast_signed()
     }
+
+    /// The id as the key of a lock has it: in hexadecimal, with a sign if it is negative, as etcd's clients write it.
+    pub(crate) fn to_hex(self) -> String {
+        let sign = if self.signed() < 0 { "-" } else { "" };
+        format!("{sign}{:x}", self.signed().unsigned_abs())
+    }
 }
 
 /// Parses a decimal id, signed or unsigned.

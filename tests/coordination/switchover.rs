@@ -205,6 +205,26 @@ async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_befor
 }
 
 #[tokio::test]
+async fn locks_with_the_large_and_negative_lease_ids_of_etcd_survive_a_promotion() {
+    let pair = Pair::new().await;
+    pair.start().await;
+    let mut locks = Vec::new();
+    for id in ["9223372036854775807", "-31"] {
+        post(&pair.there, "/v1/leases", json!({ "ttl_seconds": 600, "id": id })).await;
+        locks.push((id, post(&pair.there, &format!("/v1/locks/k/{id}"), json!({ "lease": id })).await.1));
+    }
+    equal((&pair.there, "k/"), (&pair.here, "k/")).await;
+    said(&pair.here, "sync promote k");
+    for (id, held) in locks {
+        assert_eq!(pair.here.get(&format!("/v1/locks/k/{id}")).await.json::<Value>().await.unwrap(), held);
+        assert_eq!(
+            said(&pair.here, &format!("lease keepalive {id} --once")).trim(),
+            format!("lease {id} expires in 10m")
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorded() {
     let pair = Pair::new().await;
     pair.start().await;

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::{ComparisonProgress, Mirror, MirrorStep};
 use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::machine::commit_effects;
-use crate::state::permissions::{KeySpan, Permission, claim_lease};
+use crate::state::permissions::{KeySpan, Permission};
 use crate::state::record::Change;
 use crate::state::rejection::Rejection;
 use crate::state::schema::Applied;
@@ -203,7 +203,7 @@ fn attach(
     value: &Bytes,
     lease: SourceLease,
 ) -> Result<(), TxnAbort> {
-    let is_claim = claim_lease(key.as_bytes()) == Some(lease.id);
+    let is_claim = key.as_bytes().ends_with(format!("/{}", lease.id.to_hex()).as_bytes());
     let Some(id) = local_lease(context, applied, key, lease, is_claim)? else { return Ok(()) };
     context.put(key, value, id)?;
     // The holder keeps its fencing token, and the waiters keep their order.

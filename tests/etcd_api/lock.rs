@@ -109,6 +109,18 @@ async fn a_waiter_keeps_its_position_across_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_waiter_at_a_member_without_a_quorum_is_sent_elsewhere() {
+    let mut cluster = support::cluster(2).await;
+    let leader = cluster.leader().await;
+    let client = connect(&cluster.nodes[leader].url);
+    let mut claims = prepare(&client, &[1, 2]).await;
+    lock(&client, "l", 1).await.unwrap();
+    let waiting = enqueue(&client, 2, &mut claims).await;
+    cluster.stop(1 - leader).await;
+    assert_error(outcome(waiting).await, Code::Unavailable, "etcdserver: no leader");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lock_needs_the_lock_permission_until_it_is_held() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));

@@ -71,7 +71,12 @@ impl Service {
             match error {
                 error if abandoned.is_cancelled() => break error,
                 LockError::Taken(_) => {}
-                error if is_transient(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                error if is_transient(&error) => tokio::select! {
+                    biased;
+                    // The client must try another member. Its claim keeps its position.
+                    () = self.cut_off() => return Err(error),
+                    () = tokio::time::sleep(RETRY_PAUSE) => {}
+                },
                 error => match (loss(&error), &queued) {
                     // The claim was that of an earlier request, whose withdrawal came after this retry.
                     (Some(Rejection::Denied(_)), Some(own)) if own.token <= began => queued = None,

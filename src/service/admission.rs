@@ -147,10 +147,18 @@ impl Admission {
     }
 
     /// As [`Self::answer`], but one response at a time may exceed the memory for responses. Otherwise a busy node could
-    /// never send a large range.
+    /// never send a large range. That response is counted apart, because writes wait while the memory is over its limit.
     pub(crate) fn answer_or_oversized(&self, bytes: Bytes) -> Result<Bytes, OverloadReason> {
-        self.answer(bytes.clone())
-            .or_else(|_| Ok(CountedBytes { bytes, _passes: [Some(self.oversized.enter(1)?), None] }.into()))
+        if bytes.len() <= UNCOUNTED_BYTES_MAX {
+            return Ok(bytes);
+        }
+        let permit = self.answers.enter(bytes.len()).or_else(|_| self.oversized.enter(1))?;
+        Ok(CountedBytes { bytes, _passes: [Some(permit), None] }.into())
+    }
+
+    /// As [`Self::reserve_response`], for a response of any size. It may become the one oversized response.
+    pub(super) fn reserve_any_response(&self) -> Result<ResponseReservation, OverloadReason> {
+        Ok(ResponseReservation { oversized: Some(self.oversized.clone()), ..self.reserve_response(0)? })
     }
 
     /// Reserves memory for a response that can't be rejected once it exists. If the reservation turns out too small, the
@@ -158,7 +166,7 @@ impl Admission {
     pub(crate) fn reserve_response(&self, bytes: usize) -> Result<ResponseReservation, OverloadReason> {
         let pass = self.answers.enter_or_alone(bytes);
         let pass = pass.inspect_err(|_| self.lacked_memory.store(true, Ordering::Relaxed))?;
-        Ok(ResponseReservation { pass: Some(pass), streamed: None })
+        Ok(ResponseReservation { pass: Some(pass), streamed: None, oversized: None })
     }
 
     /// Memory for a result whose size is known only once it is read.
@@ -169,22 +177,23 @@ impl Admission {
     /// Reserves memory for the next part of a stream, waiting in order of arrival. A small part never waits.
     pub(crate) async fn reserve_stream_part(&self, bytes: usize) -> ResponseReservation {
         if bytes <= UNCOUNTED_BYTES_MAX {
-            return ResponseReservation { pass: None, streamed: None };
+            return ResponseReservation { pass: None, streamed: None, oversized: None };
         }
         let streamed = self.streamed.wait(bytes.min(self.streamed_bytes_max)).await;
         loop {
             match self.reserve_response(bytes) {
-                Ok(expected) => return ResponseReservation { pass: expected.pass, streamed: Some(streamed) },
+                Ok(expected) => return ResponseReservation { streamed: Some(streamed), ..expected },
                 Err(_) => tokio::time::sleep(ROOM_PAUSE).await,
             }
         }
     }
 
-    /// Whether responses that clients have stopped reading should be dropped: more than half of the memory is taken, a stream
-    /// waits for memory, or a response lacked it since the last call.
+    /// Whether responses that clients have stopped reading should be dropped: more than half of the memory is taken, a
+    /// response is oversized, a stream waits for memory, or a response lacked it since the last call.
     pub(crate) fn is_memory_short(&self) -> bool {
         self.lacked_memory.swap(false, Ordering::Relaxed)
             || self.answers.taken() > self.streamed_bytes_max
+            || self.oversized.taken() > 0
             || self.streamed.has_waiters()
     }
 
@@ -230,6 +239,8 @@ pub(crate) struct ResponseReservation {
     pass: Option<Permit>,
     /// Its part of the memory for streams.
     streamed: Option<Permit>,
+    /// Where the response is counted if it does not fit into the memory for responses.
+    oversized: Option<Limiter>,
 }
 
 impl ResponseReservation {
@@ -240,7 +251,11 @@ impl ResponseReservation {
             return bytes;
         }
         if let Some(pass) = &mut self.pass {
-            pass.settle(bytes.len());
+            let oversized = self.oversized.filter(|_| pass.grow(bytes.len()).is_err());
+            match oversized.and_then(|oversized| oversized.enter(1).ok()) {
+                Some(permit) => *pass = permit,
+                None => pass.settle(bytes.len()),
+            }
         }
         CountedBytes { bytes, _passes: [self.pass, self.streamed] }.into()
     }
@@ -301,6 +316,7 @@ mod tests {
         let large = || admission.answer_or_oversized(vec![2; 150_000].into());
         let (_other, first) = (admission.answer(vec![1; 20_000]).unwrap(), large().unwrap());
         assert!(large().is_err() && admission.answer(vec![1; 20_000]).is_ok());
+        assert!(admission.is_memory_short(), "a client that stops reading must not keep the slot");
         drop(first);
         assert!(large().is_ok());
     }

@@ -117,7 +117,7 @@ impl Service {
     /// Waits until the memory for responses is within its limit, before an operation whose response can't be rejected.
     pub(crate) async fn reserve_response_by(&self, deadline: Instant) -> Result<ResponseReservation, OverloadReason> {
         loop {
-            match self.admission.reserve_response(0) {
+            match self.admission.reserve_any_response() {
                 Err(_) if clock::now() + 2 * CHECK_INTERVAL < deadline => {
                     Box::pin(tokio::time::sleep(CHECK_INTERVAL)).await;
                 }

@@ -16,7 +16,7 @@ use crate::types::{Revision, Selector};
 /// The most memory for the result of one request. gRPC cannot carry a message of more than twice this size.
 const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// A scan looks at the clock after this many keys.
+/// A scan looks at the clock after this many records.
 const KEYS_PER_DEADLINE_CHECK: usize = 1_024;
 
 impl Service {
@@ -109,15 +109,18 @@ fn within_budget<T>(
     deadline: Instant,
     query: impl FnOnce(QueryBudget<'_>) -> Result<T, QueryError>,
 ) -> Result<T, ServiceError> {
-    let (mut keys, mut refusal) = (0_usize, None);
+    let (mut keys, mut last_bytes, mut refusal) = (0_usize, 0, None);
     let result = query(&mut |bytes| {
         keys += 1;
+        // A call without a new record may follow the count of a whole range.
+        let is_check_due =
+            std::mem::replace(&mut last_bytes, bytes) == bytes || keys.is_multiple_of(KEYS_PER_DEADLINE_CHECK);
         if bytes > RESULT_BYTES_MAX {
             let limit_bytes = RESULT_BYTES_MAX as u64;
             refusal = Some(WriteError::Rejected(Rejection::ReplyTooLarge { limit_bytes }).into());
         } else if !memory.hold(bytes) {
             refusal = Some(OverloadReason::AnswerBytes.into());
-        } else if keys.is_multiple_of(KEYS_PER_DEADLINE_CHECK) && clock::now() >= deadline {
+        } else if is_check_due && clock::now() >= deadline {
             refusal = Some(ServiceError::DeadlinePassed);
         }
         refusal.is_none()

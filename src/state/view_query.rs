@@ -18,7 +18,7 @@ use crate::types::{Revision, Selector};
 /// The memory that a record takes beside its key and value, in bytes by estimate.
 const RECORD_OVERHEAD_BYTES: usize = 160;
 
-/// Called for each key that is read, with the bytes that the results take so far. Returns whether to continue.
+/// Called before each range and for each key that is read, with the bytes that the results take so far. Returns whether to continue.
 pub(crate) type QueryBudget<'a> = &'a mut dyn FnMut(usize) -> bool;
 
 /// Why a query on a view has no result.
@@ -136,6 +136,7 @@ impl ViewReader<'_, '_> {
             }))
         };
         let CompareTarget::Every { end, target } = target else { return Ok(test(target, key, space.find(key, at)?)?) };
+        self.hold(0)?;
         let mut scan =
             LiveScan::over(space, Interval { start: key.clone(), end: end.clone() }, at, Order::Ascending, 1);
         let mut is_empty = true;
@@ -162,6 +163,7 @@ impl ViewReader<'_, '_> {
                 return Ok(result);
             }
         };
+        self.hold(0)?;
         match query.sort {
             _ if query.limit == 0 => Ok(QueryResult { count: space.count(&interval, at)?, ..QueryResult::default() }),
             SortBy::Key => self.by_key(query, &interval, at),

@@ -136,3 +136,41 @@ async fn a_range_larger_than_the_memory_for_responses_is_served() {
     }
     assert_eq!(range(&client, between("k/", "k0")).await.unwrap().kvs.len(), 20);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
+    const MIB: usize = 1024 * 1024;
+    // From "k/" to "k0".
+    let all = json!({"key": "ay8=", "range_end": "azA="});
+    for (path, body) in [("range", all.clone()), ("txn", json!({"success": [{"request_range": all}]}))] {
+        let node = single_node_with(|api| api.answer_bytes_max = 16 * MIB).await;
+        let (client, http) = (connect(&node.url), Http::new(&node.url));
+        for number in 0..17 {
+            put(&client, &name(number), &"v".repeat(MIB)).await.unwrap();
+        }
+        let request = http.client.post(format!("{}/v3/kv/{path}", node.url)).header("grpc-timeout", "60S");
+        let unread = request.json(&body).send().await.unwrap();
+        assert_eq!(unread.status(), 200);
+        let metrics = http.client.get(format!("{}/metrics", node.url)).send().await.unwrap().text().await.unwrap();
+        assert!(metrics.contains("quorate_http_in_flight_bytes{kind=\"answers\"} 0\n"), "{path}: {metrics}");
+        put(&client, "a", "1").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_transaction_of_counts_stops_at_its_deadline() {
+    // Too few for the count index, so each count reads them.
+    const FEW_KEYS: i64 = 500;
+    let nodes = [single_node_with(|api| api.scans_max = 1).await];
+    let (client, http) = (connect(&nodes[0].url), Http::new(&nodes[0].url));
+    fill(&nodes[0], FEW_KEYS, "v").await;
+    put(&client, "a", "1").await.unwrap();
+    let count = json!({"request_range": {"key": "ay8=", "range_end": "azA=", "count_only": true}});
+    let counts = json!({"success": vec![json!({"request_txn": {"success": vec![count; 100]}}); 10]});
+    let request = http.client.post(format!("{}/v3/kv/txn", http.url)).header("grpc-timeout", "100m");
+    let status = request.json(&counts).send().await.unwrap().status();
+    // This range waits for the one scan slot.
+    range(&client, between("a", "b")).await.unwrap();
+    let rows = rows_read(&nodes).await;
+    assert!(status == 200 || rows < 1_000 * FEW_KEYS, "{status} after {rows} rows");
+}

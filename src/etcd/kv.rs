@@ -77,7 +77,7 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
 
 /// Kubernetes falls back to Range when it gets this code.
 fn range_stream(_: Arc<Call>, _: Messages<RangeRequest>) -> future::Ready<Result<Messages<bytes::Bytes>, Error>> {
-    future::err(Error::fixed(Code::Unimplemented, "RangeStream is not supported; use Range with a limit"))
+    future::err(Error::fixed(Code::Unimplemented, "quorate: RangeStream is not supported; use Range with a limit"))
 }
 
 async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
@@ -95,7 +95,9 @@ async fn delete_range(call: Arc<Call>, delete: DeleteRangeRequest) -> Result<Del
 }
 
 async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
-    check::txn(&txn, call.value_bytes_max)?;
+    let empty_ranges = check::txn(&txn, call.value_bytes_max)?;
+    let reserve = || call.service.admission().bytes.enter(empty_ranges * request::EMPTY_RANGE_BYTES);
+    let _memory = (empty_ranges > 0).then(reserve).transpose()?;
     let consistency = consistency(is_serializable(&txn));
     let txn = request::txn(txn)?;
     let reply = if txn.is_read_only() {

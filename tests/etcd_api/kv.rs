@@ -271,7 +271,7 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
         (PutRequest { ignore_lease: true, ..put_of("absent", "") }, invalid, "etcdserver: key not found"),
         (PutRequest { lease: -7, ..put_of("a", "") }, Code::NotFound, "etcdserver: requested lease not found"),
         (put_of("a", &"v".repeat(101)), invalid, "etcdserver: request is too large"),
-        (put_of(&"k".repeat(4_097), ""), invalid, "the key has 4097 bytes; a key has 1 to 4096 bytes"),
+        (put_of(&"k".repeat(4_097), ""), invalid, "quorate: the key has 4097 bytes; a key has 1 to 4096 bytes"),
     ] {
         assert_error(put_with(&client, request.clone()).await, code, message);
         assert_error(txn(&client, all_of([put_op("z", ""), Request::RequestPut(request)])).await, code, message);
@@ -298,6 +298,39 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     }
     assert_eq!(revision(txn(&client, all_of([nested(reads(127))])).await.unwrap().header), 2);
     assert_eq!(revision(txn(&client, all_of([put_op("c", ""), delete_op("a", "c")])).await.unwrap().header), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn nested_transactions_have_the_same_limits_whether_they_read_or_write() {
+    let (_node, client) = start().await;
+    let nested = |operation: &Request, count| Request::RequestTxn(all_of(vec![operation.clone(); count]));
+    let too_many = |what: &str| format!("quorate: the transaction has more than {what}; split it");
+    let comparing = TxnRequest {
+        compare: vec![compare("a", "", CompareResult::Equal, TargetUnion::Version(0)); 64],
+        ..TxnRequest::default()
+    };
+    for operation_on in [range_op, delete_op] {
+        let (one, empty) = (operation_on("a", ""), operation_on("b", "a"));
+        let deep = |levels| all_of([(1..levels).fold(one.clone(), |inner, _| nested(&inner, 1))]);
+        let compares = |count| branches([one.clone()], vec![Request::RequestTxn(comparing.clone()); count]);
+        for (largest, too_large, message) in [
+            (
+                all_of(vec![nested(&one, 63); 16]),
+                all_of(vec![nested(&one, 40); 25]),
+                too_many("1024 operations in a branch"),
+            ),
+            (compares(16), compares(17), too_many("1024 comparisons")),
+            (
+                branches(vec![empty.clone(); 128], vec![empty.clone(); 128]),
+                all_of(vec![nested(&empty, 43); 3]),
+                too_many("128 empty ranges in a branch"),
+            ),
+            (deep(16), deep(17), "quorate: transactions are nested more than 16 levels deep".to_owned()),
+        ] {
+            assert_eq!(revision(txn(&client, largest).await.unwrap().header), 1, "{message}");
+            assert_error(txn(&client, too_large).await, Code::InvalidArgument, &message);
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

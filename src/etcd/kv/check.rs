@@ -1,13 +1,17 @@
 //! The checks that etcd makes on a KV request before it looks at the store, in etcd's order and with its errors.
+//!
+//! Nesting multiplies etcd's limit on operations, so a transaction also has limits for all its levels together.
 
 use std::collections::BTreeSet;
 
 use tonic::Code;
 
+use super::request::{invalid, is_empty_range};
 use crate::etcd::error::Error;
 use crate::etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcd_proto::etcdserverpb::request_op::Request;
 use crate::etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::types::limits;
 
 /// The default of etcd's `--max-txn-ops`.
 const TXN_OPERATIONS_MAX: usize = 128;
@@ -44,16 +48,69 @@ pub(super) fn put(put: &PutRequest, value_bytes_max: usize) -> Result<(), Error>
     if put.value.len() > value_bytes_max { Err(Error::REQUEST_TOO_LARGE) } else { Ok(()) }
 }
 
-pub(super) fn txn(txn: &TxnRequest, value_bytes_max: usize) -> Result<(), Error> {
+/// Returns how many of its operations have an empty range.
+pub(super) fn txn(txn: &TxnRequest, value_bytes_max: usize) -> Result<usize, Error> {
     operations(txn, TXN_OPERATIONS_MAX, value_bytes_max)?;
+    let (mut compares, mut empty_ranges) = (txn.compare.len(), 0);
     for branch in [&txn.success, &txn.failure] {
+        let mut totals = BranchTotals { compares, ..BranchTotals::default() };
+        totals.add(branch, 1)?;
+        totals.check()?;
+        (compares, empty_ranges) = (totals.compares, empty_ranges + totals.empty_ranges);
         // Most transactions have one operation in a branch, which cannot conflict with itself.
         if !matches!(&branch[..], [] | [RequestOp { request: Some(Request::RequestPut(_) | Request::RequestRange(_)) }])
         {
             Writes::of(branch)?;
         }
     }
-    Ok(())
+    Ok(empty_ranges)
+}
+
+/// What a branch holds, including its nested transactions.
+#[derive(Default)]
+struct BranchTotals {
+    operations: usize,
+    /// Counted for the whole transaction, as in the log.
+    compares: usize,
+    empty_ranges: usize,
+}
+
+impl BranchTotals {
+    fn add(&mut self, branch: &[RequestOp], depth: usize) -> Result<(), Error> {
+        if depth > limits::TXN_DEPTH_MAX {
+            let max = limits::TXN_DEPTH_MAX;
+            return Err(invalid(format_args!("transactions are nested more than {max} levels deep")));
+        }
+        self.operations += branch.len();
+        for request in branch.iter().filter_map(|operation| operation.request.as_ref()) {
+            match request {
+                Request::RequestRange(RangeRequest { key, range_end, .. })
+                | Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
+                    self.empty_ranges += usize::from(is_empty_range(key, range_end));
+                }
+                Request::RequestTxn(txn) => {
+                    self.compares += txn.compare.len();
+                    self.add(&txn.success, depth + 1)?;
+                    self.add(&txn.failure, depth + 1)?;
+                }
+                Request::RequestPut(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        for (what, count, max) in [
+            ("operations in a branch", self.operations, limits::TXN_OPERATIONS_MAX),
+            ("comparisons", self.compares, limits::TXN_OPERATIONS_MAX),
+            ("empty ranges in a branch", self.empty_ranges, TXN_OPERATIONS_MAX),
+        ] {
+            if count > max {
+                return Err(invalid(format_args!("the transaction has more than {max} {what}; split it")));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A nested transaction may have what the longest list of its parent leaves of `allowed`.

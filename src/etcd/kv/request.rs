@@ -1,6 +1,7 @@
 //! Translates KV requests that `check` has accepted into queries and transactions. Keys and values are not copied.
 
 use std::cmp::Ordering;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use tonic::Code;
@@ -20,11 +21,14 @@ use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 /// A `range_end` that stands for the end of the key space.
 const OPEN_END: &[u8] = b"\0";
 
-fn invalid(error: impl ToString) -> Error {
-    Error::new(Code::InvalidArgument, error.to_string())
+/// The memory that the two bounds of an empty range take once it is translated.
+pub(super) const EMPTY_RANGE_BYTES: usize = 2 * (KEY_BYTES_MAX + 1);
+
+pub(super) fn invalid(error: impl Display) -> Error {
+    Error::new(Code::InvalidArgument, format!("quorate: {error}"))
 }
 
-fn is_empty_range(key: &[u8], range_end: &[u8]) -> bool {
+pub(super) fn is_empty_range(key: &[u8], range_end: &[u8]) -> bool {
     !range_end.is_empty() && range_end != OPEN_END && range_end <= key
 }
 
@@ -36,7 +40,8 @@ fn selector(key: Bytes, range_end: Bytes) -> Result<Selector, Error> {
         // A `KeyRange` cannot be empty, but it can hold only byte strings that are too long for a key. They begin with
         // `key`, so a permission on its prefix covers them.
         let bound = |last: u8| {
-            let mut bound = key.to_vec();
+            let mut bound = Vec::with_capacity(KEY_BYTES_MAX + 1);
+            bound.extend_from_slice(&key);
             bound.resize(KEY_BYTES_MAX, 0);
             bound.push(last);
             Bytes::from(bound)

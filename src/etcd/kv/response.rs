@@ -11,7 +11,7 @@ use crate::etcd_proto::mvccpb::KeyValue;
 use crate::state::{OpReply, QueryResult, Record, TxnReply};
 
 /// A fault in this program. The write was applied, so the code must not invite a retry.
-pub(super) const MISMATCH: Error = Error::fixed(Code::Internal, "the response belongs to another operation");
+pub(super) const MISMATCH: Error = Error::fixed(Code::Internal, "quorate: the response belongs to another operation");
 
 pub(super) fn key_value(Record { key, value, meta }: Record) -> KeyValue {
     KeyValue {

@@ -51,7 +51,7 @@ pub(super) fn to_protobuf(descriptor: &MessageDescriptor, json: &[u8]) -> Result
     let invalid = |error: serde_json::Error| Error::new(Code::InvalidArgument, format!("{:.256}", error.to_string()));
     let mut value = serde_json::from_slice(json).map_err(invalid)?;
     // The lenient mode of the library would also ignore an unknown enum value, and so change a comparison.
-    remove_unknown_fields(descriptor, &mut value);
+    normalize(descriptor, &mut value);
     let encoded = DynamicMessage::deserialize(descriptor.clone(), value).map_err(invalid)?.encode_to_vec();
     if encoded.len() > MESSAGE_BYTES_MAX {
         return Err(too_large(encoded.len(), MESSAGE_BYTES_MAX));
@@ -59,13 +59,18 @@ pub(super) fn to_protobuf(descriptor: &MessageDescriptor, json: &[u8]) -> Result
     Ok(encoded.into())
 }
 
-fn remove_unknown_fields(descriptor: &MessageDescriptor, value: &mut Value) {
+/// Removes what etcd ignores: unknown fields, nulls, and line breaks in base64, which `base64` and many libraries add.
+fn normalize(descriptor: &MessageDescriptor, value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| remove_unknown_fields(descriptor, item)),
+        Value::Array(items) => items.iter_mut().for_each(|item| normalize(descriptor, item)),
         Value::Object(fields) => fields.retain(|name, value| {
             let field = descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name));
-            if let Some(Kind::Message(inner)) = field.as_ref().map(|field| field.kind()) {
-                remove_unknown_fields(&inner, value);
+            match (field.as_ref().map(|field| field.kind()), &mut *value) {
+                (Some(Kind::Message(inner)), value) => normalize(&inner, value),
+                (Some(Kind::Bytes), Value::String(text)) if text.contains('\n') => {
+                    text.retain(|symbol| !matches!(symbol, '\r' | '\n'));
+                }
+                _ => {}
             }
             field.is_some() && !value.is_null()
         }),

@@ -61,6 +61,15 @@ async fn messages_have_the_json_form_of_etcd() {
 }
 
 #[tokio::test]
+async fn base64_may_have_line_breaks() {
+    let node = support::single_node().await;
+    let http = Http::new(&node.url);
+    let txn = json!({"success": [{"request_put": {"key": "YQ==\n", "value": "eHh4\r\neXl5\n"}}]});
+    assert_eq!(call(&http, "/v3/kv/txn", &[], txn).await.0, 200);
+    assert_eq!(http.get("/v1/kv/a").await.text().await.unwrap(), "xxxyyy");
+}
+
+#[tokio::test]
 async fn a_bad_request_gets_the_error_of_etcd_and_changes_nothing() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let (http, put) = (Http::new(&node.url), r#"{"key":"YQ=="}"#);

@@ -1,9 +1,12 @@
 //! Large ranges. Their cost is measured in rows read, not in time.
 
+use std::sync::Arc;
+
 use quorate::clock;
 use quorate::node::{Consistency, ReadOptions};
-use quorate::state::{Principal, Txn, TxnOp};
-use quorate::types::{Key, LeaseId};
+use quorate::state::{Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use quorate::storage::MemoryEngine;
+use quorate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 
 use super::*;
 use crate::support::PATIENCE;
@@ -104,6 +107,27 @@ async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor()
         let rows = rows_read(&nodes).await - before;
         assert!(rows <= 4 * KEYS, "{rows} rows for {KEYS} keys, cursor: {has_cursor}");
     }
+}
+
+/// These are the counts of a listing over HTTP with `revision` and `start`.
+#[test]
+fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_times() {
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+    let put = |number| {
+        let put = TxnOp::Put { key: Key::new(name(number)).unwrap(), value: bytes("v"), lease: LeaseId::ZERO };
+        let operation = Operation::Txn(Txn { success: vec![put], ..Txn::default() });
+        Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation }
+    };
+    let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(0) };
+    machine.apply(position, &(0..=KEYS).map(put).collect::<Vec<_>>()).unwrap();
+    machine.publish();
+    machine.checkpointer().run().unwrap();
+    let view = machine.reader().view_at(Revision::new(KEYS.cast_unsigned())).unwrap();
+    for first in (0..KEYS).step_by(PAGE as usize) {
+        let rest = KeyRange::new(name(first), Some(bytes("k0"))).unwrap();
+        assert_eq!(view.count(&rest).unwrap().cast_signed(), KEYS - first);
+    }
+    assert!(view.rows_read().cast_signed() <= 3 * KEYS, "{} rows for {KEYS} keys", view.rows_read());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

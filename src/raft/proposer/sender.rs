@@ -87,10 +87,9 @@ impl RoundSender {
         let commands: Vec<Command> = groups.iter().flat_map(|group| group.commands.iter().cloned()).collect();
         let timeout = deadline.saturating_duration_since(clock::now());
         let leaders_time = timeout - (timeout / RETURN_PART).min(RETURN_TIME_MAX);
-        let request = Request::Forward {
-            commands: Batch::encode_sized(&commands, bytes_of(&groups)).as_bytes().clone(),
-            timeout_ms: u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX),
-        };
+        let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
+        let batch = Batch::encode_sized(&commands, bytes_of(&groups));
+        let request = Request::Forward { commands: batch.as_bytes().clone(), timeout_ms };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
         let unresponsive = Box::pin(self.probe.unresponsive(leader, &member.peer_addr));
@@ -100,6 +99,12 @@ impl RoundSender {
             Ok(Response::Forward(Ok(outcomes))) if outcomes.len() == commands.len() => {
                 answer(groups, outcomes);
                 return Vec::new();
+            }
+            // Another attempt in the little time that is left would only risk an unknown outcome.
+            Ok(Response::Forward(Err(ForwardRefusal::NotProposed(_))))
+                if started.elapsed() >= Duration::from_millis(timeout_ms) =>
+            {
+                return refuse(groups, |_| true, &ProposeError::NoQuorum);
             }
             Ok(Response::Forward(Err(ForwardRefusal::NotLeader(_) | ForwardRefusal::NotProposed(_)))) => {
                 return requeue(groups);

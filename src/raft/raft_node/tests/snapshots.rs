@@ -122,6 +122,9 @@ async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
     let noise: Vec<u8> = (0..5_120_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
     node.propose(put("stays", noise), soon(20_000)).await.unwrap().unwrap();
     let first = node.snapshot(soon(20_000)).await.unwrap().meta().position;
+    // Until then the state looks much smaller than the snapshot, which causes another one.
+    until("the value is in the engine", || node.reader().engine_bytes().unwrap() > 128 * 1024).await;
+    tokio::time::sleep(LOOKS_AT_THE_LOG).await;
     // Less than makes a snapshot due. They take no space in one.
     for at in 0..28 {
         node.propose(put("overwritten", vec![at; 64 * 1024]), soon(20_000)).await.unwrap().unwrap();

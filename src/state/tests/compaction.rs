@@ -78,7 +78,10 @@ fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
         harness.done(compact(9));
         harness.checkpoint().unwrap();
         for _ in 0..steps_before_next {
-            harness.machine.checkpointer().compact().unwrap();
+            // The first step after a restart only looks for kept deletes again.
+            for _ in 0..2 {
+                harness.machine.checkpointer().compact().unwrap();
+            }
             harness.crash_and_replay(usize::MAX);
             assert_eq!(changes_from_nine(&harness), Some(8));
         }

@@ -10,6 +10,7 @@ use prost::Message;
 
 use super::call::Call;
 use super::error::Error;
+use super::when_woken::WhenWoken;
 use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, watch};
 use crate::service::RequestKind;
 
@@ -72,7 +73,7 @@ impl Method {
         F: Future<Output = Result<Messages<Bytes>, Error>> + Send + 'static,
     {
         let handler = Handler::Stream(Box::new(move |call, requests| {
-            handler(call, requests.and_then(|request| future::ready(decode(request))).boxed()).boxed()
+            handler(call, WhenWoken::new(requests.and_then(|request| future::ready(decode(request)))).boxed()).boxed()
         }));
         Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
     }

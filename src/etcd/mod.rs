@@ -23,6 +23,7 @@ mod outcome;
 mod reader;
 mod reflection;
 mod watch;
+mod when_woken;
 
 pub(crate) use dispatch::{FrontEnd, Settings};
 pub(crate) use metrics::Metrics;

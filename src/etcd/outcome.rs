@@ -20,6 +20,7 @@ use super::error::Error;
 use super::json;
 use super::methods::{Messages, Method};
 use super::metrics::code_name;
+use super::when_woken::WhenWoken;
 use crate::audit::Record;
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
@@ -166,7 +167,7 @@ impl Shared {
 pub(super) struct OpenStream {
     record: CallRecord,
     /// `None` once the stream has ended.
-    source: Option<(Messages<Bytes>, BoxFuture<'static, Error>)>,
+    source: Option<(Messages<Bytes>, WhenWoken<BoxFuture<'static, Error>>)>,
     _open: GaugeGuard,
 }
 
@@ -184,7 +185,7 @@ impl OpenStream {
             pending.finish().await;
         }
         let open = GaugeGuard::new(record.front_end.0.metrics.streams.clone());
-        Self { record, source: Some((messages, interruption)), _open: open }
+        Self { record, source: Some((messages, WhenWoken::new(interruption))), _open: open }
     }
 }
 

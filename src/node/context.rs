@@ -85,7 +85,7 @@ impl Context {
 
     /// The id of the cluster; zero while the node has no identity.
     pub(super) fn cluster_id(&self) -> ClusterId {
-        self.local.identity().map_or(ClusterId::ZERO, |identity| identity.cluster)
+        self.local.identity_cluster().unwrap_or(ClusterId::ZERO)
     }
 
     /// The leader, if this node has heard from it recently.

@@ -38,12 +38,21 @@ fn key(number: u32) -> Bytes {
     format!("bench/{number:010}").into()
 }
 
+/// The request for the first page of a list, and the number of its objects.
+fn list_from(first: u32, keys: u32) -> (RangeRequest, i64) {
+    let request = RangeRequest { key: key(first), range_end: key(keys), limit: PAGE_KEYS, ..Default::default() };
+    (request, (keys - first).into())
+}
+
 impl Client {
     pub(crate) fn new(options: Options, number: usize, connection: Connection, watchers: Option<Rc<Watchers>>) -> Self {
         let mut random = SmallRng::seed_from_u64(number as u64);
         let mut value = vec![0; options.value_size];
         random.fill(&mut value[..]);
-        Self { options, number, connection, random, value: value.into(), revisions: [0; _], page: None, watchers }
+        // Early pages count more keys. Clients start their first list at different places, so that a short run has all kinds.
+        let skipped = u64::from(options.keys) * (2 * number as u64 + 1) / (2 * options.clients as u64);
+        let page = Some(list_from(skipped as u32, options.keys));
+        Self { options, number, connection, random, value: value.into(), revisions: [0; OWN_KEYS], page, watchers }
     }
 
     /// Reads the mod revisions that the compare-and-put load starts from.
@@ -130,9 +139,7 @@ impl Client {
 
     /// Reads the next page of a list as Kubernetes does: after the last key, at the revision of the first page.
     async fn next_page(&mut self) -> Result<u64> {
-        let keys = self.options.keys;
-        let first = || RangeRequest { key: key(0), range_end: key(keys), limit: PAGE_KEYS, ..Default::default() };
-        let (mut request, left) = self.page.take().unwrap_or_else(|| (first(), keys.into()));
+        let (mut request, left) = self.page.take().unwrap_or_else(|| list_from(0, self.options.keys));
         let page = self.connection.range(&request).await?;
         let listed = left.min(PAGE_KEYS);
         ensure!(page.count == left, "a page counts {} objects instead of {left}", page.count);

@@ -154,6 +154,11 @@ impl LocalIdentity {
         self.identity.lock().clone()
     }
 
+    /// The cluster of [`Self::identity`], without a copy of the name.
+    pub(in crate::node) fn identity_cluster(&self) -> Option<ClusterId> {
+        self.identity.lock().as_ref().map(|identity| identity.cluster)
+    }
+
     /// From now on this node waits for a new identity from its former cluster. Nothing in its directory changes until that
     /// arrives.
     pub(in crate::node) fn begin_rejoin(&self, cluster: Option<ClusterId>) {

@@ -12,7 +12,11 @@ use super::call::Call;
 use super::error::Error;
 use super::when_woken::WhenWoken;
 use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, watch};
+use crate::host;
 use crate::service::RequestKind;
+
+/// A larger response is encoded on a blocking thread. Hundreds of megabytes would delay Raft's heartbeats.
+const INLINE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A stream of requests or responses. An error ends it.
 pub(super) type Messages<M> = BoxStream<'static, Result<M, Error>>;
@@ -54,7 +58,7 @@ impl Method {
         F: Future<Output = Result<R, Error>> + Send + 'static,
     {
         let handler = Handler::Unary(Box::new(move |call, request| match decode(request) {
-            Ok(request) => handler(call, request).map_ok(|response| encode(&response)).boxed(),
+            Ok(request) => handler(call, request).and_then(encode_response).boxed(),
             Err(error) => future::err(error).boxed(),
         }));
         Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
@@ -130,6 +134,20 @@ static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
     ];
     services.into_iter().flatten().enumerate().map(|(index, method)| Method { index, ..method }).collect()
 });
+
+async fn encode_response<R: Message + 'static>(response: R) -> Result<Bytes, Error> {
+    let size = response.encoded_len();
+    let encode = move || {
+        let mut bytes = Vec::with_capacity(size);
+        response.encode_raw(&mut bytes);
+        Bytes::from(bytes)
+    };
+    if size <= INLINE_BYTES_MAX {
+        return Ok(encode());
+    }
+    let failed = |error| Error::new(tonic::Code::Internal, format!("quorate: can't encode the response: {error}"));
+    host::spawn_blocking(encode).await.map_err(failed)
+}
 
 pub(super) fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()

@@ -34,6 +34,15 @@ pub(crate) struct AuditTrail {
 struct ObservedRequest {
     caller: Identity,
     keys: Vec<KeyAccess>,
+    /// How many of `keys` are in a record already. A stream is authorized again and again, but recorded once.
+    recorded: usize,
+}
+
+impl ObservedRequest {
+    fn take_new_keys(&mut self) -> Vec<KeyAccess> {
+        let first = std::mem::replace(&mut self.recorded, self.keys.len());
+        self.keys[first..].to_vec()
+    }
 }
 
 /// The user that a request claims to be from.
@@ -129,15 +138,16 @@ impl AuditEvent {
     /// Records the keys that an open stream has accessed since the last call. The stream may not end for days.
     pub(crate) fn record_new_accesses(&self) {
         let mut seen = self.trail.seen.lock();
-        let Some(record) = self.record.as_ref().filter(|_| !seen.keys.is_empty()) else { return };
-        let mut record = Record { keys: std::mem::take(&mut seen.keys), ..record.clone() };
+        let Some(record) = self.record.as_ref().filter(|_| seen.recorded < seen.keys.len()) else { return };
+        let mut record = Record { keys: seen.take_new_keys(), ..record.clone() };
         seen.caller.clone().fill(&mut record);
         self.auditor.log.try_append(record);
     }
 
     /// The record with the caller and the keys; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
-        let (mut record, seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
+        let (mut record, mut seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
+        seen.keys.drain(..seen.recorded);
         let is_recorded = self.is_admin_request || is_refused || !seen.keys.is_empty();
         seen.caller.fill(&mut record);
         record.keys = seen.keys;
@@ -207,7 +217,7 @@ impl Service {
             user: caller.user().map(str::to_owned),
             token: caller.token().map(str::to_owned),
             client: caller.client(),
-            keys: caller.trail.as_ref().map(|trail| std::mem::take(&mut trail.seen.lock().keys)).unwrap_or_default(),
+            keys: caller.trail.as_ref().map(|trail| trail.seen.lock().take_new_keys()).unwrap_or_default(),
             status: Some(403),
             left_out,
             ..Record::default()

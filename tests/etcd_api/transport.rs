@@ -58,7 +58,8 @@ pub(crate) async fn enable_auth(url: &str) -> String {
 async fn watch(client: &Client, key: &str) -> Result<Streaming<WatchResponse>, Status> {
     let create = WatchCreateRequest { key: bytes(key), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = stream::iter([request]).chain(stream::pending());
+    // The requests end, because the client cancels a dropped stream only then.
+    let requests = stream::iter([request]);
     let mut responses: Streaming<WatchResponse> = client.stream("/etcdserverpb.Watch/Watch", requests).await?;
     assert!(responses.message().await?.unwrap().created);
     Ok(responses)

@@ -164,7 +164,7 @@ impl FrontEnd {
     ) -> Result<Reply, Error> {
         let started = clock::now();
         let (options, reader) =
-            self.open(protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
+            self.open(method.kind, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
         let (mut record, caller) = CallRecord::begin(self, method, ip, &options.credentials, started);
         let deadline = options.deadline;
         let handling = AssertUnwindSafe(self.handle(&mut record, caller, options, (protocol, reader)));
@@ -187,7 +187,13 @@ impl FrontEnd {
     }
 
     /// Reads the head of a request and drops it.
-    fn open(&self, protocol: Protocol, request: Request, now: Instant) -> Result<(CallOptions, MessageReader), Error> {
+    fn open(
+        &self,
+        kind: RequestKind,
+        protocol: Protocol,
+        request: Request,
+        now: Instant,
+    ) -> Result<(CallOptions, MessageReader), Error> {
         let (head, body) = request.into_parts();
         let Shared { service, settings, .. } = &*self.0;
         let options = CallOptions {
@@ -195,7 +201,7 @@ impl FrontEnd {
             deadline: metadata::timeout(&head)?.map(|timeout| now + timeout),
             requires_leader: metadata::requires_leader(&head, protocol),
         };
-        Ok((options, MessageReader::new(Arc::clone(service), protocol, body, settings.body_timeout)))
+        Ok((options, MessageReader::new(Arc::clone(service), kind, protocol, body, settings.body_timeout)))
     }
 
     async fn handle(
@@ -206,6 +212,10 @@ impl FrontEnd {
         (protocol, mut reader): (Protocol, MessageReader),
     ) -> Result<HandlerReply, Error> {
         let (Shared { service, settings, .. }, method) = (&*self.0, record.method);
+        if method.kind == RequestKind::SignIn {
+            // Otherwise one unauthenticated connection could fill the in-flight limit with requests that never arrive.
+            Box::pin(reader.read_ahead()).await?;
+        }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
         let deadline = service.deadline(asked.map(|asked| asked.saturating_duration_since(record.started)));
         let permit = service.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;

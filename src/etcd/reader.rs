@@ -14,13 +14,17 @@ use super::error::Error;
 use super::grpc::PREFIX_BYTES;
 use super::json::JsonScanner;
 use crate::clock::{self, Instant};
-use crate::service::{Permit, Service};
+use crate::service::{Permit, RequestKind, Service};
 
 /// etcd's limit for a message on the wire: its limit for a request, and 512 KiB.
 pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The limit for a message in JSON, which base64 and field names make larger.
 const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+
+/// The limit for a message that needs no credentials, as over HTTP. Such messages are bounded by the connection slots, and
+/// do not use the memory for requests, so that an unauthenticated client cannot take it from the users.
+const UNAUTHENTICATED_BYTES_MAX: usize = 4 * 1024;
 
 const INTERRUPTED: Error = Error::fixed(Code::Cancelled, "quorate: the request body was interrupted");
 const TOO_SLOW: Error = Error::fixed(Code::DeadlineExceeded, "quorate: a request message did not arrive in time");
@@ -45,6 +49,10 @@ pub(super) struct MessageReader {
     timeout: Duration,
     /// The memory of the last message.
     permit: Option<Permit>,
+    /// Whether the method needs no credentials.
+    is_open_to_all: bool,
+    /// See [`Self::read_ahead`].
+    ahead: Option<Bytes>,
 }
 
 /// A message whose end has not arrived yet.
@@ -59,12 +67,28 @@ struct PartialMessage {
 
 impl MessageReader {
     /// `timeout` is how long a message may take to arrive.
-    pub(super) const fn new(service: Arc<Service>, protocol: Protocol, body: Body, timeout: Duration) -> Self {
-        Self { service, protocol, body, unread: Bytes::new(), timeout, permit: None }
+    pub(super) const fn new(
+        service: Arc<Service>,
+        kind: RequestKind,
+        protocol: Protocol,
+        body: Body,
+        timeout: Duration,
+    ) -> Self {
+        let is_open_to_all = matches!(kind, RequestKind::Probe | RequestKind::SignIn);
+        Self { service, protocol, body, unread: Bytes::new(), timeout, permit: None, is_open_to_all, ahead: None }
+    }
+
+    /// Reads the message that [`Self::only`] will return.
+    pub(super) async fn read_ahead(&mut self) -> Result<(), Error> {
+        self.ahead = Some(self.only().await?);
+        Ok(())
     }
 
     /// The message of a method that takes one. Returns only once the client has ended the request.
     pub(super) async fn only(&mut self) -> Result<Bytes, Error> {
+        if let Some(message) = self.ahead.take() {
+            return Ok(message);
+        }
         let deadline = Some(clock::now() + self.timeout);
         let message = self.read(deadline).await?;
         let permit = self.permit.take();
@@ -137,12 +161,16 @@ impl MessageReader {
             }
         };
         let size = partial.bytes.len() + count;
+        if self.is_open_to_all && size > UNAUTHENTICATED_BYTES_MAX {
+            return Err(Error::REQUEST_TOO_LARGE);
+        }
         if size > size_max {
             return Err(too_large(size, size_max));
         }
         if size > partial.bytes.capacity() {
             let capacity = if is_complete { size } else { (2 * size).min(size_max) };
             match &mut self.permit {
+                _ if self.is_open_to_all => {}
                 Some(permit) => permit.grow(capacity.saturating_sub(permit.size()))?,
                 None => self.permit = Some(self.service.admission().bytes.enter(capacity)?),
             }

@@ -143,6 +143,26 @@ async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
+async fn unauthenticated_requests_that_are_slow_or_large_do_not_shut_out_users() {
+    let node = support::single_node_with(|api| api.in_flight_max = 1).await;
+    let client = with_token(&connect(&node.url), &enable_auth(&node.url).await);
+    let mut slow = TcpStream::connect(node.url.trim_start_matches("http://")).await.unwrap();
+    let head =
+        "POST /v3/auth/authenticate HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\nexpect: 100-continue\r\n\r\n";
+    slow.write_all(head.as_bytes()).await.unwrap();
+    // The node sends this status once it waits for the body.
+    let mut status = [0; 12];
+    slow.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 100");
+    put(&client, "a", "1").await.unwrap();
+    for path in ["/etcdserverpb.Auth/Authenticate", "/grpc.health.v1.Health/Check"] {
+        // The first field of both requests is a text.
+        let large = connect(&node.url).unary::<_, ()>(path, HealthCheckRequest { service: "x".repeat(5_000) }).await;
+        assert_error(large, Code::InvalidArgument, "etcdserver: request is too large");
+    }
+}
+
+#[tokio::test]
 async fn a_quiet_stream_outlives_the_idle_timeout() {
     let node = support::single_node_with(|api| {
         (api.idle_timeout, api.header_timeout) = (Duration::from_millis(1_500), Duration::from_secs(1));

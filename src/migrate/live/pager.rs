@@ -2,17 +2,20 @@
 //!
 //! etcd counts all keys of a requested range, whatever the limit. Pages with an open end therefore cost it quadratic
 //! time. The pager walks the key space as a binary trie instead: after a page with many keys left, it narrows the range
-//! to the subtree of that page, and after a finished subtree it requests the sibling.
+//! to the subtree of that page, and after a finished subtree it requests the sibling or the outer range.
 
 use bytes::Bytes;
 
 use crate::types::KeyRange;
 
-/// A range is narrowed if it has more than this many further pages.
-const PAGES_LEFT_MAX: u64 = 4;
-
 /// One request costs etcd about as much as counting this many keys.
 const REQUEST_COST_KEYS: u64 = 2_000;
+
+/// A range is narrowed if it has more than this many further keys.
+const KEYS_LEFT_MAX: u64 = 2 * REQUEST_COST_KEYS;
+
+/// After this many short pages in a row, a request covers several siblings, up to those of one byte.
+const SINGLE_SIBLINGS: u64 = 4;
 
 /// To etcd, this is the first key at the start of a range, and no limit at its end.
 pub(super) const OPEN: Bytes = Bytes::from_static(&[0]);
@@ -22,61 +25,76 @@ pub(super) const OPEN: Bytes = Bytes::from_static(&[0]);
 pub(crate) struct Pager {
     /// All keys before this one have been read.
     start: Bytes,
-    /// The end of the next request; `None` is the end of the key space.
-    end: Option<Bytes>,
-    final_end: Option<Bytes>,
-    /// An estimate of the keys from `start` to `final_end`.
-    keys_left: u64,
+    /// The unfinished ranges, each inside the one before it. The last is requested next.
+    ranges: Vec<OpenRange>,
+    keys_read: u64,
     /// Requests since the last full page.
     short_pages: u64,
-    is_done: bool,
+}
+
+#[derive(Debug)]
+struct OpenRange {
+    /// `None` is the end of the key space.
+    end: Option<Bytes>,
+    /// An estimate of `keys_read` at its end.
+    keys_at_end: u64,
 }
 
 impl Pager {
     pub(crate) fn new(range: &KeyRange) -> Self {
-        let (start, end) = (range.start().clone(), range.end().cloned());
-        Self { start, final_end: end.clone(), end, keys_left: 0, short_pages: 0, is_done: false }
+        let ranges = vec![OpenRange { end: range.end().cloned(), keys_at_end: 0 }];
+        Self { start: range.start().clone(), ranges, keys_read: 0, short_pages: 0 }
     }
 
     /// The `key` and `range_end` of the next request.
     pub(crate) fn next_range(&self) -> (Bytes, Bytes) {
-        (if self.start.is_empty() { OPEN } else { self.start.clone() }, self.end.clone().unwrap_or(OPEN))
+        (if self.start.is_empty() { OPEN } else { self.start.clone() }, self.end().cloned().unwrap_or(OPEN))
     }
 
     /// The first key that has not been read; `None` once all are.
     pub(crate) fn cursor(&self) -> Option<&Bytes> {
-        (!self.is_done).then_some(&self.start)
+        (!self.ranges.is_empty()).then_some(&self.start)
     }
 
     /// Takes the response to [`Self::next_range`]: its keys, and its fields `more` and `count`.
     pub(crate) fn advance(&mut self, keys: &[&[u8]], more: bool, count: u64) {
-        let len = keys.len() as u64;
-        let is_last_range = self.end == self.final_end;
-        self.keys_left = if is_last_range { count } else { self.keys_left }.saturating_sub(len);
-        match (keys.first().zip(keys.last()).filter(|_| more), self.end.clone()) {
-            (Some((first, last)), _) => {
-                self.start = [last, &[0][..]].concat().into();
-                self.short_pages = 0;
-                if count.saturating_sub(len) > PAGES_LEFT_MAX * len {
-                    self.narrow(subtree_end(last, common_bits(first, last)));
-                }
+        let Some(range) = self.ranges.last_mut() else { return };
+        range.keys_at_end = self.keys_read.saturating_add(count);
+        self.keys_read += keys.len() as u64;
+        if let Some((first, last)) = keys.first().zip(keys.last()).filter(|_| more) {
+            self.start = [*last, &[0][..]].concat().into();
+            self.short_pages = 0;
+            if self.keys_left() > KEYS_LEFT_MAX {
+                self.narrow(subtree_end(last, common_bits(first, last)));
             }
-            (None, Some(end)) if !is_last_range => {
-                self.short_pages += 1;
-                self.end.clone_from(&self.final_end);
-                // Long keys have many empty siblings. Stop visiting them once that costs more than counting the rest.
-                if self.keys_left > self.short_pages * REQUEST_COST_KEYS {
-                    let unused_bits = end.last().map_or(0, |byte| byte.trailing_zeros() as usize);
-                    self.narrow(subtree_end(&end, end.len() * 8 - unused_bits));
-                }
-                self.start = end;
+        } else if let Some(end) = self.ranges.pop().and_then(|range| range.end) {
+            self.short_pages += 1;
+            // Long keys have many empty siblings. Stop visiting them once that costs more than counting the outer range.
+            if self.keys_left() > self.short_pages * REQUEST_COST_KEYS {
+                let unused_bits = end.last().map_or(0, |byte| byte.trailing_zeros() as usize);
+                let skipped_bits: usize = match self.short_pages.saturating_sub(SINGLE_SIBLINGS) {
+                    0 => 0,
+                    pages => 1 << pages.min(3),
+                };
+                self.narrow(subtree_end(&end, (end.len() * 8).saturating_sub(unused_bits + skipped_bits)));
             }
-            (None, _) => self.is_done = true,
+            self.start = end;
         }
     }
 
+    fn end(&self) -> Option<&Bytes> {
+        self.ranges.last()?.end.as_ref()
+    }
+
+    /// An estimate of the keys that the innermost range still has.
+    fn keys_left(&self) -> u64 {
+        self.ranges.last().map_or(0, |range| range.keys_at_end.saturating_sub(self.keys_read))
+    }
+
     fn narrow(&mut self, end: Option<Bytes>) {
-        self.end = [self.end.take(), end].into_iter().flatten().min();
+        if end.as_ref().is_some_and(|end| self.end().is_none_or(|outer| end < outer)) {
+            self.ranges.push(OpenRange { end, keys_at_end: 0 });
+        }
     }
 }
 

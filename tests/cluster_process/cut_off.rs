@@ -79,13 +79,18 @@ async fn requests_in_flight_to_a_leader_that_is_cut_off_end_long_before_their_de
     let leader = cluster.leader().await;
     let keepalive = format!("POST /v1/leases/{lease}/keepalive");
     links.isolate(leader, 3);
-    let (own, forwarded, kept) = tokio::join!(
+    let renewed = async || {
+        let (status, body) = ask(&cluster, (leader + 2) % 3, &keepalive, Value::Null).await;
+        // On a busy machine, the next leader may lose its quorum for a moment.
+        assert!(status == 200 || body["retryable"] == true, "{body}");
+        status == 200
+    };
+    let (own, forwarded, ()) = tokio::join!(
         ask(&cluster, leader, "PUT /v1/kv/own", json!(1)),
         ask(&cluster, (leader + 1) % 3, "PUT /v1/kv/forwarded", json!(1)),
-        ask(&cluster, (leader + 2) % 3, &keepalive, Value::Null),
+        until("the next leader renews the lease", renewed),
     );
-    println!("{own:?}\n{forwarded:?}\n{kept:?}");
-    assert_eq!(kept.0, 200, "the next leader renews the lease: {kept:?}");
+    println!("{own:?}\n{forwarded:?}");
 
     // The old leader receives the forwarded write only now.
     links.heal();

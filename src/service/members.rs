@@ -54,6 +54,7 @@ impl Service {
         request: Request<Change>,
     ) -> Result<(Option<NodeId>, Vec<ListedMember>), ServiceError> {
         let Request { caller, deadline, operation: change } = request;
+        let before = self.local_members(&caller)?;
         let outcome = loop {
             let operation = (&change, ChangeOptions::default());
             match self.change_members(Request { caller: caller.clone(), deadline, operation }).await {
@@ -64,7 +65,7 @@ impl Service {
             }
         };
         // The change is made, also if this node was removed by it and knows no members any more.
-        let mut members = self.local_members(&caller).unwrap_or_default();
+        let mut members = self.local_members(&caller).unwrap_or(before);
         members.retain(|listed| change != Change::Remove(listed.id));
         Ok((outcome.id, members))
     }

@@ -47,6 +47,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("etcd", "make-mirror", "etcdctl and etcd; scripts/etcd-clients does the same"),
     ("etcd", "restore plan", "Kubernetes; scripts/etcd-clients does the same"),
     ("testing", "scripts/etcd-clients", "package registries, and minutes"),
+    ("testing", "scripts/etcd-diff", "etcd, and minutes"),
     ("testing", "scripts/check", "cargo itself"),
     ("testing", "scripts/sim", "cargo itself, with a profile of its own"),
     ("testing", "scripts/faults", "root, and hours"),

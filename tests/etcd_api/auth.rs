@@ -1,4 +1,4 @@
-//! etcd's Auth service, through gRPC.
+//! etcd's Auth service through gRPC: users, roles, grants on keys and ranges, sign-ins, and their errors.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! etcd's Cluster service, through gRPC.
+//! etcd's Cluster service through gRPC: unstarted members, joining, promotion, removal, and their permissions.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tests of the edits of format level 9.
+//! Tests of the edits of format level 9: grants on keys, enabling authentication, and session tokens.
 
 use super::*;
 use crate::state::KeyScope;

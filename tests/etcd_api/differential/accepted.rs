@@ -29,6 +29,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             });
         }),
     ),
+    ("later: an open-ended watch needs the permission for all its keys, not only the first", NotGenerated),
     ("later: nested transactions, and prev_kv of a put in a transaction, need permissions too", NotGenerated),
     (
         "later: Alarm has a header, and HashKV and Status have more fields",
@@ -62,6 +63,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
     ("a watch that compaction has cancelled is gone; etcd confirms the client's cancel too", NotGenerated),
     ("an open watch is cancelled when its user loses the permission", NotGenerated),
     ("leases have owners while authentication is enabled", NotGenerated),
+    ("write includes lock, which may look up a missing key of the form `<name>/<hexadecimal>`", NotGenerated),
     ("ignore_value needs the permission to read", NotGenerated),
     ("an empty range needs the permission for its first key; in etcd that depends on the other grants", NotGenerated),
     ("a second grant on the same keys always replaces the first, also beside other grants from that key", NotGenerated),

@@ -54,6 +54,7 @@ pub(super) async fn generate(seed: u64, url: &str) -> Vec<Step> {
         }
     }
     generator.close_watch().await;
+    generator.call("MemberList", json!({})).await;
     generator.call("Range", json!({"key": "\0", "range_end": "\0"})).await;
     generator.steps
 }

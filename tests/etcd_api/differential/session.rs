@@ -156,10 +156,12 @@ impl Session {
                 let token = std::mem::replace(&mut reply["token"], json!("set"));
                 self.tokens.insert(request["name"].as_str().unwrap().to_owned(), token.as_str().unwrap().to_owned());
             }
-            "Status" | "MemberList" | "Hash" | "HashKV" => visit(&mut reply, &mut |name, value| match name {
+            // A hash can be 0, and is then left out.
+            "Hash" | "HashKV" => reply["hash"] = json!("any"),
+            "Status" | "MemberList" => visit(&mut reply, &mut |name, value| match name {
                 "leader" | "ID" if *value == member => *value = json!("this member"),
                 "version" | "dbSize" | "dbSizeInUse" | "raftIndex" | "raftTerm" | "raftAppliedIndex" | "name"
-                | "peerURLs" | "clientURLs" | "hash" => *value = json!("set"),
+                | "peerURLs" | "clientURLs" => *value = json!("set"),
                 _ => {}
             }),
             _ => {}

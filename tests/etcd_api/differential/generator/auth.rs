@@ -1,4 +1,4 @@
-//! Requests of the Auth service, and other requests by users with random permissions.
+//! Generates requests of the Auth service, and other requests by users with random permissions.
 
 use rand::Rng;
 use serde_json::{Value, json};
@@ -73,6 +73,9 @@ impl Generator {
                 let grant = json!({"name": role, "perm": self.permission(role)});
                 self.call("RoleGrantPermission", grant).await;
             }
+        }
+        for role in ["r1", "r3"] {
+            self.call("RoleGet", json!({"role": role})).await;
         }
         self.call("AuthEnable", json!({})).await;
         for name in ["root", "ada", "bob", "nobody"] {

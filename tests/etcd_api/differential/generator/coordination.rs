@@ -1,4 +1,4 @@
-//! Requests of the Lease, Watch, Lock and Election services.
+//! Generates requests of the Lease, Watch, Lock and Election services.
 
 use rand::Rng;
 use serde_json::{Value, json};
@@ -70,6 +70,10 @@ impl Generator {
 
     pub(super) async fn create_watcher(&mut self) {
         let mut create = self.keys(70);
+        // See `ACCEPTED`.
+        if self.has_users && create["range_end"] == "\0" {
+            create["range_end"] = json!("\u{ff}\u{ff}\u{ff}");
+        }
         self.maybe(50, &mut create, "start_revision", |this| json!(this.some_revision().max(0)));
         self.maybe(20, &mut create, "watch_id", |this| json!(this.pick(&[1, 2, 40])));
         self.maybe(25, &mut create, "filters", |this| this.pick(&[json!([0]), json!([1]), json!([0, 1])]));

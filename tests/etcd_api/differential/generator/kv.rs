@@ -1,4 +1,4 @@
-//! Requests of the KV service.
+//! Generates requests of the KV service: puts, ranges, deletes, transactions and compactions, also at their limits.
 
 use rand::Rng;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::Generator;
 
 /// At most 12 keys exist: beyond that Go's sort is not stable, and etcd returns ties in no defined order.
-const KEYS: [&str; 10] = ["\0", "a", "a\0", "a/1", "a/2", "ab", "b", "b/1", "c", "\u{ff}\u{ff}"];
+const KEYS: [&str; 10] = ["\0", "a", "a\0", "a/x", "a/y", "ab", "b", "b/x", "c", "\u{ff}\u{ff}"];
 
 const VALUES: [&str; 6] = ["", "1", "2", "10", "x", "\0\u{fe}"];
 

@@ -1,4 +1,4 @@
-//! The gRPC calls that most tests need.
+//! The gRPC calls that most tests of this program need.
 
 use bytes::Bytes;
 use quorate::etcd_proto::Client;

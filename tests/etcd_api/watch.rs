@@ -1,4 +1,4 @@
-//! etcd's Watch service, through gRPC.
+//! etcd's Watch service through gRPC: events, progress, limits and permissions.
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{Caller, Freshness, Request, Service, ServiceError};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::node::{Change, ChangeOptions, LAG_ENTRIES_MAX, MemberError, MemberPatch};
 use crate::types::{DesiredRole, Member, NodeId};
 
@@ -55,6 +55,14 @@ impl Service {
     ) -> Result<(Option<NodeId>, Vec<ListedMember>), ServiceError> {
         let Request { caller, deadline, operation: change } = request;
         let before = self.local_members(&caller)?;
+        let new_address = match &change {
+            Change::Add(new) => Some(&new.peer_addr),
+            Change::Update(_, patch) => patch.peer_addr.as_ref(),
+            Change::Remove(_) => None,
+        };
+        if let Some(address) = new_address {
+            self.await_removal_at(address, deadline).await?;
+        }
         let outcome = loop {
             let operation = (&change, ChangeOptions::default());
             match self.change_members(Request { caller: caller.clone(), deadline, operation }).await {
@@ -68,6 +76,21 @@ impl Service {
         let mut members = self.local_members(&caller).unwrap_or(before);
         members.retain(|listed| change != Change::Remove(listed.id));
         Ok((outcome.id, members))
+    }
+
+    /// Waits while a member that is being removed has this peer address. Such a member is no longer listed, so the client
+    /// expects its address to be free.
+    async fn await_removal_at(&self, address: &str, deadline: Instant) -> Result<(), ServiceError> {
+        // The rest of the time is for the change, or for its error.
+        let give_up = deadline - deadline.saturating_duration_since(clock::now()) / 4;
+        let is_leaving = |member: &Member| member.wish == DesiredRole::Leave && member.peer_addr == address;
+        loop {
+            let is_taken = self.node.roster()?.members.values().any(is_leaving);
+            if !is_taken || clock::now() >= give_up {
+                return Ok(());
+            }
+            tokio::time::sleep(BUSY_PAUSE).await;
+        }
     }
 
     /// Gives a learner a vote. Returns the members after the change.

@@ -137,6 +137,22 @@ async fn a_node_joins_under_the_id_and_in_the_role_that_it_was_added_with() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_address_of_a_failed_member_can_be_added_right_after_its_removal() {
+    let mut cluster = support::cluster(3).await;
+    let leader = cluster.leader().await;
+    let client = &client_of(&cluster.nodes[leader]).await;
+    let follower = (leader + 1) % 3;
+    let failed = cluster.nodes[follower].node.status();
+    let url = format!("http://{}", failed.member.peer_addr);
+    cluster.stop(follower).await;
+    // The leader keeps a removed member until that member has been notified, or has been silent for a while.
+    assert_eq!(remove(client, failed.id.get()).await.unwrap().members.len(), 2);
+    let added = add(client, &url, false).await.unwrap();
+    assert_ne!(added.member.unwrap().id, failed.id.get());
+    assert_eq!(added.members.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn every_user_lists_the_members_and_only_an_administrator_changes_them() {
     let node = support::single_node().await;
     let anonymous = &client_of(&node).await;

@@ -67,6 +67,11 @@ pub(super) fn is_snapshot(bytes: &[u8]) -> bool {
     u32_at(bytes, PAGE_HEADER) == Some(MAGIC)
 }
 
+/// Whether this is the empty record that `etcdutl snapshot restore --bump-revision` writes. No compaction removes it.
+pub(super) fn is_revision_bump(record: &KeyValue) -> bool {
+    record.key.is_empty()
+}
+
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at.checked_add(N)?)?.try_into().ok()
 }
@@ -231,6 +236,9 @@ pub(super) fn read(bytes: &Bytes) -> Result<Snapshot, String> {
     let mut newest = BTreeMap::new();
     let take = |revision: Bytes, value| {
         let version = KeyValue::decode(value).map_err(|_| corrupt())?;
+        if is_revision_bump(&version) {
+            return Ok(());
+        }
         // The revision of a delete is followed by a tombstone marker.
         newest.insert(version.key, (revision.len() == REVISION_BYTES).then_some((version.value, version.lease)));
         Ok(())

@@ -12,7 +12,7 @@ use super::{Metadata, Migrated, Migration};
 use crate::encryption::DataFile;
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::migrate::Error;
-use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_snapshot};
+use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_revision_bump, is_snapshot};
 use crate::migrate::input::{GZIP_MAGIC, unsupported};
 
 /// Enough of a file's start to detect its format.
@@ -110,7 +110,10 @@ async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8
         // A tombstone has its revision only in its name, which ends with a marker.
         let kv = KeyValue { mod_revision: main_revision(&revision), ..decode(&value)? };
         last = kv.mod_revision.max(last);
-        if kv.key.starts_with(prefix) { migration.add(kv, revision.len() > REVISION_BYTES) } else { Ok(()) }
+        if is_revision_bump(&kv) || !kv.key.starts_with(prefix) {
+            return Ok(());
+        }
+        migration.add(kv, revision.len() > REVISION_BYTES)
     })?;
     if !has_keys {
         return Err(Error::invalid(NO_KEYS));

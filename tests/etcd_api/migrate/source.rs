@@ -83,6 +83,13 @@ impl Store {
         self.write(&[(key, Some((value, 0)))]);
     }
 
+    /// Adds the empty record of `etcdutl snapshot restore --bump-revision`.
+    pub(super) fn bump_revision(&mut self, amount: i64) {
+        self.revision += amount - 1;
+        self.put("", "");
+        self.compacted = self.revision;
+    }
+
     pub(super) fn keys_at(&self, revision: i64) -> Vec<KeyValue> {
         let versions = self.history.iter().filter_map(|event| event.kv.as_ref());
         let newest: BTreeMap<_, _> =
@@ -115,6 +122,7 @@ impl Store {
             let name = name(kv.mod_revision, sub);
             match event.r#type {
                 DELETE => ([&name[..], b"t"].concat(), KeyValue { key: kv.key, ..KeyValue::default() }.encode_to_vec()),
+                _ if kv.key.is_empty() => (name, Vec::new()),
                 _ => (name, kv.encode_to_vec()),
             }
         };

@@ -16,7 +16,6 @@ use super::prompt::password;
 use super::run_server::signal;
 use super::{Failure, fields, secret_file};
 use crate::client::Client;
-use crate::config::Name;
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
 use crate::migrate::formats::{Header, Parsed, ReadOptions, TableOptions, excerpt, summarize};
 use crate::migrate::import::{Existing, Importer, Phase};
@@ -120,7 +119,7 @@ pub(super) struct SourceArgs {
     source_prefix: OsString,
     /// User for authentication at etcd; the password is prompted for, or read from standard input
     #[arg(long, value_name = "NAME")]
-    source_user: Option<Name>,
+    source_user: Option<String>,
     /// CA certificates to trust for etcd, in PEM [default: the system's]
     #[arg(long, value_name = "FILE")]
     source_cacert: Option<PathBuf>,
@@ -186,7 +185,8 @@ impl Import {
 
         let Some(mut source) = source.filter(|_| self.running.follow) else { return Ok(()) };
         if self.running.after.is_none() {
-            let extra = extra_keys(&client, &prefix, &entries).await?;
+            let copied = Bytes::from([&prefix[..], &self.running.source.prefix()[..]].concat());
+            let extra = extra_keys(&client, &copied, &entries).await?;
             if !extra.is_empty() {
                 note(&format!("keys that are left unchanged ({}): {}", extra.len(), summarize(&extra)));
             }
@@ -234,7 +234,7 @@ impl SourceArgs {
         let tls = tls.transpose().map_err(|error| Failure::usage(error.to_string()))?;
         let user = self.source_user.as_ref().map(|user| {
             let password = password(&format!("etcd password for {user}: "))?;
-            Ok::<_, Failure>((user.to_string(), password))
+            Ok::<_, Failure>((user.clone(), password))
         });
         Ok(SourceOptions { url: url.to_owned(), tls, user: user.transpose()?, prefix: self.prefix() })
     }

@@ -84,6 +84,12 @@ impl Migrate {
             return Err(Failure::usage(format!("{subject} the http:// or https:// URL of a running etcd, not {from}")));
         }
         let path = if from == "-" { Path::new("/dev/stdin") } else { &self.from };
+        if path.is_dir() || !path.exists() {
+            return Err(Failure::usage(format!(
+                "{from} is not a file; give a file from 'etcdctl snapshot save', or the http:// or https:// URL of a \
+                 running etcd"
+            )));
+        }
         let input = SnapshotInput::open(path).map_err(|error| Failure::usage(format!("{from}: {error}")))?;
         let migrated = Box::pin(input.migrate(self.begin()?, &self.source.prefix())).await?;
         self.print(global, &migrated)
@@ -142,6 +148,13 @@ impl Migrate {
     fn print(&self, global: &Global, migrated: &Migrated) -> Result<(), Failure> {
         let Migrated { cluster, leases, users, warnings } = migrated;
         warnings.iter().for_each(|warning| note(warning));
+        if self.client_url.is_none() {
+            note(&format!(
+                "the member has no client URL, so etcd clients that discover members will not find it; once it runs, \
+                 use 'quorate member set {} --client-url URL'",
+                self.name
+            ));
+        }
         let mut result = recover::result(cluster);
         result.retain(|(name, _)| !["old_data", "revision_before"].contains(name));
         result.extend([
@@ -174,6 +187,7 @@ fn status(event: MigrationEvent) -> String {
         MigrationEvent::Lagging(revisions) => format!("{revisions} revisions behind etcd"),
         MigrationEvent::Comparing => "comparing all keys with etcd, because its changes are not available".to_owned(),
         MigrationEvent::Unreachable(error) => format!("etcd is unavailable: {error}"),
+        MigrationEvent::Finishing => "finishing the migration; wait, because Ctrl-C would now abort it".to_owned(),
         MigrationEvent::StillWritten => {
             "clients still write to etcd; stop them to finish, or press Ctrl-C again to abort".to_owned()
         }

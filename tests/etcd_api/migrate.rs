@@ -208,7 +208,8 @@ async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_from_a_running_etcd_continues_with_its_revisions_and_leases() {
     let (target, source) = (Target::new(), Source::start(populated()).await);
-    target.migrate(&source.url, &[]).exits_with(0);
+    let (_, errors) = target.migrate(&source.url, &[]).exits_with(0);
+    assert!(errors.contains("quorate member set n1 --client-url"), "{errors}");
     assert_continues(&target).await;
 }
 
@@ -246,6 +247,19 @@ async fn the_last_revision_is_kept_when_no_key_has_it() {
     assert_eq!(next_events(&mut watch(&client, 5).await).await, [("a/gone".to_owned(), 5)]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_of_an_etcd_that_was_restored_with_a_revision_bump_is_read() {
+    let (target, mut store) = (Target::new(), Store::at(1));
+    store.put("a", "1");
+    store.bump_revision(1_000);
+    let file = target.file("etcd.db", &store.snapshot());
+    let (result, _) = target.migrate(&file, &[]).exits_with(0);
+    assert_eq!([&result["revision"], &result["keys"]], [1_002, 1]);
+    let (node, _client) = target.serve().await;
+    let (result, _) = Running::start(&["import", &file, "--endpoint", &node.url]).exits_with(0);
+    assert_eq!([&result["same"], &result["written"]], [1, 0]);
+}
+
 fn assert_no_node_starts_in(dir: &Path) {
     let dir = dir.display().to_string();
     let [client, peer] = [support::bind(), support::bind()].map(|free| free.local_addr().unwrap().to_string());
@@ -273,6 +287,10 @@ async fn bad_input_is_rejected_and_gives_no_cluster() {
         let (_, errors) = target.migrate(&target.file("etcd.db", content), &[]).exits_with(code);
         assert!(errors.contains(reason), "{errors}");
         assert!(!target.data_dir().join("identity").exists());
+    }
+    for from in ["127.0.0.1:1", target.0.path().to_str().unwrap()] {
+        let (_, errors) = target.migrate(from, &[]).exits_with(2);
+        assert!(errors.contains("give a file from 'etcdctl snapshot save', or the http://"), "{errors}");
     }
     store.write(&[(&"k".repeat(5_000), None)]);
     target.migrate(&target.file("etcd.db", &store.snapshot()), &[]).exits_with(0);
@@ -319,13 +337,14 @@ fn interrupt_the_watch(command: &mut Running, source: &Source, hangs: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn following_survives_compactions_restarts_and_new_tokens() {
     let (target, source) = (Target::new(), Source::start(disturbed()).await);
-    let arguments = ["--follow", "--source-user", "root", "--without-users"];
+    let arguments = ["--follow", "--source-user", "backup@example.org", "--without-users"];
     let mut migration = target.migrate(&source.url, &arguments);
     migration.wait_for("caught up");
     assert!(source.with(|store| store.pages) > 5);
     interrupt_the_watch(&mut migration, &source, false);
     source.with(|store| store.put("k/0103", "just before the cut-over"));
     migration.signal(Signal::INT);
+    migration.wait_for("finishing the migration");
     migration.exits_with(0);
     let (_node, client) = target.serve().await;
     assert_equal(&client, source.with(content)).await;
@@ -456,4 +475,24 @@ async fn an_import_through_grpc_survives_faults_and_a_silent_watch() {
     // Without the copy, there is nothing to compare with.
     let (_, errors) = Running::start(&[&import[..], &["--after", "5600"]].concat()).exits_with(2);
     assert!(errors.contains("no longer has the changes after revision 5600"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_of_a_prefix_reports_only_extra_keys_with_that_prefix() {
+    let mut store = Store::at(1);
+    store.put("k/copied", "1");
+    store.denies_watches = true;
+    let (node, source) = (support::single_node().await, Source::start(store).await);
+    for key in ["k/extra", "unrelated"] {
+        put(&connect(&node.url), key, "1").await.unwrap();
+    }
+    let import = ["import", &source.url, "--endpoint", &node.url, "--source-prefix", "k/", "--follow"];
+    let mut following = Running::start(&import);
+    following.wait_until_caught_up(&source);
+    following.signal(Signal::INT);
+    let (_, errors) = following.exits_with(0);
+    assert!(errors.contains("keys that are left unchanged (1): the key 'k/extra'"), "{errors}");
+
+    let (_, errors) = Running::start(&[&import[..], &["--after", "2"]].concat()).exits_with(2);
+    assert!(errors.contains("--after needs a user who can read all keys"), "{errors}");
 }

@@ -55,6 +55,8 @@ pub(crate) enum MigrationEvent {
     Comparing,
     /// etcd does not respond.
     Unreachable(SourceError),
+    /// The cut-over has begun, or continues after clients have stopped.
+    Finishing,
     /// The cut-over waits, because clients still write to etcd.
     StillWritten,
 }
@@ -157,6 +159,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
     /// Creates the cluster. With `until_quiet`, first waits until no client writes to etcd. Also returns the number of
     /// writes that etcd got too late for the cluster, unless etcd no longer responds.
     pub(crate) async fn finish(mut self, until_quiet: bool) -> Result<(Migrated, Option<u64>), Error> {
+        (self.report)(MigrationEvent::Finishing);
         let metadata = loop {
             if self.catch_up().await? && until_quiet {
                 tokio::time::sleep(QUIET_PERIOD).await;
@@ -177,6 +180,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
             }
             (self.report)(MigrationEvent::StillWritten);
         };
+        (self.report)(MigrationEvent::Finishing);
         let Self { connection, mut tracker, migration, .. } = self;
         let last = tracker.revision().unwrap_or_default();
         let migrated = migration.finish(last, metadata, connection.prefix().is_empty()).await?;

@@ -189,6 +189,12 @@ impl Tracker {
                 self.watch = None;
                 return Ok(Vec::new());
             }
+            Err(SourceError::Denied(message)) => {
+                return Err(SourceError::Denied(format!(
+                    "{message}; --after needs a user who can read all keys; start the import again without --after, \
+                     and with --existing replace"
+                )));
+            }
             Err(error) => return Err(error),
         };
         self.position = events.last().map_or(self.position, revision_of);

@@ -496,3 +496,21 @@ async fn an_import_of_a_prefix_reports_only_extra_keys_with_that_prefix() {
     let (_, errors) = Running::start(&[&import[..], &["--after", "2"]].concat()).exits_with(2);
     assert!(errors.contains("--after needs a user who can read all keys"), "{errors}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delete_at_the_compacted_revision_is_imported_after_a_reconnect() {
+    let mut store = Store::at(1);
+    store.put("deleted", "1");
+    let (node, source) = (support::single_node().await, Source::start(store).await);
+    let mut following = Running::start(&["import", &source.url, "--endpoint", &node.url, "--follow"]);
+    following.wait_until_caught_up(&source);
+    source.with(|store| {
+        store.write(&[("deleted", None), ("kept", Some(("2", 0)))]);
+        (store.restarts, store.compacted) = (store.restarts + 1, store.revision);
+    });
+    following.wait_until_caught_up(&source);
+    following.signal(Signal::INT);
+    following.exits_with(0);
+    let kvs = list(&connect(&node.url), 0).await.unwrap().kvs;
+    assert_eq!(kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), [bytes("kept")]);
+}

@@ -259,8 +259,13 @@ impl Connection {
 
     /// The latest revision.
     pub(crate) async fn revision(&self) -> Result<i64, SourceError> {
+        self.probe(0).await
+    }
+
+    /// Reads one key at a revision, where 0 is the latest. Returns the latest revision.
+    pub(super) async fn probe(&self, revision: i64) -> Result<i64, SourceError> {
         let key = if self.prefix().is_empty() { OPEN } else { self.prefix().clone() };
-        let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+        let request = RangeRequest { key, revision, count_only: true, ..RangeRequest::default() };
         Ok(self.range(request, PROBE_TIMEOUT).await?.1)
     }
 }

@@ -122,7 +122,14 @@ impl Watch {
             self.connection.revision().await?;
             created = self.connection.call(PROBE_TIMEOUT, &create).await;
         }
-        created?.ok_or_else(|| self.lost())
+        let stream = created?.ok_or_else(|| self.lost())?;
+        // Older versions accept a watch that starts at the compacted revision, and leave out that revision's deletes.
+        match self.connection.probe(self.received).await {
+            Err(SourceError::Compacted(_)) => Err(self.lost()),
+            Err(error @ SourceError::Unavailable(_)) => Err(error),
+            // The tracker's own reads report other errors, such as a revision that went back.
+            _ => Ok(stream),
+        }
     }
 
     fn receive(&mut self, response: WatchResponse) -> Result<(), SourceError> {

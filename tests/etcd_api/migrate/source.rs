@@ -305,6 +305,8 @@ impl Source {
                     store if start <= store.revision => {
                         let events =
                             store.history.iter().filter(|event| event.kv.as_ref().unwrap().mod_revision == start);
+                        // As in etcd 3.4, a compaction removes the deletes of its own revision.
+                        let events = events.filter(|event| start > store.compacted || event.r#type != DELETE);
                         let fragment = |event: &Event| WatchResponse {
                             events: vec![event.clone()],
                             fragment: true,

@@ -161,6 +161,10 @@ impl Service {
         if keeps_level && (name.is_some() || txn.is_extended() || txn.uses_lease()) {
             self.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
         }
+        if txn.grants_large_lease_id() {
+            // A member of an earlier release could neither renew nor revoke such a lease.
+            self.node.require_level(Level::CHECKED_APPLY)?;
+        }
         let offsite = offsite || self.node.must_be_offsite(&txn);
         if offsite {
             self.node.can_be_offsite()?;

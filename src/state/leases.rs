@@ -21,6 +21,7 @@ use super::txn::{TxnAbort, TxnContext, TxnEffects};
 use super::users::LeaseLookup;
 use super::view::StateView;
 use crate::storage::Error;
+use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{InternalRevision, Key, LeaseId, Revision};
 
 /// The most keys of a lease that one command deletes. A lease with more keys stays until the next command. Tests use a
@@ -327,6 +328,11 @@ impl Txn {
         self.has(&|op| {
             matches!(op, TxnOp::Put { lease, .. } | TxnOp::Update { lease: Some(lease), .. } if *lease != LeaseId::ZERO)
         })
+    }
+
+    /// Whether the transaction grants a lease whose id is negative, or at least 2^53.
+    pub(crate) fn grants_large_lease_id(&self) -> bool {
+        self.has(&|op| matches!(op, TxnOp::Grant { lease, .. } if lease.get() > JSON_INTEGER_MAX))
     }
 }
 

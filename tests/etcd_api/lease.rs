@@ -7,12 +7,13 @@ use quorate::etcd_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, PutResponse,
 };
+use quorate::state::Level;
 use quorate::types::{Key, LeaseId};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::client::{assert_error, bytes, connect, get, with_token};
-use crate::http::{Http, refused};
+use crate::http::{Http, Refused, refused};
 use crate::support;
 use crate::watch::{Watches, add_user, ask, enable_auth, under};
 
@@ -110,6 +111,21 @@ async fn http_gives_and_accepts_every_id_as_a_string() {
     for path in ["/v1/leases/18446744073709551616", "/v1/leases/-9223372036854775809", "/v1/leases?after=1.5"] {
         http.refused(&refused("GET", path, 400, "bad_request")).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_id_that_earlier_releases_refuse_needs_format_level_9() {
+    let node = support::single_node_at_first_level().await;
+    let http = Http::new(&node.url);
+    let request = |id: &str| json!({ "id": id, "ttl_seconds": 600 });
+    for id in ["9007199254740992", "-31"] {
+        let case = Refused { body: request(id).to_string(), ..refused("POST", "/v1/leases", 409, "conflict") };
+        http.refused(&case).await;
+    }
+    assert_eq!(node.node.levels().level, Level::FIRST);
+    ask(&http, "none", "POST", "/v1/leases", request("9007199254740991")).await;
+    node.node.raise_level(Level::NEWEST, quorate::clock::now() + support::PATIENCE).await.unwrap();
+    ask(&http, "none", "POST", "/v1/leases", request("-31")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

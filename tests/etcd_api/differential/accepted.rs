@@ -69,15 +69,17 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
     ("a second grant on the same keys always replaces the first, also beside other grants from that key", NotGenerated),
     ("Cluster and Maintenance follow Quorate's rules for callers other than root", NotGenerated),
     (
-        "a missing or invalid token fails a call before it is validated, and fails a whole watch stream",
+        "a missing or invalid token fails every call, also an invalid or empty one, and a whole watch stream",
         Ignore(|both| {
             let Some((code, text)) = both.quorate["error"].as_str().and_then(|error| error.split_once(": ")) else {
                 return;
             };
-            let is_about_token = ["etcdserver: user name is empty", "etcdserver: invalid auth token"].contains(&text);
-            let is_invalid = both.etcd["error"].as_str().is_some_and(|error| error.starts_with("InvalidArgument"));
+            let is_about_token =
+                |error: &str| error.ends_with("user name is empty") || error.ends_with("invalid auth token");
+            let etcd_ignores_token =
+                !both.etcd["error"].as_str().is_some_and(is_about_token) && both.step.method() != "Watch";
             let is_cancelled = both.etcd["cancel_reason"] == format!("rpc error: code = {code} desc = {text}");
-            if is_about_token && (is_cancelled || (is_invalid && both.has_no_valid_token())) {
+            if is_about_token(text) && (is_cancelled || (etcd_ignores_token && both.has_no_valid_token())) {
                 both.etcd = both.quorate.clone();
             }
         }),

@@ -76,8 +76,8 @@ pub(super) struct Session {
     started: Option<JoinHandle<Value>>,
     watch: Option<WatchStream>,
     observer: Option<Replies>,
-    /// The id that the server chose for a lease. Requests and replies have [`CHOSEN_LEASE`] in its place.
-    chosen_lease: Option<i64>,
+    /// The ids that the server chose for leases. Requests and replies have [`CHOSEN_LEASE`] in their place.
+    chosen_leases: Vec<Value>,
 }
 
 /// Stands for the id that the server chose for the last lease that was requested without one.
@@ -89,7 +89,7 @@ pub(super) const FOREIGN_TOKEN: &str = "foreign.1";
 impl Session {
     pub(super) fn new(url: &str) -> Self {
         let (client, tokens) = (JsonClient::new(url), BTreeMap::new());
-        Self { client, tokens, started: None, watch: None, observer: None, chosen_lease: None }
+        Self { client, tokens, started: None, watch: None, observer: None, chosen_leases: Vec::new() }
     }
 
     /// Runs an action. `expected` is etcd's reply, if this is the other server: it says how many events to wait for.
@@ -115,10 +115,7 @@ impl Session {
         visit(&mut reply, &mut |name, value| {
             if ["cluster_id", "member_id", "raft_term"].contains(&name) {
                 *value = json!("set");
-            } else if self.chosen_lease.is_some()
-                && ["ID", "lease"].contains(&name)
-                && value.as_i64() == self.chosen_lease
-            {
+            } else if ["ID", "lease"].contains(&name) && self.chosen_leases.contains(value) {
                 *value = json!(CHOSEN_LEASE);
             }
         });
@@ -130,10 +127,10 @@ impl Session {
     }
 
     async fn call(&mut self, method: &str, mut request: Value) -> Value {
-        if let Some(chosen) = self.chosen_lease {
+        if let Some(chosen) = self.chosen_leases.last() {
             visit(&mut request, &mut |name, value| {
                 if ["ID", "lease"].contains(&name) && *value == CHOSEN_LEASE {
-                    *value = json!(chosen);
+                    value.clone_from(chosen);
                 }
             });
         }
@@ -143,7 +140,7 @@ impl Session {
         }
         let member = reply["header"]["member_id"].clone();
         match method {
-            "LeaseGrant" if request.get("ID").is_none() => self.chosen_lease = reply["ID"].as_i64(),
+            "LeaseGrant" if request.get("ID").is_none() => self.chosen_leases.extend(reply.get("ID").cloned()),
             "LeaseTimeToLive" => {
                 if (1..=reply["grantedTTL"].as_i64().unwrap_or(0)).contains(&reply["TTL"].as_i64().unwrap_or(0)) {
                     reply["TTL"] = json!("running");

@@ -37,7 +37,6 @@ impl Generator {
                 self.call("Put", json!({"key": "c", "lease": CHOSEN_LEASE})).await;
                 self.call("LeaseTimeToLive", json!({"ID": CHOSEN_LEASE, "keys": true})).await;
                 self.call("LeaseRevoke", json!({"ID": CHOSEN_LEASE})).await;
-                // Later events would have the id of another lease in its place.
                 return self.events().await;
             }
         };

@@ -367,7 +367,8 @@ impl Client {
             Effect::Read => left,
         };
         let endpoints = self.shared.endpoints.len();
-        let is_brief = call.is_urgent && endpoints > 1 && attempt as usize <= endpoints;
+        let is_last = attempt >= self.shared.attempts_max;
+        let is_brief = call.is_urgent && !is_last && endpoints > 1 && attempt as usize <= endpoints;
         let budget = budget.min(if is_brief { URGENT_ATTEMPT_MAX } else { SERVER_TIME_MAX });
         let give_up = clock::now() + budget + ANSWER_GRACE;
         let mut request = self.shared.http.request(call.method.clone(), format!("{endpoint}{}", call.target));

@@ -140,7 +140,7 @@ impl LeaseCommand {
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => {
-                        out.line(&format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))?
+                        out.line(&format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))?;
                     }
                 }
             }
@@ -149,7 +149,7 @@ impl LeaseCommand {
                 match out.format {
                     Format::Json => out.json(&reply)?,
                     Format::Text => {
-                        out.line(&format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))?
+                        out.line(&format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))?;
                     }
                 }
             }

@@ -118,8 +118,8 @@ async fn promote(call: Arc<Call>, request: pb::MemberPromoteRequest) -> Result<p
         Ok(members) => {
             Ok(pb::MemberPromoteResponse { header: call.header(Revision::ZERO), members: encode_members(members) })
         }
-        Err(PromoteError::NotFound) => Err(Error::MEMBER_NOT_FOUND),
-        Err(PromoteError::NotLearner) => Err(NOT_LEARNER),
-        Err(PromoteError::NotCaughtUp) => Err(LEARNER_NOT_READY),
+        Err(PromoteError::UnknownMember) => Err(Error::MEMBER_NOT_FOUND),
+        Err(PromoteError::AlreadyVoter) => Err(NOT_LEARNER),
+        Err(PromoteError::Behind) => Err(LEARNER_NOT_READY),
     }
 }

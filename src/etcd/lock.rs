@@ -77,8 +77,9 @@ pub(super) async fn acquire(
     let claim = Claim { caller, name, value, lease, ttl: None, wait: TIMEOUT_MAX, closing };
     let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
     let _guard = abandoned.clone().drop_guard();
-    let held = tokio::spawn(async move { service.lock_unless(claim, abandoned).await }).await;
-    held.map_err(|error| Error::new(Code::Internal, format!("quorate: {error}")))??.ok_or(SESSION_EXPIRED)
+    #[expect(clippy::disallowed_methods, reason = "awaited below; an abandoned call only has to leave the queue")]
+    let waiting = tokio::spawn(async move { service.lock_unless(claim, abandoned).await });
+    waiting.await.map_err(|error| Error::new(Code::Internal, format!("quorate: {error}")))??.ok_or(SESSION_EXPIRED)
 }
 
 async fn lock(call: Arc<Call>, request: LockRequest) -> Result<LockResponse, Error> {

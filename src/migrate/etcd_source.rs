@@ -319,7 +319,7 @@ impl Replication<'_> {
                     });
                 }
                 Err(Error::Client(error @ client::Error::Unavailable { .. })) => {
-                    report(FollowEvent::Unreachable(error))
+                    report(FollowEvent::Unreachable(error));
                 }
                 Err(error) => return Err(error),
             }

@@ -22,9 +22,9 @@ pub(crate) struct ListedMember {
 
 /// Why a member is not promoted.
 pub(crate) enum PromoteError {
-    NotFound,
-    NotLearner,
-    NotCaughtUp,
+    UnknownMember,
+    AlreadyVoter,
+    Behind,
 }
 
 impl Service {
@@ -101,14 +101,14 @@ impl Service {
         let Request { caller, deadline, operation: id } = request;
         self.authorize_change(&caller, deadline).await?;
         match self.local_members(&caller)?.iter().find(|listed| listed.id == id) {
-            None => return Ok(Err(PromoteError::NotFound)),
-            Some(listed) if !listed.is_learner => return Ok(Err(PromoteError::NotLearner)),
+            None => return Ok(Err(PromoteError::UnknownMember)),
+            Some(listed) if !listed.is_learner => return Ok(Err(PromoteError::AlreadyVoter)),
             Some(_) => {}
         }
         let cluster = self.cluster(&caller).await?;
         let learner = cluster.members.iter().find(|status| status.id == id && status.reachable);
         if learner.and_then(|status| status.lag_entries).is_none_or(|lag| lag > LAG_ENTRIES_MAX) {
-            return Ok(Err(PromoteError::NotCaughtUp));
+            return Ok(Err(PromoteError::Behind));
         }
         let operation = Change::Update(id, MemberPatch { votes: Some(true), ..MemberPatch::default() });
         Ok(Ok(self.change_member(Request { caller, deadline, operation }).await?.1))

@@ -208,7 +208,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         };
         let ids = with_patience(async || list_leases(connection).await).await?;
         let mut leases: BTreeMap<i64, i64> =
-            stream::iter(ids).map(|id| read(id)).buffer_unordered(LEASES_AT_ONCE).try_collect().await?;
+            stream::iter(ids).map(&read).buffer_unordered(LEASES_AT_ONCE).try_collect().await?;
         // These have expired since the listing.
         leases.retain(|_, ttl| *ttl > 0);
         Ok(leases)

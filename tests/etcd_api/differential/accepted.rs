@@ -56,7 +56,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
     (
         "the events of one revision are in key order",
         Ignore(|both| {
-            both.edit_events(|events| events.sort_by_key(|event| event["kv"]["key"].as_str().map(str::to_owned)))
+            both.edit_events(|events| events.sort_by_key(|event| event["kv"]["key"].as_str().map(str::to_owned)));
         }),
     ),
     ("a transaction that puts a key and deletes it through an open-ended range has one event for it", NotGenerated),

@@ -34,7 +34,7 @@ impl Permissions {
                 self.roles.insert(name.clone(), grants.iter().map(ScopedGrant::from).collect());
             }
             UserChange::Edit(UserEdit::SetRole { name, grants }) => {
-                drop(self.roles.insert(name.clone(), grants.clone()))
+                self.roles.insert(name.clone(), grants.clone());
             }
             UserChange::Edit(edit) => unreachable!("no HTTP request makes the edit {edit:?}"),
             UserChange::RemoveRole { name } => {

@@ -151,7 +151,12 @@ struct SpaceCompaction {
 impl SpaceCompaction {
     fn open(space: &RecordSpace, begins: Revision) -> Result<Self, Error> {
         let row = space.engine.get(&StorageKey::Removed.encode())?;
-        let progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
+        let mut progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
+        // A finished walk rests inside the compaction revision. It must not count as pending work after a restart.
+        let next = progress.removed.next;
+        if next.revision == begins && !has_record_from(&*space.engine, next)? {
+            progress.examined = begins;
+        }
         Ok(Self { progress, published: begins, durable: begins })
     }
 
@@ -162,6 +167,14 @@ impl SpaceCompaction {
         let is_due = removed.next.revision <= to && examined < to || rest.is_some() && removed.next.revision <= held;
         (to > Revision::ZERO && is_due).then_some(to)
     }
+}
+
+/// Whether the revision of `first` has a record from there on.
+fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> {
+    use std::ops::Bound::{Excluded, Included};
+    let [start, end] = [first, RecordId::first_of(first.revision.next())].map(|id| StorageKey::Record(id).encode());
+    let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
+    Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
 }
 
 /// The compaction state that the writer, readers and the checkpointer share.

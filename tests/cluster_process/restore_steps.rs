@@ -219,7 +219,8 @@ async fn a_drill_that_a_node_has_started_stands_back_behind_it() {
         assert!(Instant::now() < deadline, "it does not end");
         sleep(POLL).await;
     }
-    assert!(quick.child.wait().unwrap().success());
+    let errors = std::io::read_to_string(quick.child.stderr.take().unwrap()).unwrap();
+    assert!(quick.child.wait().unwrap().success(), "{errors}");
     assert_eq!(names(&quick.scratch), [""; 0]);
     // For a byte a second the manifests alone are too long.
     assert!(slow.child.try_wait().unwrap().is_none(), "it has not kept to its share of the line");

@@ -28,5 +28,5 @@ mod when_woken;
 pub(crate) use dispatch::{FrontEnd, Settings};
 pub(crate) use metrics::Metrics;
 
-/// The version of etcd that clients are told. From this one on, Kubernetes serves consistent reads from its watch cache.
+/// The etcd version reported to clients. From this one on, Kubernetes serves consistent reads from its watch cache.
 const VERSION: &str = "3.5.13";

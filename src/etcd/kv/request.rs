@@ -18,7 +18,7 @@ use crate::state::{Compare, CompareOperator, CompareTarget, Query, SortBy, Span,
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
-/// A `range_end` that stands for the end of the key space.
+/// A `range_end` that means the end of the key space.
 const OPEN_END: &[u8] = b"\0";
 
 /// The memory that the two bounds of an empty range take once it is translated.

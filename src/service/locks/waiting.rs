@@ -1,7 +1,7 @@
 //! Waits for a lock without a time limit, across failovers, as etcd's Lock and Campaign do.
 //!
 //! A caller that gives up leaves the queue. A claim that has reached the front is never withdrawn: another request with the
-//! same lease may have been told that it holds the lock.
+//! same lease may have been granted the lock.
 
 use std::time::Duration;
 

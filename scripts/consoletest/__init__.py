@@ -1,0 +1,1 @@
+"""The browser tests of the console; scripts/console-test runs them."""

@@ -1,0 +1,1 @@
+"""Scenarios and views, one file for each page of the console. The runner imports every file here."""

@@ -1,0 +1,117 @@
+// Formats numbers, sizes, durations and times. A missing value is shown as a dash.
+
+/** @typedef {number | null | undefined} Maybe */
+
+const MISSING = "–";
+
+/** @param {number} value */
+const short = (value) => String(Math.abs(value) >= 100 ? Math.round(value) : Number(value.toPrecision(3)));
+
+/** @param {number} value */
+const two = (value) => String(value).padStart(2, "0");
+
+/** @param {Maybe | string} value A string is an integer too large for a number. */
+export function count(value) {
+  if (value === null || value === undefined) return MISSING;
+  return (typeof value === "string" ? BigInt(value) : value).toLocaleString("en-US");
+}
+
+/** @param {Maybe} value */
+export function compact(value) {
+  if (value === null || value === undefined) return MISSING;
+  if (value >= 999_500) return `${short(value / 1e6)}M`;
+  return value >= 999.5 ? `${short(value / 1e3)}k` : short(Math.round(value * 100) / 100);
+}
+
+/** @param {Maybe} bytes */
+export function size(bytes) {
+  if (bytes === null || bytes === undefined) return MISSING;
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  let unit = 0;
+  for (; Math.abs(bytes) >= 1024 && unit < units.length - 1; unit++) bytes /= 1024;
+  return `${unit ? short(bytes) : Math.round(bytes)} ${units[unit]}`;
+}
+
+/** @param {Maybe} ms */
+export function latency(ms) {
+  if (ms === null || ms === undefined) return MISSING;
+  if (ms >= 999.5) return `${short(ms / 1000)} s`;
+  return `${Number(ms.toFixed(ms >= 10 ? 0 : ms >= 1 ? 1 : 2))} ms`;
+}
+
+/** @param {Maybe} ms */
+export function duration(ms) {
+  if (ms === null || ms === undefined) return MISSING;
+  if (ms < 999.5) return `${Math.round(Math.max(ms, 0))} ms`;
+  const seconds = Math.round(ms / 1000);
+  /** @type {(size: number, unit: string, smallSize: number, smallUnit: string) => string} */
+  const pair = (size, unit, smallSize, smallUnit) => {
+    const [large, small] = [Math.floor(seconds / size), Math.floor(seconds % size / smallSize)];
+    return small && large < 10 ? `${large} ${unit} ${small} ${smallUnit}` : `${large} ${unit}`;
+  };
+  if (seconds < 60) return `${seconds} s`;
+  if (seconds < 3600) return pair(60, "min", 1, "s");
+  return seconds < 86400 ? pair(3600, "h", 60, "min") : pair(86400, "d", 3600, "h");
+}
+
+/** @param {Maybe} unixMs */
+export function ago(unixMs) {
+  if (unixMs === null || unixMs === undefined) return MISSING;
+  const distance = Math.abs(Date.now() - unixMs);
+  if (distance < 2000) return "just now";
+  const text = duration(distance < 60_000 ? distance : distance - distance % 60_000);
+  return unixMs < Date.now() ? `${text} ago` : `in ${text}`;
+}
+
+/**
+ * The local time of day.
+ * @param {number} unixMs
+ */
+export function clockTime(unixMs) {
+  const date = new Date(unixMs);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(two).join(":");
+}
+
+/**
+ * The local date and time, with the offset from UTC.
+ * @param {Maybe} unixMs
+ */
+export function dateTime(unixMs) {
+  if (unixMs === null || unixMs === undefined) return MISSING;
+  const date = new Date(unixMs);
+  const offset = Math.abs(date.getTimezoneOffset());
+  const sign = date.getTimezoneOffset() < 0 ? "+" : "-";
+  const zone = offset ? `${sign}${two(Math.floor(offset / 60))}:${two(offset % 60)}` : "UTC";
+  return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${clockTime(unixMs)} ${zone}`;
+}
+
+/**
+ * @param {number} amount
+ * @param {string} one
+ * @param {string} [many]
+ */
+export function plural(amount, one, many = `${one}s`) {
+  return `${count(amount)} ${amount === 1 ? one : many}`;
+}
+
+/** @param {string[]} items */
+export function list(items) {
+  return new Intl.ListFormat("en-GB").format(items);
+}
+
+/**
+ * One word of a POSIX shell command.
+ * @param {string} text
+ */
+export function shellQuote(text) {
+  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}
+
+/**
+ * Capitalizes and ends a message of the API. A first word that may be a name is left as it is.
+ * @param {string} text
+ */
+export function sentence(text) {
+  const capitalized = /^[a-z]+[ ,]/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
+  return !text || /[.?!]$/.test(text) ? capitalized : `${capitalized}.`;
+}

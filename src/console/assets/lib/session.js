@@ -1,0 +1,142 @@
+// The signed-in user and their permissions. The helpers only hide what would be refused: the server decides.
+
+import { ApiError, get } from "./api.js";
+import { bytesOf, compare, concat, prefixEnd, startsWith, toBytes } from "./bytes.js";
+import { authorization, keepToken } from "./credentials.js";
+
+/** @typedef {import("./bytes.js").Bytes} Bytes */
+/** @typedef {"read" | "write" | "watch" | "lock" | "admin"} Right */
+/** @typedef {{ right: Right, start: Uint8Array, end: Uint8Array | null, isPrefix: boolean }} Grant */
+
+export const session = {
+  /** Whether authentication is enabled. */
+  enabled: false,
+  user: /** @type {string | null} */ (null),
+  roles: /** @type {string[]} */ ([]),
+  /** Null while the permissions are unknown, as they are without a quorum. */
+  grants: /** @type {Grant[] | null} */ (null),
+};
+
+/** Fires "change" when `session` has changed. */
+export const sessionEvents = new EventTarget();
+
+const EMPTY = new Uint8Array();
+const TIMEOUT_MS = 1500;
+
+/** @type {Record<Right, Right[]>} */
+const IMPLIED_BY = {
+  admin: ["admin"],
+  read: ["admin", "read"],
+  write: ["admin", "write"],
+  watch: ["admin", "read", "watch"],
+  lock: ["admin", "write", "lock"],
+};
+
+/**
+ * @param {{ right: Right }} entry An element of a role's `rights` or `ranges`.
+ * @returns {Grant}
+ */
+function grantOf(entry) {
+  const [prefix, key, start, end] = ["prefix", "key", "start", "end"].map((name) => bytesOf(entry, name));
+  const { right } = entry;
+  if (prefix) return { right, start: prefix, end: prefixEnd(prefix), isPrefix: true };
+  if (key) return { right, start: key, end: concat(key, "\0"), isPrefix: false };
+  return { right, start: start ?? EMPTY, end: end?.length ? end : null, isPrefix: false };
+}
+
+/** @param {Partial<typeof session>} changes */
+function change(changes) {
+  const before = JSON.stringify(session);
+  Object.assign(session, changes);
+  if (JSON.stringify(session) !== before) sessionEvents.dispatchEvent(new Event("change"));
+}
+
+/**
+ * Asks the node who the caller is. Throws an {@link ApiError} with status 401 if it does not accept the credentials.
+ * @param {string | null} header The value of `Authorization`.
+ * @returns {Promise<Partial<typeof session> | null>} Null if the node accepts them, but has no quorum to say more.
+ */
+export async function identify(header) {
+  const options = { authorization: header, timeoutMs: TIMEOUT_MS };
+  try {
+    const { enabled, user, roles, rights, ranges = [] } = await get("/v1/auth", options);
+    return { enabled, user, roles, grants: rights ? [...rights, ...ranges].map(grantOf) : null };
+  } catch (error) {
+    if (!(error instanceof ApiError) || error.status < 500) throw error;
+    // The status needs no quorum, and the Cluster page matters most without one.
+    await get("/v1/status", options);
+    return null;
+  }
+}
+
+/** Reads the user and the permissions again. Returns false if the user must sign in. */
+export async function refreshSession() {
+  const header = authorization();
+  try {
+    const identity = await identify(header);
+    if (header === authorization()) change(identity ?? { enabled: session.enabled || header !== null });
+    return true;
+  } catch (error) {
+    if (!(error instanceof ApiError) || error.status !== 401) throw error;
+    if (header !== authorization()) return true;
+    sessionEvents.dispatchEvent(new Event("unauthenticated"));
+    return false;
+  }
+}
+
+/**
+ * Continues with this token.
+ * @param {string} token
+ * @param {import("./credentials.js").TokenDetails} [details]
+ */
+export async function useToken(token, details = {}) {
+  keepToken(token, details);
+  await refreshSession();
+}
+
+/**
+ * Whether the user has the permission on every key from `start` to before `end`.
+ * @param {Right} right
+ * @param {Bytes} start
+ * @param {Bytes | null} end Null for no end.
+ */
+export function can(right, start, end) {
+  if (!session.enabled || session.grants === null || session.roles.includes("admin")) return true;
+  const grants = session.grants.filter((grant) => IMPLIED_BY[right].includes(grant.right));
+  let from = toBytes(start);
+  for (const grant of grants.sort((a, b) => compare(a.start, b.start))) {
+    if (compare(grant.start, from) > 0) break;
+    if (grant.end === null) return true;
+    if (compare(grant.end, from) > 0) from = grant.end;
+    if (end !== null && compare(from, end) >= 0) return true;
+  }
+  return false;
+}
+
+/** Whether the user may administer the cluster. */
+export function isAdmin() {
+  if (session.enabled && session.user !== null && session.grants === null) return session.roles.includes("admin");
+  return can("admin", EMPTY, null);
+}
+
+/** @param {Bytes} key */
+export const canRead = (key) => can("read", key, concat(key, "\0"));
+/** @param {Bytes} key */
+export const canWrite = (key) => can("write", key, concat(key, "\0"));
+/** @param {Bytes} prefix */
+export const canReadPrefix = (prefix) => can("read", prefix, prefixEnd(prefix));
+/** @param {Bytes} prefix */
+export const canWritePrefix = (prefix) => can("write", prefix, prefixEnd(prefix));
+/** @param {Bytes} prefix */
+export const canWatchPrefix = (prefix) => can("watch", prefix, prefixEnd(prefix));
+
+/**
+ * The outermost prefixes that the user may list, in order.
+ * @returns {Uint8Array[]}
+ */
+export function readablePrefixes() {
+  if (canReadPrefix(EMPTY)) return [EMPTY];
+  const prefixes = (session.grants ?? []).filter((grant) => grant.isPrefix && IMPLIED_BY.read.includes(grant.right))
+    .map((grant) => grant.start).sort(compare);
+  return prefixes.filter((prefix, index) => !prefixes.slice(0, index).some((outer) => startsWith(prefix, outer)));
+}

@@ -59,7 +59,8 @@ function change(changes) {
 export async function identify(header) {
   const options = { authorization: header, timeoutMs: TIMEOUT_MS };
   try {
-    const { enabled, user, roles, rights, ranges = [] } = await get("/v1/auth", options);
+    const { enabled, user, roles, rights, ranges = [] } = await get("/v1/auth/permissions", options)
+      .catch((error) => error.status === 404 ? get("/v1/auth", options) : Promise.reject(error));
     return { enabled, user, roles, grants: rights ? [...rights, ...ranges].map(grantOf) : null };
   } catch (error) {
     if (!(error instanceof ApiError) || error.status < 500) throw error;

@@ -16,6 +16,7 @@
  * @property {"promotion" | "removal" | null} pending
  * @property {string | null} version
  */
+/** @typedef {{ zone: string, voters: number, may_fail: boolean, may_fail_now: boolean }} Zone */
 /** @typedef {{ voters: number, needed: number, reachable: number, spare: number }} Quorum */
 /**
  * @typedef {object} Cluster
@@ -24,6 +25,7 @@
  * @property {"leader" | "local"} view
  * @property {Member[]} members
  * @property {Quorum} quorum
+ * @property {Zone[]} zones
  */
 /**
  * @typedef {object} Alarm

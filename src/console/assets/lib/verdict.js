@@ -1,5 +1,6 @@
 // Sums up the cluster's health: what is wrong, what that means for clients, and what to do first.
 
+import { alarmsOf } from "./alarms.js";
 import { messageOf } from "./errors.js";
 import { list, plural, sentence } from "./format.js";
 
@@ -15,19 +16,11 @@ import { list, plural, sentence } from "./format.js";
  * @property {string} [action]
  */
 
-/** Alarms that mean lost or endangered data, or rejected writes. All others are warnings. */
-const CRITICAL = new Set(["no_leader"]);
-
-/** @param {{ name: string }} alarm */
-export const isCritical = (alarm) => CRITICAL.has(alarm.name);
-
 /**
- * All known alarms, the critical ones first. Falls back to those of the serving node.
- * @param {Health} health
+ * Whether there is a leader that can commit. One that has lost its quorum takes a moment to step down.
+ * @param {Cluster} cluster
  */
-export function alarmsOf({ alarms, status }) {
-  return (alarms?.alarms ?? status.alarms).toSorted((a, b) => Number(isCritical(b)) - Number(isCritical(a)));
-}
+export const hasLeader = ({ leader, quorum }) => leader !== null && quorum.reachable >= quorum.needed;
 
 /** @param {Member[]} members */
 const names = (members) => list(members.map((member) => member.name));
@@ -78,10 +71,13 @@ function withLeader(health, cluster) {
   const down = cluster.members.filter((member) => !member.reachable);
   const serving = `The cluster has a leader and a quorum. ${tolerance(cluster)}`;
   const active = plural(alarms.length, "active alarm");
-  if (alarms.some(isCritical)) {
-    const [{ detail, action }] = alarms;
-    return { tone: "bad", label: active, title: sentence(detail).slice(0, -1), impact: serving, action: sentence(action) };
-  }
+  /** @type {(tone: Verdict["tone"]) => Verdict} */
+  const ofFirstAlarm = (tone) => {
+    const [{ title, subject, action }] = alarms;
+    const others = alarms.length > 1 ? ` ${plural(alarms.length - 1, "more alarm is", "more alarms are")} active.` : "";
+    return { tone, label: active, title: `${title}: ${subject}`, impact: serving + others, action: sentence(action) };
+  };
+  if (alarms[0]?.isCritical) return ofFirstAlarm("bad");
   if (down.length) {
     return {
       tone: "warn",
@@ -96,7 +92,7 @@ function withLeader(health, cluster) {
     const action = "Send clients to another member, and read this node's log.";
     return { tone: "warn", label: "Node not ready", title: `${status.name} is not ready`, impact, action };
   }
-  if (alarms.length) return { tone: "warn", label: active, title: `Serving, with ${active}`, impact: serving };
+  if (alarms.length) return ofFirstAlarm("warn");
   const silent = health.alarms ? health.alarms.silent : ["the other members"];
   if (silent.length) {
     return { tone: "warn", label: "Alarms unknown", title: `The alarms of ${list(silent)} are unknown`, impact: serving };
@@ -130,6 +126,5 @@ export function verdictOf({ data, error }) {
       action: "Read this node's log, or open another member's console.",
     };
   }
-  const hasLeader = cluster.leader !== null && cluster.quorum.reachable >= cluster.quorum.needed;
-  return hasLeader ? withLeader(data, cluster) : withoutLeader(data, cluster);
+  return hasLeader(cluster) ? withLeader(data, cluster) : withoutLeader(data, cluster);
 }

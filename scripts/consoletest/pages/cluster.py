@@ -1,0 +1,257 @@
+"""The Cluster page: its verdict under faults, dry runs, charts and replica verification."""
+
+import re
+
+from cluster import ROOT
+
+from ..browser import Console, Locator, Page, Route, expect
+from ..lab import Lab, wait_until
+from ..registry import first_view, scenario, view
+from .shell import sign_in
+
+first_view("Cluster", "#/cluster", ".topology .zone")
+
+
+def verdict(page: Page) -> Locator:
+    return page.get_by_role("region", name="Verdict")
+
+
+def row(page: Page, name: str) -> Locator:
+    return page.get_by_role("table", name="Members").get_by_role("row").filter(has=page.get_by_text(name, exact=True))
+
+
+def zone(page: Page, name: str) -> Locator:
+    return page.locator(".zone").filter(has_text=name)
+
+
+def effect(page: Page, label: str) -> Locator:
+    """The cells "now" and "after" of a dry run."""
+    return page.locator(".effect tr").filter(has=page.get_by_text(label, exact=True)).get_by_role("cell")
+
+
+def roles(lab: Lab) -> dict[str, str]:
+    return {member["name"]: member["role"] for member in lab.call("GET", "/v1/cluster")["members"]}
+
+
+@scenario(short=True)
+def the_verdict_follows_a_lost_member_and_a_lost_quorum(console: Console) -> None:
+    lab = console.lab
+    lab.lead("n1")
+    page = console.open(node="n1")
+    expect(verdict(page)).to_contain_text("The cluster is healthy")
+    expect(zone(page, "frankfurt")).to_contain_text("Leader")
+    expect(zone(page, "amsterdam")).to_contain_text("May fail")
+
+    lab.stop("n3")
+    expect(verdict(page).get_by_role("heading")).to_have_text("n3 is unreachable")
+    expect(verdict(page)).to_contain_text("If one more voter fails, writes stop")
+    expect(page.locator("#health")).to_have_text("1 member down")
+    expect(zone(page, "paris")).to_contain_text("Down")
+    expect(zone(page, "amsterdam")).to_contain_text("Must not fail")
+    page.get_by_role("button", name="Remove n2").click()
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("would lose its quorum")
+    expect(page.get_by_role("button", name="Remove member")).to_be_disabled()
+    page.keyboard.press("Escape")
+
+    lab.stop("n2")
+    expect(verdict(page).get_by_role("heading")).to_have_text("No quorum: n2 and n3 are unreachable")
+    expect(page.get_by_role("button", name="Add member")).to_be_disabled()
+    lab.heal()
+    expect(page.locator("#health")).to_have_text("Healthy")
+
+
+@scenario()
+def an_operator_can_sign_in_without_a_quorum(console: Console) -> None:
+    lab = console.lab
+    lab.stop("n2")
+    lab.stop("n3")
+    # From then on the node serves monitoring requests only.
+    wait_until("n1 distrusts its permissions", lambda: lab.request("GET", "/v1/auth").status == 503, 60)
+    page = console.open(node="n1", signed_in=False)
+    sign_in(page, "root", "not the password")
+    expect(page.get_by_role("alert")).to_be_visible()
+    expect(page.locator("#app")).to_be_hidden()
+    sign_in(page, "root")
+    expect(verdict(page)).to_contain_text("Start or reconnect at least 1 of n2 and n3")
+    expect(page.locator(".alarm").filter(has_text="quorum_lost")).to_contain_text("start the missing members", ignore_case=True)
+    assert page.evaluate("() => sessionStorage.length + localStorage.length") == 0
+
+
+@scenario()
+def a_lost_node_leaves_stale_data_and_links_to_the_others(console: Console) -> None:
+    page = console.open(node="n2")
+    expect(row(page, "n2")).to_contain_text("this node")
+    console.lab.stop("n2")
+    expect(verdict(page).get_by_role("heading")).to_have_text("No status from n2")
+    expect(page.locator(".cluster-top .freshness")).to_contain_text("Stale since")
+    expect(verdict(page).get_by_role("link", name="n1")).to_have_attribute("href", f"{console.lab.urls['n1']}/console/")
+    console.lab.heal()
+    expect(page.locator("#health")).to_have_text("Healthy")
+
+
+@scenario(short=True)
+def leadership_moves_only_after_the_dry_run(console: Console) -> None:
+    lab = console.lab
+    lab.lead("n1")
+    page = console.open(node="n3")
+    page.get_by_role("button", name="Transfer leadership to n2").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("Dry run: nothing has changed yet")
+    assert lab.leader() == "n1"
+    dialog.get_by_role("button", name="Transfer leadership", exact=True).click()
+    expect(page.locator(".toast")).to_have_text("n2 is the leader")
+    expect(row(page, "n2")).to_contain_text("Leader")
+    assert lab.leader() == "n2"
+
+
+@scenario()
+def a_member_is_added_promoted_changed_and_removed(console: Console) -> None:
+    with console.lab.other("m1") as lab:
+        lab.declare("m2", "lisbon")
+        # The node waits to be added, because the cluster that it wants to join does not answer.
+        lab.commands["m2"] += ["--join", f"127.0.0.1:{lab.site.port()}"]
+        lab.site.processes.start("m2", lab.commands["m2"], lab.site.environment)
+        lab.running.append("m2")
+        wait_until("m2 listens", lambda: lab.request("GET", "/healthz", node="m2").status == 200)
+        page = console.open(lab=lab)
+        dialog = page.get_by_role("dialog")
+
+        page.get_by_role("button", name="Add member").click()
+        add = dialog.get_by_role("button", name="Add member")
+        dialog.get_by_label("Name", exact=True).fill("m2")
+        dialog.get_by_label("Peer address").fill("no-port")
+        page.keyboard.press("Enter")
+        expect(dialog.get_by_role("alert")).to_contain_text("is not an address")
+        dialog.get_by_label("Peer address").fill(lab.peers["m2"])
+        page.keyboard.press("Enter")
+        expect(effect(page, "Voters")).to_have_text(["1", "2"])
+        dialog.get_by_label("Role").select_option("learner")
+        expect(add).to_be_disabled()
+        dialog.get_by_role("button", name="Dry run").click()
+        expect(effect(page, "Voters")).to_have_text(["1", "1"])
+        assert roles(lab) == {"m1": "voter"}
+        add.click()
+        expect(row(page, "m2")).to_contain_text("Learner")
+
+        page.get_by_role("button", name="Promote m2").click()
+        expect(effect(page, "Needed for a quorum")).to_have_text(["1", "2"])
+        dialog.get_by_role("button", name="Promote", exact=True).click()
+        expect(row(page, "m2")).to_contain_text("Voter")
+
+        page.get_by_role("button", name="Change m2").click()
+        dialog.get_by_role("button", name="Dry run").click()
+        expect(dialog.get_by_role("alert")).to_contain_text("Change at least one field")
+        dialog.get_by_label("Data centre").fill("porto")
+        page.keyboard.press("Enter")
+        dialog.get_by_role("button", name="Apply change").click()
+        expect(zone(page, "porto")).to_contain_text("m2")
+
+        page.get_by_role("button", name="Remove m2").click()
+        expect(effect(page, "Voters")).to_have_text(["2", "1"])
+        dialog.get_by_role("button", name="Remove member").click()
+        expect(row(page, "m2")).to_have_count(0)
+        assert roles(lab) == {"m1": "voter"}
+
+
+@scenario()
+def writes_appear_in_the_charts(console: Console) -> None:
+    page = console.open()
+    chart = page.locator(".chart").filter(has_text="Requests per second")
+
+    def shows_writes() -> bool:
+        console.lab.put("cluster/load", "x")
+        return bool(re.search(r"Writes\s*(0\.\d|[1-9])", chart.locator(".chart-legend").inner_text()))
+
+    wait_until("the chart shows writes", shows_writes, 60)
+    expect(row(page, "n1")).to_contain_text("free")
+    expect(page.locator(".cross .link-label")).to_contain_text("ms")
+    chart.get_by_role("img").press("ArrowLeft")
+    expect(chart.locator(".chart-cursor")).to_have_text(re.compile(r"\d\d:\d\d:\d\d"))
+
+
+@scenario()
+def verification_runs_on_every_member(console: Console) -> None:
+    page = console.open()
+    page.get_by_role("button", name="Verify now").click()
+    page.get_by_role("button", name="Start verification").click()
+    expect(page.locator(".toast")).to_have_text("Verification started")
+    expect(page.get_by_role("table", name="Replica verification").get_by_text("Passed")).to_have_count(3)
+
+
+def fake_a_difference(page: Page) -> None:
+    """The Rust tests plant real differences. Here only their presentation matters."""
+    key = "<img src=x onerror=alert(1)>"
+    alarm = {"name": "replica_quarantined", "subject": "n2", "node": "n2", "since_unix_ms": 1_790_000_000_000}
+    alarm |= {"detail": f"this replica differs at {key}", "action": "wait for the repair"}
+    report = {"detected_unix_ms": 1_790_000_000_000, "revision": 7, "reason": "the state hashes differ"}
+    report |= {"witnesses": ["n1", "n3"], "ranges": [{"first": key, "last": "z", "keys": 3}], "ranges_complete": True}
+    progress = {"phase": "refilling", "done": 1, "total": 4}
+    member = {"name": "n2", "state": "quarantined", "pending": False, "progress": progress, "report": report}
+
+    def alarms(route: Route) -> None:
+        route.fulfill(json={"alarms": [alarm | {"name": "from_a_newer_version"}, alarm], "silent": []})
+
+    page.route("**/v1/alarms", alarms)
+    page.route("**/v1/verify", lambda route: route.fulfill(json={"members": [member]}))
+
+
+@scenario(short=True)
+def a_critical_alarm_leads_and_its_keys_stay_text(console: Console) -> None:
+    fake_a_difference(console.page)
+    page = console.open()
+    expect(verdict(page).get_by_role("heading")).to_have_text("A replica is quarantined: n2")
+    expect(page.locator("#health")).to_have_attribute("data-tone", "bad")
+    expect(page.locator(".alarm h3")).to_have_text(["A replica is quarantined: n2", "From a newer version: n2"])
+    expect(page.locator(".alarm").first).to_contain_text("<img src=x onerror=alert(1)>")
+    expect(page.locator(".differences")).to_contain_text("<img src=x onerror=alert(1)> to z (3 keys)")
+    expect(page.locator("main img")).to_have_count(0)
+
+
+@scenario(short=True)
+def every_documented_alarm_has_a_headline_and_a_runbook(console: Console) -> None:
+    runbooks = console.open().evaluate("async () => (await import('./lib/alarms.js')).RUNBOOKS")
+    section = (ROOT / "docs/monitoring.md").read_text().split("\n## Alarms\n")[1].split("\n## ")[0]
+    documented = {name for cell in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", cell)}
+    assert documented, "docs/monitoring.md has no table of alarms"
+    missing = documented - {name for titles in runbooks.values() for name in titles}
+    assert not missing, f"add {missing} to lib/alarms.js"
+    unknown = set(runbooks) - set(re.findall(r"^#+ (.*)", (ROOT / "docs/runbooks.md").read_text(), re.MULTILINE))
+    assert not unknown, f"docs/runbooks.md has no headings {unknown}"
+
+
+@view()
+def overview(console: Console) -> None:
+    page = console.open()
+    expect(row(page, "n1")).to_contain_text("free")
+    expect(page.get_by_role("table", name="Replica verification")).to_be_visible()
+
+
+@view(member_down=False)
+def dry_run(console: Console) -> None:
+    page = console.open()
+    page.get_by_role("button", name="Change n3").click()
+    page.get_by_label("Role").select_option("learner")
+    page.get_by_role("button", name="Dry run").click()
+    expect(effect(page, "Voters")).to_have_text(["3", "2"])
+
+
+@view(member_down=False)
+def quarantined(console: Console) -> None:
+    fake_a_difference(console.page)
+    expect(console.open().locator(".differences")).to_be_visible()
+
+
+@view(member_down=False)
+def no_quorum(console: Console) -> None:
+    lab = console.lab
+    try:
+        lab.stop("n2")
+        lab.stop("n3")
+        page = console.open(node="n1")
+        expect(page.locator(".alarm").filter(has_text="quorum_lost")).to_be_visible()
+        expect(page.locator(".loading")).to_have_count(0)
+        # The picture stands still while the cluster recovers for the next view.
+        page.evaluate("() => Object.defineProperty(document, 'hidden', { value: true })")
+        page.route("**/v1/**", lambda _route: None)
+    finally:
+        lab.heal()

@@ -1,0 +1,101 @@
+// What the console adds to an alarm: a headline, its severity and its runbook. The node sends the detail and the action.
+
+import { sentence } from "./format.js";
+
+/** @typedef {import("./types.js").Alarm} Alarm */
+/**
+ * One alarm, with all the nodes that raise it.
+ * @typedef {Alarm & { title: string, isCritical: boolean, runbook: string | null, nodes: string[] }} AlarmGroup
+ */
+
+/** Requests are rejected or about to be, or data is in danger. All other alarms are warnings. */
+const CRITICAL = new Set([
+  "backup_broken",
+  "backup_damaged",
+  "backup_lost",
+  "disk_nearly_full",
+  "member_forgot",
+  "no_leader",
+  "quorum_lost",
+  "quota_full",
+  "replica_mismatch",
+  "replica_quarantined",
+]);
+
+/**
+ * Headlines, by the heading of their runbook in docs/runbooks.md.
+ * @type {Record<string, Record<string, string>>}
+ */
+export const RUNBOOKS = {
+  "No quorum, no leader": { quorum_lost: "The quorum is lost", no_leader: "There is no leader" },
+  "A node is down": { member_unreachable: "A member is unreachable" },
+  "A member lost acknowledged entries": { member_forgot: "A member lost acknowledged entries" },
+  "A member lags": { member_lag_growing: "A member is falling behind" },
+  "The network between members is slow": { member_link_slow: "A link is much slower than usual" },
+  "A disk is slow": { disk_slow: "A disk is much slower than usual" },
+  "The disk is full": { disk_low: "Disk space is low", disk_nearly_full: "A disk is nearly full" },
+  "A quota is full": { quota_nearly_full: "A quota is nearly full", quota_full: "A quota is full" },
+  "A disk or a quota is filling up": { disk_filling: "A disk is filling up", quota_filling: "A quota is filling up" },
+  "Replicas differ": { replica_mismatch: "Replicas differ" },
+  "A replica is quarantined": {
+    replica_quarantined: "A replica is quarantined",
+    replica_repaired: "A replica was repaired",
+  },
+  "The scrub found a corrupt file": { scrub_corrupt_file: "The scrub found a corrupt file" },
+  "Backups are late or failing": { backup_failing: "Backups are failing", backup_behind: "Backups are late" },
+  "An archive is corrupt or incomplete": {
+    backup_gap: "An archive has a gap",
+    backup_lost: "An archive has lost data",
+    backup_broken: "The chain of an archive is broken",
+    backup_damaged: "An archive failed its verification",
+  },
+  "A backup target is not used": {
+    backup_mismatch: "Backup targets conflict",
+    backup_suspended: "A backup target is suspended",
+    backup_unreadable: "A node cannot use a backup target",
+  },
+  "Backup maintenance is overdue": {
+    backup_unverified: "The verification of an archive is overdue",
+    backup_undrilled: "A restore drill is overdue",
+    backup_drill_failing: "A restore drill cannot run",
+    backup_unpruned: "An archive is not being pruned",
+  },
+  "A mirror or feed needs attention": {
+    sync_stuck: "A mirror or feed is stuck",
+    sync_paused: "A mirror or feed is paused",
+    sync_files_missing: "A node lacks the files of a mirror or feed",
+    sync_switch_failed: "A switchover was rolled back",
+  },
+  "A certificate expires": { certificate_expiring: "A certificate expires soon, or has expired" },
+  "Authentication is disabled": { open_access: "Authentication is disabled" },
+  "The audit log cannot be written": { audit_failing: "The audit log cannot be written" },
+  "A clock is wrong": { clock_differs: "A clock is wrong" },
+  "A node runs out of file descriptors": { open_files_low: "A node is running out of file descriptors" },
+};
+
+/**
+ * @param {Alarm} alarm
+ * @returns {AlarmGroup}
+ */
+function describe(alarm) {
+  const [runbook, titles] = Object.entries(RUNBOOKS).find(([, titles]) => Object.hasOwn(titles, alarm.name)) ?? [];
+  // A newer member may raise an alarm that this version does not know.
+  const title = titles?.[alarm.name] ?? sentence(alarm.name.replaceAll("_", " ")).slice(0, -1);
+  return { ...alarm, title, runbook: runbook ?? null, isCritical: CRITICAL.has(alarm.name), nodes: [alarm.node] };
+}
+
+/**
+ * The active alarms, critical ones first. Equal alarms of several nodes count as one.
+ * @param {import("./types.js").Health} health
+ */
+export function alarmsOf({ alarms, status }) {
+  /** @type {Map<string, AlarmGroup>} */
+  const groups = new Map();
+  for (const alarm of (alarms?.alarms ?? status.alarms).toSorted((a, b) => a.since_unix_ms - b.since_unix_ms)) {
+    const key = JSON.stringify([alarm.name, alarm.subject, alarm.detail]);
+    const group = groups.get(key);
+    if (group) group.nodes.push(alarm.node);
+    else groups.set(key, describe(alarm));
+  }
+  return [...groups.values()].sort((a, b) => Number(b.isCritical) - Number(a.isCritical));
+}

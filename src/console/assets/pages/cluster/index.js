@@ -1,0 +1,46 @@
+// The Cluster page: the verdict first, then alarms, members, the last hour and replica verification.
+
+import { alarmsOf } from "../../lib/alarms.js";
+import { get } from "../../lib/api.js";
+import { h, update } from "../../lib/dom.js";
+import { health } from "../../lib/health.js";
+import { poll } from "../../lib/poll.js";
+import { freshness, isStale, loading } from "../../ui/states.js";
+import { alarmsCard } from "./alarms.js";
+import { membersCard } from "./members.js";
+import { summary } from "./summary.js";
+import { topologyCard } from "./topology.js";
+import { trends } from "./trends.js";
+import { verificationCard } from "./verification.js";
+
+/** @param {import("../../lib/router.js").Page} page */
+export function render({ root, signal }) {
+  /** @type {import("../../lib/poll.js").Poller<import("./series.js").Series>} */
+  const series = poll((signal) => get("/v1/cluster/series", { signal }), { signal, intervalMs: 10_000 });
+  const charts = trends(series);
+  const [verdict, alarms, topology, members] = [1, 2, 3, 4].map(() => h("div.stack"));
+  const details = h(
+    "div.stack.cluster-details",
+    h("div.cluster-overview", topology, charts.traffic),
+    members,
+    charts.storage,
+    verificationCard(signal),
+  );
+
+  function draw() {
+    const { data, error } = health.state;
+    const recent = isStale(series) ? null : series.state.data;
+    const cluster = data?.cluster?.members.length ? data.cluster : null;
+    update(verdict, data || error ? summary(health.state, recent) : loading());
+    update(alarms, data && alarmsCard(alarmsOf(data), data.alarms?.silent ?? []));
+    update(topology, data && cluster && topologyCard(cluster, data.status, recent));
+    update(members, data && cluster && membersCard(cluster, data.status, recent));
+    details.hidden = !cluster;
+    root.classList.toggle("is-stale", Boolean(error));
+  }
+
+  root.append(h("div.cluster-top", verdict, freshness(health, signal)), alarms, details);
+  health.subscribe(draw, signal);
+  series.subscribe(draw);
+  draw();
+}

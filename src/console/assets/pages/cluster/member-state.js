@@ -1,0 +1,29 @@
+// The state and role of one member, in the words that the diagram and the table share.
+
+import { hasLeader } from "../../lib/verdict.js";
+import { badge } from "../../ui/controls.js";
+import { icon } from "../../ui/icons.js";
+
+/** @typedef {import("../../lib/types.js").Member} Member */
+
+/** A busy cluster always has some entries in flight. */
+const LAG_NOTABLE = 1000;
+
+/**
+ * @param {Member} member
+ * @returns {{ tone: "ok" | "warn" | "bad", label: string }}
+ */
+export function memberState({ reachable, pending, lag_entries }) {
+  if (!reachable) return { tone: "bad", label: "Unreachable" };
+  if (pending) return { tone: "warn", label: pending === "promotion" ? "Joining" : "Leaving" };
+  return (lag_entries ?? 0) > LAG_NOTABLE ? { tone: "warn", label: "Catching up" } : { tone: "ok", label: "Up" };
+}
+
+/**
+ * @param {Member} member
+ * @param {import("../../lib/types.js").Cluster} cluster
+ */
+export function roleBadge(member, cluster) {
+  if (member.id === cluster.leader && hasLeader(cluster)) return badge([icon("crown"), "Leader"], "accent");
+  return member.role === "voter" ? badge("Voter") : badge("Learner", "info");
+}

@@ -15,6 +15,9 @@ export const session = {
   roles: /** @type {string[]} */ ([]),
   /** Null while the permissions are unknown, as they are without a quorum. */
   grants: /** @type {Grant[] | null} */ (null),
+  /** The prefixes that a mirror writes, and that are read-only here. */
+  mirrored: /** @type {Uint8Array[]} */ ([]),
+  valueBytesMax: /** @type {number | null} */ (null),
 };
 
 /** Fires "change" when `session` has changed. */
@@ -59,9 +62,17 @@ function change(changes) {
 export async function identify(header) {
   const options = { authorization: header, timeoutMs: TIMEOUT_MS };
   try {
-    const { enabled, user, roles, rights, ranges = [] } = await get("/v1/auth/permissions", options)
+    const reply = await get("/v1/auth/permissions", options)
       .catch((error) => error.status === 404 ? get("/v1/auth", options) : Promise.reject(error));
-    return { enabled, user, roles, grants: rights ? [...rights, ...ranges].map(grantOf) : null };
+    const { enabled, user, roles, rights, ranges = [], mirrored = [] } = reply;
+    return {
+      enabled,
+      user,
+      roles,
+      grants: rights ? [...rights, ...ranges].map(grantOf) : null,
+      mirrored: mirrored.map((/** @type {object} */ entry) => bytesOf(entry, "prefix") ?? EMPTY),
+      valueBytesMax: reply.value_bytes_max ?? null,
+    };
   } catch (error) {
     if (!(error instanceof ApiError) || error.status < 500) throw error;
     // The status needs no quorum, and the Cluster page matters most without one.

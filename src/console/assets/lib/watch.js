@@ -8,6 +8,7 @@ import { sleep } from "./poll.js";
  * @typedef {object} WatchHandlers
  * @property {AbortSignal} signal
  * @property {(events: import("./api.js").Json[], revision: number) => void} onChanges
+ * @property {(revision: number) => void} [onProgress] All changes up to this revision have been delivered.
  * @property {(state: WatchState, error?: unknown) => void} [onState]
  * @property {(revision: number) => void} [onCompacted] The watch has ended. List the keys again, then start another.
  */
@@ -21,7 +22,7 @@ const BACKOFF_MS = [250, 500, 1000, 2000, 5000];
  * @param {import("./api.js").Query} query The parameters of `GET /v1/watch`.
  * @param {WatchHandlers} handlers
  */
-export async function watch(query, { signal, onChanges, onState, onCompacted }) {
+export async function watch(query, { signal, onChanges, onProgress, onState, onCompacted }) {
   let from = Number(query.from_revision) || null;
   let failures = 0;
   onState?.("connecting");
@@ -34,6 +35,7 @@ export async function watch(query, { signal, onChanges, onState, onCompacted }) 
         from = Math.max(from ?? 0, message.revision + 1);
         if (message.event === "end") break;
         failures = 0;
+        if (message.event === "progress") onProgress?.(message.revision);
         onState?.(message.event === "progress" && message.leader === null ? "no_leader" : "live");
         if (message.event === "changes") onChanges(message.events, message.revision);
       }

@@ -33,6 +33,7 @@ function linesOf(series) {
     [
       { label: "Writes", samples: total(series, WRITES), colour: 0 },
       { label: "Reads", samples: total(series, READS), colour: 1 },
+      { label: "Errors", samples: total(series, ["errors_per_second"]), colour: 2 },
     ],
     [
       { label: "Write p99", samples: highest(series, "write_p99_ms"), colour: 0 },

@@ -27,7 +27,9 @@ import { empty, errorState } from "../ui/states.js";
  * @property {() => boolean} [hasUnsavedChanges]
  */
 
-/** @type {{ routes: Route[], outlet: HTMLElement, onChange: (name: string) => void } | null} */
+/** @typedef {{ routes: Route[], outlet: HTMLElement, onChange: (name: string) => void }} Router */
+
+/** @type {Router | null} */
 let router = null;
 /** @type {Visit | null} */
 let visit = null;
@@ -128,7 +130,7 @@ async function onHashChange() {
   await reload();
 }
 
-/** @param {NonNullable<typeof router>} options The first route is the default. */
+/** @param {Router} options The first route is the default. */
 export function startRouter(options) {
   router = options;
   addEventListener("hashchange", onHashChange);

@@ -27,7 +27,9 @@ const names = (members) => list(members.map((member) => member.name));
 
 /** @param {Cluster} cluster */
 function tolerance({ quorum }) {
-  if (quorum.spare > 0) return `${plural(quorum.spare, quorum.reachable < quorum.voters ? "more voter" : "voter")} can fail.`;
+  if (quorum.spare > 0) {
+    return `${plural(quorum.spare, quorum.reachable < quorum.voters ? "more voter" : "voter")} can fail.`;
+  }
   return quorum.voters === 1 ? "The only voter must not fail." : "If one more voter fails, writes stop.";
 }
 
@@ -53,7 +55,8 @@ function withoutLeader({ status }, { members, quorum }) {
     tone: "bad",
     label: "No quorum",
     title: `No quorum: ${names(down)} ${down.length === 1 ? "is" : "are"} unreachable`,
-    impact: `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.`,
+    impact:
+      `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.`,
     action: `Start or reconnect ${missing < down.length ? `at least ${missing} of ` : ""}${names(down)}. ` +
       `If they are running, ${status.name} may be the one cut off: open another member's console. ` +
       "Use quorate recover only if they are lost for good.",
@@ -95,7 +98,12 @@ function withLeader(health, cluster) {
   if (alarms.length) return ofFirstAlarm("warn");
   const silent = health.alarms ? health.alarms.silent : ["the other members"];
   if (silent.length) {
-    return { tone: "warn", label: "Alarms unknown", title: `The alarms of ${list(silent)} are unknown`, impact: serving };
+    return {
+      tone: "warn",
+      label: "Alarms unknown",
+      title: `The alarms of ${list(silent)} are unknown`,
+      impact: serving,
+    };
   }
   const impact = `Every member is reachable, and no alarm is active. ${tolerance(cluster)}`;
   return { tone: "ok", label: "Healthy", title: "The cluster is healthy", impact };

@@ -79,7 +79,12 @@ function account() {
 export function header() {
   for (const { name, title } of ROUTES) shortcut(`g ${name[0]}`, `Go to ${title}`, () => navigate(href([name])));
   shortcut("?", "Show the shortcuts", showShortcuts);
-  const help = button("Keyboard shortcuts", { icon: "keyboard", iconOnly: true, kind: "ghost", onclick: showShortcuts });
+  const help = button("Keyboard shortcuts", {
+    icon: "keyboard",
+    iconOnly: true,
+    kind: "ghost",
+    onclick: showShortcuts,
+  });
   help.classList.add("desktop-only");
   return h(
     "header.top",

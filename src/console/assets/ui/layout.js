@@ -65,7 +65,9 @@ export function table({ label, columns, rows, empty }) {
   );
   /** @param {T} row */
   const cells = (row) =>
-    columns.map((column) => h("td", { "data-label": column.title, class: classOf(column) }, h("div", column.cell(row))));
+    columns.map((column) =>
+      h("td", { "data-label": column.title, class: classOf(column) }, h("div", column.cell(row)))
+    );
   return h(
     "div.table-wrap",
     h(

@@ -13,7 +13,11 @@ function alarmItem({ name, title, subject, isCritical, detail, action, runbook, 
     "li.alarm",
     h(
       "div",
-      h("div.row", badge(isCritical ? "Critical" : "Warning", isCritical ? "bad" : "warn"), h("h3", `${title}: ${subject}`)),
+      h(
+        "div.row",
+        badge(isCritical ? "Critical" : "Warning", isCritical ? "bad" : "warn"),
+        h("h3", `${title}: ${subject}`),
+      ),
       h("p", sentence(detail)),
       h("p.muted.small", h("code", name), ` · raised by ${list(nodes)} `, time(since_unix_ms)),
     ),

@@ -24,14 +24,20 @@ const forMember = (open) => (id) => members().filter((member) => member.id === i
 
 /** @param {QuorumReport} report */
 function zonesThatMayFail({ zones }) {
-  return list(zones.filter((zone) => zone.may_fail && zone.voters > 0).map(({ zone }) => zone || "(no zone)")) || "None";
+  return list(zones.filter((zone) => zone.may_fail && zone.voters > 0).map(({ zone }) => zone || "(no zone)")) ||
+    "None";
 }
 
 /** @param {{ before: QuorumReport, after: QuorumReport }} reply */
 function quorumEffect({ before, after }) {
   /** @type {(label: string, of: (report: QuorumReport) => string | number) => HTMLElement} */
   const row = (label, of) =>
-    h("tr", h("th", { scope: "row" }, label), h("td", of(before)), h("td", { class: of(before) !== of(after) && "changed" }, of(after)));
+    h(
+      "tr",
+      h("th", { scope: "row" }, label),
+      h("td", of(before)),
+      h("td", { class: of(before) !== of(after) && "changed" }, of(after)),
+    );
   return h(
     "table.effect",
     h("thead", h("tr", h("td"), h("th", { scope: "col" }, "Now"), h("th", { scope: "col" }, "After"))),

@@ -24,7 +24,8 @@ function disk(samples) {
     "div.disk",
     `${size(free)} free`,
     meter(1 - free / whole, tone),
-    seconds !== null && h("span.small", { class: seconds < 86_400 ? "text-warn" : "muted" }, `Full in ${duration(seconds * 1000)}`),
+    seconds !== null &&
+      h("span.small", { class: seconds < 86_400 ? "text-warn" : "muted" }, `Full in ${duration(seconds * 1000)}`),
   );
 }
 
@@ -69,7 +70,10 @@ export function membersCard(cluster, status, series) {
     },
     { title: "Data centre", cell: ({ zone }) => zone || "–" },
     { title: "Role", cell: (member) => roleBadge(member, cluster) },
-    { title: "Status", cell: (member) => h("span.zone-member", dot(memberState(member).tone), memberState(member).label) },
+    {
+      title: "Status",
+      cell: (member) => h("span.zone-member", dot(memberState(member).tone), memberState(member).label),
+    },
     { title: "Round trip", align: "right", cell: ({ rtt_ms }) => latency(rtt_ms) },
     { title: "Lag", align: "right", cell: ({ lag_entries }) => count(lag_entries) },
     { title: "fsync", align: "right", cell: (member) => latency(latest(samplesOf(member)?.series?.fsync_ms)) },
@@ -81,5 +85,8 @@ export function membersCard(cluster, status, series) {
   const add = button("Add member", { icon: "plus", small: true, key: "add-member", disabled, onclick: addMember });
   const subtitle = !isAdmin() ? "Changes need the admin permission" : disabled && "Changes need a leader";
   const rows = cluster.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return card({ title: "Members", subtitle, actions: isAdmin() && add, flush: true }, table({ label: "Members", columns, rows }));
+  return card(
+    { title: "Members", subtitle, actions: isAdmin() && add, flush: true },
+    table({ label: "Members", columns, rows }),
+  );
 }

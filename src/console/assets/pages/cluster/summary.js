@@ -58,7 +58,9 @@ function figures(cluster, status, series) {
  */
 function otherConsoles(cluster, status) {
   const others = cluster.members.filter((member) => member.id !== status.id && /^https?:\/\//.test(member.client_url));
-  const links = others.map(({ name, client_url }) => h("a", { href: `${client_url}/console/`, rel: "noreferrer" }, name));
+  const links = others.map(({ name, client_url }) =>
+    h("a", { href: `${client_url}/console/`, rel: "noreferrer" }, name)
+  );
   return others.length > 0 && h("p.row", h("span.muted", "Other consoles:"), links);
 }
 

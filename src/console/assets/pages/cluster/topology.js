@@ -126,7 +126,11 @@ function band(states) {
     return svg("path", { "data-tone": tone, d: `M${from} 0C${from} 60 ${to} 30 ${to} 100` });
   });
   const labels = states.map((state, index) => linkLabel(state, { left: `${50 + (xOf(index) - 50) * 0.75}%` }));
-  return h("div.band", svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true }, lines), labels);
+  return h(
+    "div.band",
+    svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true }, lines),
+    labels,
+  );
 }
 
 /**
@@ -146,7 +150,11 @@ export function topologyCard(cluster, status, series) {
     const state = crossState(linksBetween(spokes[0], spokes[1], links));
     row.splice(1, 0, h("div.cross", { "data-tone": state.tone, class: !state.text && "unknown" }, linkLabel(state)));
   }
-  const title = hub.zone !== null ? "Data centres" : hub.members[0].zone ? `Data centre ${hub.members[0].zone}` : "Links";
+  const title = hub.zone !== null
+    ? "Data centres"
+    : hub.members[0].zone
+    ? `Data centre ${hub.members[0].zone}`
+    : "Links";
   const viewer = cluster.view === "leader" ? "the leader" : `${status.name}, which reaches no leader`;
   return card(
     { title, subtitle: `Round trips, and lag in log entries, as seen by ${viewer}` },

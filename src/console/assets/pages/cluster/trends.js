@@ -20,7 +20,11 @@ const POINTS_MIN = 7;
  * @returns {Line[]}
  */
 function perMember(series, names) {
-  return series.members.map((member, colour) => ({ label: member.name, samples: total(series, names, [member]), colour }));
+  return series.members.map((member, colour) => ({
+    label: member.name,
+    samples: total(series, names, [member]),
+    colour,
+  }));
 }
 
 /**
@@ -91,7 +95,9 @@ export function trends(poller) {
     const { from, end } = rangeOf(data, seconds);
     const stepMs = data.step_seconds * 1000;
     const hasSamples = total(data, WRITES).some((value) => value !== null);
-    const ifEmpty = hasSamples ? "No activity in this period" : `The first sample comes ${data.step_seconds} s after a start`;
+    const ifEmpty = hasSamples
+      ? "No activity in this period"
+      : `The first sample comes ${data.step_seconds} s after a start`;
     linesOf(data).forEach((all, index) => {
       const lines = all.map((line) => ({ ...line, samples: line.samples.slice(from, end) }));
       charts[index].show({ lines, startMs: data.start_unix_ms + from * stepMs, stepMs }, ifEmpty);

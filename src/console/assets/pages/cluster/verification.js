@@ -53,7 +53,10 @@ function scrub({ progress, pending, last_scrub: last, state }) {
   return [
     h("span", { class: last.result !== "ok" && (last.result === "corrupt" ? "text-bad" : "text-warn") }, result, " "),
     time(last.finished_unix_ms),
-    h("div.muted.small", last.detail ? sentence(last.detail) : `${plural(last.records, "record")}, ${size(last.bytes)}`),
+    h(
+      "div.muted.small",
+      last.detail ? sentence(last.detail) : `${plural(last.records, "record")}, ${size(last.bytes)}`,
+    ),
   ];
 }
 
@@ -106,9 +109,17 @@ function askToVerify() {
 export function verificationCard(signal) {
   const subtitle = "Members compare their state continuously. A scrub also rereads what is on disk.";
   if (!isAdmin()) {
-    return card({ title: TITLE, subtitle }, h("p.muted", "The results need the admin permission. A difference raises an alarm."));
+    return card(
+      { title: TITLE, subtitle },
+      h("p.muted", "The results need the admin permission. A difference raises an alarm."),
+    );
   }
   const results = live((signal) => get("/v1/verify", { signal, timeoutMs: 3000 }), view, { signal, intervalMs: 3000 });
   const onclick = () => void askToVerify().then(results.refresh);
-  return card({ title: TITLE, subtitle, actions: button("Verify now", { icon: "shield", small: true, onclick }), flush: true }, results.element);
+  return card({
+    title: TITLE,
+    subtitle,
+    actions: button("Verify now", { icon: "shield", small: true, onclick }),
+    flush: true,
+  }, results.element);
 }

@@ -8,6 +8,8 @@ import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
 
+from cluster import Failure
+
 # The gate checks types also where Playwright is not installed, so only this file imports it.
 from playwright.sync_api import (  # type: ignore[import-not-found]
     Browser,
@@ -22,8 +24,6 @@ from playwright.sync_api import (  # type: ignore[import-not-found]
     expect,
     sync_playwright,
 )
-
-from cluster import Failure
 
 from . import proxy
 from .lab import WAIT_SECONDS, Lab
@@ -133,6 +133,8 @@ class Console:
         self.context.add_init_script(REPORT_VIOLATIONS)
         if chromium.assets:
             self.context.route(re.compile(r"^https?://127\.0\.0\.1:\d+/console/"), chromium.serve_asset)
+        # For what a view needs until its screenshots are taken.
+        self.cleanup = contextlib.ExitStack()
         self.origin = ""
         self.problems: list[str] = []
         self.context.on("request", self.on_request)
@@ -203,4 +205,5 @@ class Console:
             raise Failure("\n".join(dict.fromkeys(self.problems)))
 
     def close(self) -> None:
-        self.context.close()
+        with self.cleanup:
+            self.context.close()

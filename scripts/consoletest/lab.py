@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import os
+import shutil
 import signal
 import socket
 import ssl
@@ -260,7 +261,7 @@ class Lab:
 
     @contextlib.contextmanager
     def other(self, *names: str, flags: Sequence[object] = (), bootstrap: bool = True) -> Iterator["Lab"]:
-        """A separate cluster without authentication. The names of its nodes must be new in this run."""
+        """A separate cluster without authentication. Its data is removed afterwards."""
         lab = Lab(self.site, dict.fromkeys(names, "dublin"), flags)
         try:
             if bootstrap:
@@ -269,3 +270,5 @@ class Lab:
         finally:
             for name in list(lab.running):
                 lab.stop(name)
+            for name in names:
+                shutil.rmtree(self.site.folder / name, ignore_errors=True)

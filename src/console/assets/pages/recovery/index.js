@@ -1,0 +1,74 @@
+// The Recovery page: archives with their restorable windows, and mirrors and feeds with their lag.
+
+import { ApiError, get } from "../../lib/api.js";
+import { h } from "../../lib/dom.js";
+import { isAdmin, session } from "../../lib/session.js";
+import { codeBlock } from "../../ui/controls.js";
+import { card, pageHeader } from "../../ui/layout.js";
+import { empty, live } from "../../ui/states.js";
+import { archiveCard } from "./archive.js";
+import { syncsView } from "./syncs.js";
+
+/** @typedef {import("./archive.js").Backup} Backup */
+
+function noArchive() {
+  const text = "If all disks are lost, so is the data. A backup target copies every write off-site within about a " +
+    "second, and allows point-in-time recovery.";
+  const commands = "quorate backup keys generate key.txt\n" +
+    "quorate backup add main s3://bucket/prefix --recipient PUBLIC_KEY";
+  return card({}, empty("No backup target", text, { icon: "archive", action: codeBlock(commands) }));
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {Promise<unknown>} ready Settles once the setup secret has been asked for, if it is needed.
+ */
+function archivesView(signal, ready) {
+  /** @type {Map<string, ReturnType<typeof archiveCard>>} Cards outlive polls, because they hold the user's input. */
+  let cards = new Map();
+
+  /** @param {Backup} backup */
+  const withWindows = async (backup) => {
+    const path = `/v1/backups/${encodeURIComponent(backup.name)}/windows`;
+    // The status of a target matters most when its archive cannot be read.
+    const archive = await get(path, { signal }).catch((error) => {
+      if (error instanceof ApiError) return error;
+      throw error;
+    });
+    return { backup, archive };
+  };
+
+  async function load() {
+    await ready;
+    /** @type {{ backups: Backup[] }} */
+    const { backups } = await get("/v1/backups", { signal });
+    return await Promise.all(backups.map(withWindows));
+  }
+
+  /** @param {Awaited<ReturnType<typeof load>>} targets */
+  function view(targets) {
+    cards = new Map(targets.map(({ backup, archive }) => {
+      const card = cards.get(backup.name) ?? archiveCard(backup.name, () => list.refresh());
+      card.show(backup, archive);
+      return [backup.name, card];
+    }));
+    return cards.size ? [...cards.values()].map((card) => card.element) : noArchive();
+  }
+
+  const list = live(load, view, { signal, intervalMs: 3000 });
+  return list.element;
+}
+
+/** @param {import("../../lib/router.js").Page} page */
+export function render({ root, signal }) {
+  root.append(pageHeader("Recovery", { subtitle: "What can be restored, and how much a disaster would lose now." }));
+  if (!isAdmin()) {
+    const text =
+      "Archives, mirrors and feeds need the admin permission on all keys. Their alarms are shown to everyone.";
+    const action = h("a.button", { href: "#/cluster" }, "See the alarms");
+    return root.append(card({}, empty("For administrators only", text, { icon: "lock", action })));
+  }
+  // One read may ask for the setup secret; a poll must not open dialogs. The polls report every error.
+  const ready = session.enabled ? Promise.resolve() : get("/v1/backups", { signal, setup: true }).catch(() => {});
+  root.append(archivesView(signal, ready), syncsView(signal, ready));
+}

@@ -5,7 +5,10 @@
 // than necessary.
 
 /** @typedef {{a: number, aEnd: number, b: number, bEnd: number}} Edit Lines `a..aEnd` become lines `b..bEnd`. */
-/** @typedef {{kind: "same" | "removed" | "added", a: number, b: number} | {kind: "skipped", count: number}} DiffRow */
+/**
+ * @typedef {{kind: "same" | "removed" | "added", a: number, b: number, isPaired: boolean} | {kind: "skipped", count: number}} DiffRow
+ * `isPaired`: line `b` takes the place of line `a`.
+ */
 
 const STEPS_MAX = 4_000_000;
 /** The trace of the search takes memory in the square of this. */
@@ -160,7 +163,7 @@ export function diffLines(left, right) {
  * @param {number} leftLength
  */
 export function diffRows(edits, leftLength) {
-  /** @type {{kind: DiffRow["kind"], a: number, b: number, count: number}[]} */
+  /** @type {{kind: DiffRow["kind"], a: number, b: number, count: number, paired?: number}[]} */
   const runs = [];
   let [a, b] = [0, 0];
   for (const edit of [...edits, null]) {
@@ -171,8 +174,9 @@ export function diffRows(edits, leftLength) {
     runs.push({ kind: "skipped", a, b, count: same - after - before });
     runs.push({ kind: "same", a: a + same - before, b: b + same - before, count: before });
     if (!edit) break;
-    runs.push({ kind: "removed", a: edit.a, b: edit.b, count: edit.aEnd - edit.a });
-    runs.push({ kind: "added", a: edit.a, b: edit.b, count: edit.bEnd - edit.b });
+    const paired = Math.min(edit.aEnd - edit.a, edit.bEnd - edit.b);
+    runs.push({ kind: "removed", a: edit.a, b: edit.b, count: edit.aEnd - edit.a, paired });
+    runs.push({ kind: "added", a: edit.a, b: edit.b, count: edit.bEnd - edit.b, paired });
     [a, b] = [edit.aEnd, edit.bEnd];
   }
   const rowsIn = (/** @type {typeof runs[0]} */ run) => run.kind === "skipped" ? Math.min(run.count, 1) : run.count;
@@ -185,8 +189,8 @@ export function diffRows(edits, leftLength) {
       let first = 0;
       for (const run of runs) {
         for (let at = Math.max(from - first, 0); at < Math.min(to - first, rowsIn(run)); at++) {
-          const { kind, count } = run;
-          rows.push(kind === "skipped" ? { kind, count } : { kind, a: run.a + at, b: run.b + at });
+          const { kind, count, paired = 0 } = run;
+          rows.push(kind === "skipped" ? { kind, count } : { kind, a: run.a + at, b: run.b + at, isPaired: at < paired });
         }
         first += rowsIn(run);
       }

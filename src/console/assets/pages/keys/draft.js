@@ -3,7 +3,8 @@
 // A text area turns every line end into LF and holds only Unicode. So the draft is kept as bytes, and each mode records
 // what the text area would lose. A large value is edited one part at a time; the other parts keep their bytes.
 
-import { concat, escapeBytes, textOf, toBytes, toByteString, unescapeBytes, utf8 } from "./bytes.js";
+import { concat, show, toBytes, toText, unshow } from "../../lib/bytes.js";
+import { pack, unpack } from "./bytestring.js";
 import { detectFormat, hasBom, hexRows, splitParts } from "./formats.js";
 
 /** @typedef {"text" | "escaped" | "hex"} Mode */
@@ -27,7 +28,7 @@ export function lineEnds(text) {
  * @param {Uint8Array} bytes
  */
 export function isPlainText(bytes) {
-  const text = textOf(bytes);
+  const text = toText(bytes);
   return text !== null && !text.includes("\0") && lineEnds(text) !== "mixed";
 }
 
@@ -72,8 +73,8 @@ export class Draft {
   text(part) {
     const bytes = this.parts[part];
     if (this.mode === "hex") return hexRows(bytes).map((row) => row.hex).join("\n");
-    if (this.mode === "escaped") return escapeBytes(toByteString(bytes), "\n\t");
-    return (textOf(bytes) ?? "").replaceAll("\r\n", "\n");
+    if (this.mode === "escaped") return pack(bytes).replace(/[^\n\t]+/g, (run) => show(unpack(run)));
+    return (toText(bytes) ?? "").replaceAll("\r\n", "\n");
   }
 
   /**
@@ -83,8 +84,8 @@ export class Draft {
    */
   setText(part, text) {
     if (this.mode === "hex") this.parts[part] = parseHex(text);
-    else if (this.mode === "escaped") this.parts[part] = toBytes(unescapeBytes(text));
-    else this.parts[part] = utf8(this.hasCrlf ? text.replaceAll("\n", "\r\n") : text);
+    else if (this.mode === "escaped") this.parts[part] = unshow(text);
+    else this.parts[part] = toBytes(this.hasCrlf ? text.replaceAll("\n", "\r\n") : text);
   }
 
   get size() {
@@ -92,6 +93,6 @@ export class Draft {
   }
 
   bytes() {
-    return concat([utf8(this.hasBom ? "\ufeff" : ""), ...this.parts]);
+    return concat(this.hasBom ? "\ufeff" : "", ...this.parts);
   }
 }

@@ -1,6 +1,6 @@
 // Detects the format of a value, indents JSON, and splits large values into parts. Nothing here changes a stored byte.
 
-import { hexByte, textOf } from "./bytes.js";
+import { toText } from "../../lib/bytes.js";
 
 /** @typedef {"text" | "json" | "yaml" | "hex"} Format */
 /** @typedef {{start: number, end: number, line: number}} Part A range of bytes, and the number of its first line. */
@@ -42,7 +42,7 @@ function looksLikeYaml(text) {
  * @returns {Format}
  */
 export function detectFormat(bytes, key = "") {
-  const text = textOf(bytes);
+  const text = toText(bytes);
   // deno-lint-ignore no-control-regex
   if (text === null || /[\x00-\x08\x0e-\x1a\x1c-\x1f]/.test(text)) return "hex";
   if (/^\s*[[{]/.test(text) && jsonError(text) === null) return "json";
@@ -96,7 +96,7 @@ function writeIndented(bytes, out) {
  * @param {Uint8Array} bytes
  */
 export function indentJson(bytes) {
-  const text = textOf(bytes);
+  const text = toText(bytes);
   if (text === null || jsonError(text) !== null) return null;
   const length = writeIndented(bytes, new Uint8Array());
   if (length > INDENTED_BYTES_MAX) return null;
@@ -144,7 +144,7 @@ export function hexRows(bytes, width = 16) {
   for (let offset = 0; offset < bytes.length; offset += width) {
     const row = [...bytes.subarray(offset, offset + width)];
     const text = row.map((byte) => byte >= SPACE && byte < 0x7f ? String.fromCharCode(byte) : "·").join("");
-    rows.push({ offset, hex: row.map(hexByte).join(" "), text });
+    rows.push({ offset, hex: row.map((byte) => byte.toString(16).padStart(2, "0")).join(" "), text });
   }
   return rows;
 }

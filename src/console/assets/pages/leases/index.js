@@ -1,0 +1,21 @@
+// The Leases page. Its routes are #/leases, #/leases?id=ID and #/leases/locks.
+
+import { href } from "../../lib/router.js";
+import { tabs } from "../../ui/controls.js";
+import { pageHeader } from "../../ui/layout.js";
+import { leaseDetails, leaseList } from "./leases.js";
+import { lockList } from "./locks.js";
+
+/** @param {import("../../lib/router.js").Page} page */
+export function render({ root, path, query, signal, setTitle }) {
+  const [showsLocks, id] = [path[0] === "locks", query.get("id")];
+  if (showsLocks) setTitle("Locks");
+  root.append(
+    pageHeader("Leases and locks"),
+    tabs([
+      { label: "Leases", href: href(["leases"]), current: !showsLocks },
+      { label: "Locks and elections", href: href(["leases", "locks"]), current: showsLocks },
+    ]),
+    showsLocks ? lockList(query, signal) : id === null ? leaseList(query.get("after"), signal) : leaseDetails(id, signal),
+  );
+}

@@ -11,7 +11,6 @@ import { scopeLabel } from "./scopes.js";
 
 const SPARE_ROWS = 8;
 const INDENTED_DEPTH_MAX = 10;
-const TYPING_MS = 700;
 const phone = matchMedia("(max-width: 720px)");
 const STATUS_LABELS = { earlier: "Show earlier", more: "Show more", loading: "Loading…", empty: "No keys" };
 
@@ -42,7 +41,6 @@ export class TreeView {
   #activeId = "";
   /** @type {Map<string, { element: HTMLElement, look: string }>} */
   #drawn = new Map();
-  #typed = { text: "", at: 0 };
   #canvas = h("div.tree-canvas", { role: "none" });
 
   /**
@@ -160,21 +158,6 @@ export class TreeView {
     else this.element.removeAttribute("aria-activedescendant");
   }
 
-  /**
-   * The next row whose name begins with what was just typed.
-   * @param {string} character
-   * @param {number} index
-   */
-  #typeAhead(character, index) {
-    const text = (Date.now() - this.#typed.at < TYPING_MS ? this.#typed.text : "") + character.toLowerCase();
-    this.#typed = { text, at: Date.now() };
-    for (let step = text.length > 1 ? 0 : 1; step < this.rows.length; step++) {
-      const at = (index + step) % this.rows.length;
-      if (this.rows[at].path.slice(this.rows[at].nameAt).toLowerCase().startsWith(text)) return at;
-    }
-    return index;
-  }
-
   /** @param {KeyboardEvent} event */
   #onKey(event) {
     const index = this.#indexOf(this.#activeId);
@@ -192,9 +175,7 @@ export class TreeView {
     } else if (event.key === "ArrowLeft") {
       if (row.isOpen) this.handlers.toggle?.(row);
       else if (row.parent) this.moveTo(row.parent.id);
-    } else if (/^[\w.-]$/.test(event.key)) this.#moveToIndex(this.#typeAhead(event.key, index));
-    else return;
+    } else return;
     event.preventDefault();
-    event.stopPropagation();
   }
 }

@@ -109,7 +109,8 @@ export class Changes {
       onState: (state, error) => this.#setState(state, error),
       onProgress: (revision) => this.#advance(revision),
       onChanges: (events, revision) => this.#receive(events, revision),
-      onCompacted: (revision) => this.#skip(`Changes up to revision ${revision} were compacted before they arrived.`, 250),
+      onCompacted: (revision) =>
+        this.#skip(`Changes up to revision ${revision} were compacted before they arrived.`, 250),
     });
   }
 
@@ -129,7 +130,10 @@ export class Changes {
     const at = Date.now();
     if (Math.abs(at - this.#second.began) >= 1000) this.#second = { began: at, changes: 0 };
     if (this.#second.changes > CHANGES_PER_SECOND_MAX) {
-      this.#skip(`Too many changes to follow: some after revision ${this.#revision} are not listed.`, OVERLOAD_PAUSE_MS);
+      this.#skip(
+        `Too many changes to follow: some after revision ${this.#revision} are not listed.`,
+        OVERLOAD_PAUSE_MS,
+      );
       return this.#setState("overloaded");
     }
     this.#second.changes += events.length;

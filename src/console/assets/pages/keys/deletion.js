@@ -37,7 +37,10 @@ export function withoutRetry(result) {
 export function confirmDeleteKey(key, shown) {
   const [summary, warning] = [h("p.muted"), h("div")];
   const describe = () =>
-    fill(summary, `Revision ${shown.revision}, ${size(shown.size)}. You can restore it from its history until that is compacted.`);
+    fill(
+      summary,
+      `Revision ${shown.revision}, ${size(shown.size)}. You can restore it from its history until that is compacted.`,
+    );
   describe();
   return formDialog({
     title: "Delete this key?",
@@ -51,7 +54,10 @@ export function confirmDeleteKey(key, shown) {
       shown = await readKey(key);
       if (!shown.exists) return toast("The key was already deleted");
       describe();
-      fill(warning, notice("warn", "Not deleted", "The key has just been changed. Confirm again to delete the new value."));
+      fill(
+        warning,
+        notice("warn", "Not deleted", "The key has just been changed. Confirm again to delete the new value."),
+      );
       return false;
     },
   });
@@ -82,7 +88,13 @@ class PrefixDeletion {
     const inParts = `They are deleted in parts of ${count(PART_KEYS)}, so clients can see a state in between.`;
     fill(
       this.summary,
-      h("p", h("strong", plural(total, "key")), " under ", h("code.wrap", showKey(this.scope.start)), " will be deleted."),
+      h(
+        "p",
+        h("strong", plural(total, "key")),
+        " under ",
+        h("code.wrap", showKey(this.scope.start)),
+        " will be deleted.",
+      ),
       h(
         "ul.key-sample.mono",
         entries.map(({ path }) => h("li.truncate", showKey(path))),
@@ -91,7 +103,10 @@ class PrefixDeletion {
       total > ATOMIC_KEYS_MAX && h("p.muted", inParts),
     );
     this.typed.value = "";
-    fill(this.confirmation, total > UNCONFIRMED_KEYS_MAX && field(["Type ", h("code", total), " to confirm"], this.typed));
+    fill(
+      this.confirmation,
+      total > UNCONFIRMED_KEYS_MAX && field(["Type ", h("code", total), " to confirm"], this.typed),
+    );
   }
 
   /**

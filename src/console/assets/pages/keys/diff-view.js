@@ -65,7 +65,9 @@ function lineContent(line, other, form) {
   };
   const endOf = (/** @type {string} */ text) => form === "hex" ? "" : /\r?\n$/.exec(text.slice(-2))?.[0] ?? "";
   const body = line.slice(0, line.length - endOf(line).length);
-  const [start, end] = other === undefined ? [0, 0] : changedSpan(body, other.slice(0, other.length - endOf(other).length));
+  const [start, end] = other === undefined
+    ? [0, 0]
+    : changedSpan(body, other.slice(0, other.length - endOf(other).length));
   const from = body.length > LINE_BYTES_MAX ? Math.max(start - LINE_BYTES_MAX / 10, 0) : 0;
   const to = Math.min(from + LINE_BYTES_MAX, body.length);
   const endNames = { "": "no line end", "\n": "LF", "\r\n": "CRLF" };

@@ -190,7 +190,9 @@ export function diffRows(edits, leftLength) {
       for (const run of runs) {
         for (let at = Math.max(from - first, 0); at < Math.min(to - first, rowsIn(run)); at++) {
           const { kind, count, paired = 0 } = run;
-          rows.push(kind === "skipped" ? { kind, count } : { kind, a: run.a + at, b: run.b + at, isPaired: at < paired });
+          rows.push(
+            kind === "skipped" ? { kind, count } : { kind, a: run.a + at, b: run.b + at, isPaired: at < paired },
+          );
         }
         first += rowsIn(run);
       }

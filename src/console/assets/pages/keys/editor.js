@@ -125,8 +125,12 @@ export class Editor {
   }
 
   async #cancel() {
-    const body = this.#isInDoubt ? "The last save may or may not have been applied." : "Your changes have not been saved.";
-    if (this.isDirty && !await confirm({ title: "Discard changes?", body, confirmLabel: "Discard", danger: true })) return;
+    const body = this.#isInDoubt
+      ? "The last save may or may not have been applied."
+      : "Your changes have not been saved.";
+    if (this.isDirty && !await confirm({ title: "Discard changes?", body, confirmLabel: "Discard", danger: true })) {
+      return;
+    }
     this.onClose(null);
   }
 
@@ -164,7 +168,8 @@ export class Editor {
     if (result.outcome === "rejected" && !this.signal.aborted) return fill(this.#message, rejection(result.error));
     if (result.outcome === "unknown" && !this.signal.aborted) {
       this.#isInDoubt = true;
-      const advice = "The value may have been saved, or may still be. Saving again is safe: it is applied at most once.";
+      const advice =
+        "The value may have been saved, or may still be. Saving again is safe: it is applied at most once.";
       return fill(this.#doubt, notice("warn", "Outcome unknown", `${sentence(result.error?.message ?? "")} ${advice}`));
     }
     if (reportWrite({ ...result, retry: null }, base.exists ? "Key saved" : "Key created")) this.#finish(key, value);
@@ -240,7 +245,9 @@ export class Editor {
 
   /** @param {Version} theirs */
   #merge(theirs) {
-    const merged = this.field.isInvalid ? null : merge(pack(this.base.value), pack(theirs.value), pack(this.field.draft.bytes()));
+    const merged = this.field.isInvalid
+      ? null
+      : merge(pack(this.base.value), pack(theirs.value), pack(this.field.draft.bytes()));
     if (merged === null) {
       const text = "Both changed the same lines. Copy what you need into your draft, then overwrite theirs.";
       fill(this.#message, notice("warn", "Not merged", text));
@@ -250,7 +257,10 @@ export class Editor {
     this.#setConflict(null);
     this.field.load(unpack(merged));
     this.#save.focus();
-    fill(this.#message, notice("info", "Merged, not saved yet", "The draft now has both changes. Review it, then save."));
+    fill(
+      this.#message,
+      notice("info", "Merged, not saved yet", "The draft now has both changes. Review it, then save."),
+    );
   }
 
   #compare() {

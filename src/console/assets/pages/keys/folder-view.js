@@ -28,7 +28,11 @@ function feedRow(entry) {
   return h(
     "li",
     isDelete ? badge("Deleted", "bad") : isNew ? badge("Created", "ok") : badge("Updated"),
-    h("a.mono.truncate.grow", { href: keyLink(key, { tab: "history", to: revision }), title: showKey(key) }, showKey(key)),
+    h(
+      "a.mono.truncate.grow",
+      { href: keyLink(key, { tab: "history", to: revision }), title: showKey(key) },
+      showKey(key),
+    ),
     h("span.muted.small.num", { title: "Revision" }, `#${revision}`),
     at,
   );
@@ -86,7 +90,11 @@ function keyCount(prefix, changes, signal) {
   const element = h("p.muted.key-count", "Counting…");
   const load = async () => {
     try {
-      const page = await get("/v1/kv", { query: { prefix: unpack(prefix), count_only: true }, signal, timeoutMs: 30_000 });
+      const page = await get("/v1/kv", {
+        query: { prefix: unpack(prefix), count_only: true },
+        signal,
+        timeoutMs: 30_000,
+      });
       fill(element, h("strong", plural(page.count, "key")), ` at revision ${page.revision}`);
       return true;
     } catch (error) {

@@ -5,7 +5,7 @@ import { toText } from "../../lib/bytes.js";
 /** @typedef {"text" | "json" | "yaml" | "hex"} Format */
 /** @typedef {{start: number, end: number, line: number}} Part A range of bytes, and the number of its first line. */
 
-const [TAB, LF, CR, SPACE, QUOTE, COMMA, COLON, BACKSLASH] = [..."\t\n\r \",:\\"].map((c) => c.charCodeAt(0));
+const [TAB, LF, CR, SPACE, QUOTE, COMMA, COLON, BACKSLASH] = [...'\t\n\r ",:\\'].map((c) => c.charCodeAt(0));
 
 /** Indentation can grow with the square of the input. Beyond this size, JSON is shown as it is stored. */
 const INDENTED_BYTES_MAX = 32 * 1024 * 1024;

@@ -91,7 +91,9 @@ export class History {
 
   /** @param {URLSearchParams} query */
   choose(query) {
-    const [from, to] = ["from", "to"].map((name) => /^\d{1,15}$/.test(query.get(name) ?? "") ? Number(query.get(name)) : null);
+    const [from, to] = ["from", "to"].map((name) =>
+      /^\d{1,15}$/.test(query.get(name) ?? "") ? Number(query.get(name)) : null
+    );
     this.#chosen = { from, to };
     this.#draw();
   }
@@ -128,7 +130,8 @@ export class History {
       checked: isChecked,
       "aria-label": `Compare ${side} revision ${revision}`,
       "data-key": `${side}-${revision}`,
-      onchange: () => navigate(keyLink(this.key, { tab: "history", ...this.#pair, [side]: revision }), { replace: true }),
+      onchange: () =>
+        navigate(keyLink(this.key, { tab: "history", ...this.#pair, [side]: revision }), { replace: true }),
     });
   }
 
@@ -153,7 +156,8 @@ export class History {
         button("Roll back", { icon: "undo", small: true, kind: "ghost", onclick, key: `roll-back-${row.revision}` });
     };
     /** @param {Version} row */
-    const change = (row) => !row.exists ? badge("Deleted", "bad") : row.version === 1 ? badge("Created", "ok") : badge("Updated");
+    const change = (row) =>
+      !row.exists ? badge("Deleted", "bad") : row.version === 1 ? badge("Created", "ok") : badge("Updated");
     /** @param {Version} row */
     const link = ({ revision }) => h("a.num", { href: keyLink(this.key, { tab: "history", to: revision }) }, revision);
     return table({
@@ -203,7 +207,9 @@ export class History {
     if (compared === this.#compared) return;
     this.#compared = compared;
     try {
-      const [before, after] = await Promise.all([from, to].map((revision) => readVersion(this.key, revision, this.signal)));
+      const [before, after] = await Promise.all(
+        [from, to].map((revision) => readVersion(this.key, revision, this.signal)),
+      );
       if (compared !== this.#compared) return;
       const title = from === 0 ? `The value of ${nameOf(after)}` : `From ${nameOf(before)} to ${nameOf(after)}`;
       fill(this.#diff, diffView(before.value, after.value, title));

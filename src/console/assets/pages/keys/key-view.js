@@ -157,7 +157,8 @@ export class KeyView {
 
   /** @param {Version} current */
   #absent({ revision }) {
-    const create = whyReadOnly(this.key) === null && button("Create this key", { icon: "plus", onclick: () => this.edit() });
+    const create = whyReadOnly(this.key) === null &&
+      button("Create this key", { icon: "plus", onclick: () => this.edit() });
     const text = revision > 0 && `It was deleted in revision ${revision}. Its history has the earlier values.`;
     return empty("This key does not exist", text, { icon: "file", action: create });
   }
@@ -178,7 +179,10 @@ export class KeyView {
     this.#shown = shown;
     const [scrolled, focused] = [this.#body.querySelector(".code")?.scrollTop ?? 0, document.activeElement];
     const hadFocus = this.#body.contains(focused);
-    fill(this.#body, history?.element ?? (current.exists ? valueView(this.key, current.value, this.#choices) : this.#absent(current)));
+    fill(
+      this.#body,
+      history?.element ?? (current.exists ? valueView(this.key, current.value, this.#choices) : this.#absent(current)),
+    );
     const code = this.#body.querySelector(".code");
     if (history || !(code instanceof HTMLElement)) return;
     code.scrollTop = scrolled;

@@ -58,7 +58,11 @@ export function readableScopes() {
   const grants = (session.grants ?? []).filter(({ right }) => right === "read" || right === "admin");
   const scopes = grants.map((grant) => {
     const [start, end] = [pack(grant.start), grant.end ? pack(grant.end) : ""];
-    return /** @type {Scope} */ ({ kind: grant.isPrefix ? "prefix" : end === `${start}\0` ? "key" : "range", start, end });
+    return /** @type {Scope} */ ({
+      kind: grant.isPrefix ? "prefix" : end === `${start}\0` ? "key" : "range",
+      start,
+      end,
+    });
   });
   /** @type {Scope[]} */
   let kept = [];
@@ -100,8 +104,9 @@ export function whyPrefixReadOnly(prefix) {
  */
 export function canCreateUnder(prefix) {
   if (mirrorReason((mirror) => prefix.startsWith(mirror))) return false;
-  return canWritePrefix(unpack(prefix)) || (session.grants ?? []).some(({ right, start, end }) =>
-    (right === "write" || right === "admin") &&
-    intersect(prefixScope(prefix), { kind: "range", start: pack(start), end: end ? pack(end) : "" }) !== null
-  );
+  return canWritePrefix(unpack(prefix)) ||
+    (session.grants ?? []).some(({ right, start, end }) =>
+      (right === "write" || right === "admin") &&
+      intersect(prefixScope(prefix), { kind: "range", start: pack(start), end: end ? pack(end) : "" }) !== null
+    );
 }

@@ -57,7 +57,11 @@ export class Sidebar {
   constructor(tree, signal) {
     this.tree = tree;
     this.signal = signal;
-    this.view = new TreeView("Keys", { activate: (row) => this.#activate(row), toggle: (row) => this.#toggle(row) }, signal);
+    this.view = new TreeView(
+      "Keys",
+      { activate: (row) => this.#activate(row), toggle: (row) => this.#toggle(row) },
+      signal,
+    );
     this.matches = new TreeView("Matching keys", { activate: (row) => navigate(keyLink(row.path)) }, signal);
     this.matches.element.hidden = true;
     this.element = h(
@@ -130,7 +134,9 @@ export class Sidebar {
     try {
       fill(this.#status, await this.#collect(parseKey(text), signal));
     } catch (error) {
-      if (!isAbort(error)) fill(this.#status, h("span.text-bad", `The search is incomplete. ${sentence(messageOf(error))}`));
+      if (!isAbort(error)) {
+        fill(this.#status, h("span.text-bad", `The search is incomplete. ${sentence(messageOf(error))}`));
+      }
     }
   }
 
@@ -145,7 +151,9 @@ export class Sidebar {
     let total = 0;
     for await (const { entries, examined } of search(this.tree.scopes, text, signal)) {
       signal.throwIfAborted();
-      for (const { path, hasLease } of entries) rows.set(path, { id: `key:${path}`, kind: "key", depth: 0, path, hasLease });
+      for (const { path, hasLease } of entries) {
+        rows.set(path, { id: `key:${path}`, kind: "key", depth: 0, path, hasLease });
+      }
       total += examined;
       this.matches.setRows([...rows.values()].slice(0, MATCHES_MAX));
       if (rows.size > MATCHES_MAX) return `The first ${MATCHES_MAX} matches. Type more to narrow the search.`;

@@ -98,7 +98,11 @@ export async function firstKeys(scope, limit, signal) {
  * @returns {Promise<{ versions: Version[], next: number | null, older: string, compacted: number }>}
  */
 export async function readHistory(key, options, signal) {
-  const page = await get("/v1/history", { query: { key: unpack(key), ...options }, signal, timeoutMs: VALUE_TIMEOUT_MS });
+  const page = await get("/v1/history", {
+    query: { key: unpack(key), ...options },
+    signal,
+    timeoutMs: VALUE_TIMEOUT_MS,
+  });
   const versions = page.versions.map((/** @type {Json} */ json) => versionOf(json));
   return { versions, next: page.next_revision, older: page.older, compacted: page.compacted_revision };
 }

@@ -24,7 +24,15 @@ function labelOf(row) {
 
 /** @param {Row} row */
 function contentOf(row) {
-  const icons = { folder: "folder", key: "file", error: "alert", more: "more", earlier: "more", loading: "", empty: "" };
+  const icons = {
+    folder: "folder",
+    key: "file",
+    error: "alert",
+    more: "more",
+    earlier: "more",
+    loading: "",
+    empty: "",
+  };
   return [
     h("span.tree-toggle", row.kind === "folder" && icon(row.isOpen ? "chevron-down" : "chevron-right")),
     icons[row.kind] && icon(icons[row.kind]),

@@ -87,7 +87,12 @@ export class Folder {
    * @param {number} limit
    */
   async #loadBefore(path, lead, limit) {
-    const before = await listEntries(this.scope, { after: path, order: "desc", limit: lead + 1, signal: this.tree.signal });
+    const before = await listEntries(this.scope, {
+      after: path,
+      order: "desc",
+      limit: lead + 1,
+      signal: this.tree.signal,
+    });
     await this.#load(before.entries[lead]?.path ?? null, limit);
   }
 
@@ -96,7 +101,9 @@ export class Folder {
   }
 
   reload() {
-    return this.#enqueue(() => this.#load(this.after, this.hasMore ? Math.max(this.#length, PAGE) : this.#length + PAGE));
+    return this.#enqueue(() =>
+      this.#load(this.after, this.hasMore ? Math.max(this.#length, PAGE) : this.#length + PAGE)
+    );
   }
 
   showMore() {
@@ -107,7 +114,9 @@ export class Folder {
   }
 
   showEarlier() {
-    return this.#enqueue(() => this.#loadBefore(this.entries?.[0]?.path ?? this.scope.start, PAGE, this.#length + PAGE));
+    return this.#enqueue(() =>
+      this.#loadBefore(this.entries?.[0]?.path ?? this.scope.start, PAGE, this.#length + PAGE)
+    );
   }
 
   /**

@@ -105,7 +105,9 @@ export class ValueField {
     const { hasBom, hasCrlf } = this.draft;
     const bytes = this.draft.bytes().subarray(hasBom ? 3 : 0);
     const indented = indentJson(bytes);
-    if (!indented) return fill(this.#problem, `Not indented: ${jsonError(toText(bytes) ?? "") ?? "it is nested too deeply"}`);
+    if (!indented) {
+      return fill(this.#problem, `Not indented: ${jsonError(toText(bytes) ?? "") ?? "it is nested too deeply"}`);
+    }
     const text = `${toText(indented)}${bytes.at(-1) === 10 ? "\n" : ""}`;
     this.load(new TextEncoder().encode(`${hasBom ? "\ufeff" : ""}${hasCrlf ? text.replaceAll("\n", "\r\n") : text}`));
   }

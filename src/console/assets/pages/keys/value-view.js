@@ -128,7 +128,13 @@ export function valueView(key, bytes, choices = {}) {
     indent.element,
     notes,
     text !== null && copyButton(text, "Copy the value"),
-    button("Download", { icon: "download", iconOnly: true, small: true, kind: "ghost", onclick: () => download(key, bytes) }),
+    button("Download", {
+      icon: "download",
+      iconOnly: true,
+      small: true,
+      kind: "ghost",
+      onclick: () => download(key, bytes),
+    }),
   );
   return h("div.pane", toolbar, body);
 }

@@ -20,7 +20,10 @@ function draw(element) {
  */
 export function countdown(remainingSeconds, ttlSeconds, readAt) {
   if (remainingSeconds === null) return h("span.muted", { title: "The leader did not respond" }, "Unknown");
-  const element = h("span.countdown", { "data-ends-at": readAt + remainingSeconds * 1000, "data-ttl-ms": ttlSeconds * 1000 });
+  const element = h("span.countdown", {
+    "data-ends-at": readAt + remainingSeconds * 1000,
+    "data-ttl-ms": ttlSeconds * 1000,
+  });
   draw(element);
   return element;
 }

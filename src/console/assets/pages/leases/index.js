@@ -16,6 +16,10 @@ export function render({ root, path, query, signal, setTitle }) {
       { label: "Leases", href: href(["leases"]), current: !showsLocks },
       { label: "Locks and elections", href: href(["leases", "locks"]), current: showsLocks },
     ]),
-    showsLocks ? lockList(query, signal) : id === null ? leaseList(query.get("after"), signal) : leaseDetails(id, signal),
+    showsLocks
+      ? lockList(query, signal)
+      : id === null
+      ? leaseList(query.get("after"), signal)
+      : leaseDetails(id, signal),
   );
 }

@@ -56,7 +56,11 @@ async function confirmRevoke(id, onDone) {
   await formDialog({
     title: `Revoke lease ${id}?`,
     body: [
-      h("p", h("strong", amount), " will be deleted, as will any key that is attached from now on. Its locks are released."),
+      h(
+        "p",
+        h("strong", amount),
+        " will be deleted, as will any key that is attached from now on. Its locks are released.",
+      ),
       keys.length > 0 && h(
         "ul.key-sample.mono",
         keys.slice(0, SAMPLE_KEYS).map((key) => h("li.truncate", showKey(key))),
@@ -78,7 +82,8 @@ async function confirmRevoke(id, onDone) {
 function revokeButton(lease, onDone) {
   const id = lease.id_string;
   const onclick = () => confirmRevoke(id, onDone);
-  return keysOf(lease).every((key) => canWrite(unpack(key))) && button("Revoke", { small: true, onclick, key: `revoke-${id}` });
+  return keysOf(lease).every((key) => canWrite(unpack(key))) &&
+    button("Revoke", { small: true, onclick, key: `revoke-${id}` });
 }
 
 /** @param {Json} lease */
@@ -101,7 +106,9 @@ export function leaseList(after, signal) {
   };
   /** @type {ReturnType<typeof live>} */
   const view = live(load, ({ leases, more, readAt }) => {
-    const text = `A lease deletes its keys unless a client keeps it alive.${isAdmin() ? "" : " You see your own leases."}`;
+    const text = `A lease deletes its keys unless a client keeps it alive.${
+      isAdmin() ? "" : " You see your own leases."
+    }`;
     const list = table({
       label: "Leases",
       rows: /** @type {Json[]} */ (leases),
@@ -117,7 +124,8 @@ export function leaseList(after, signal) {
     });
     const links = [
       after !== null && h("a.button", { href: href(["leases"]) }, "First page"),
-      more && leases.length > 0 && h("a.button", { href: href(["leases"], { after: leases.at(-1).id_string }) }, "Next page"),
+      more && leases.length > 0 &&
+      h("a.button", { href: href(["leases"], { after: leases.at(-1).id_string }) }, "Next page"),
     ];
     return [card({ flush: true }, list), links.some(Boolean) && h("div.row", links)];
   }, { signal, intervalMs: POLL_MS });
@@ -141,7 +149,12 @@ export function leaseDetails(id, signal) {
   };
   /** @type {ReturnType<typeof live>} */
   const view = live(load, (lease) => {
-    if (!lease) return card({}, empty(`There is no lease ${id}`, "It has expired, was revoked, or never existed.", { icon: "clock" }));
+    if (!lease) {
+      return card(
+        {},
+        empty(`There is no lease ${id}`, "It has expired, was revoked, or never existed.", { icon: "clock" }),
+      );
+    }
     const keys = keysOf(lease);
     const isCut = lease.more_keys || keys.length > LISTED_KEYS_MAX;
     const summary = facts([

@@ -55,7 +55,9 @@ function holderCell({ holder }) {
 /** @param {Json} lock */
 function waitersCell({ waiters, waiter_count: total }) {
   if (total === 0) return h("span.muted", "None");
-  const first = waiters.slice(0, WAITERS_LISTED).map((/** @type {Json} */ claim) => h("div", leaseAnchor(claim.lease_string)));
+  const first = waiters.slice(0, WAITERS_LISTED).map((/** @type {Json} */ claim) =>
+    h("div", leaseAnchor(claim.lease_string))
+  );
   return [first, total > first.length && h("div.muted.small", `and ${count(total - first.length)} more`)];
 }
 
@@ -80,11 +82,16 @@ export function lockList(query, signal) {
     .flatMap(({ start }) => wanted.startsWith(start) ? [wanted] : start.startsWith(wanted) ? [start] : []);
   const from = { scope: Math.max(parseInt(query.get("scope") ?? "") || 0, 0), cursor: query.get("cursor") };
   /** @type {(label: string, position?: Position) => HTMLElement} */
-  const link = (label, position) => h("a.button", { href: href(["leases", "locks"], { prefix: text || null, ...position }) }, label);
+  const link = (label, position) =>
+    h("a.button", { href: href(["leases", "locks"], { prefix: text || null, ...position }) }, label);
   const view = live((signal) => readLocks(prefixes, from, signal), ({ locks, next }) => {
     const none = next
-      ? empty("No locks so far", "Not all keys have been examined. Go to the next page, or filter by name.", { icon: "lock" })
-      : empty("No locks are held", "Locks and elections under the prefixes that you may read appear here.", { icon: "lock" });
+      ? empty("No locks so far", "Not all keys have been examined. Go to the next page, or filter by name.", {
+        icon: "lock",
+      })
+      : empty("No locks are held", "Locks and elections under the prefixes that you may read appear here.", {
+        icon: "lock",
+      });
     const list = table({
       label: "Locks",
       rows: locks,
@@ -92,7 +99,10 @@ export function lockList(query, signal) {
       columns: [
         { title: "Name", cell: nameCell },
         { title: "Holder's lease", cell: holderCell },
-        { title: "Time left", cell: ({ holder, readAt }) => countdown(holder.remaining_seconds, holder.ttl_seconds, readAt) },
+        {
+          title: "Time left",
+          cell: ({ holder, readAt }) => countdown(holder.remaining_seconds, holder.ttl_seconds, readAt),
+        },
         { title: "Fencing token", cell: ({ holder }) => holder.fencing_token },
         { title: "Waiting", cell: waitersCell },
       ],

@@ -3,7 +3,17 @@
 import re
 
 from ..browser import Console, Route, expect
-from ..keys_page import button, edit, editor, open_key, put_all, row, save, value, wait_live
+from ..keys_page import (
+    button,
+    edit,
+    editor,
+    open_key,
+    put_all,
+    row,
+    save,
+    value,
+    wait_live,
+)
 from ..lab import PASSWORD, quoted, wait_until
 from ..registry import first_view, scenario
 

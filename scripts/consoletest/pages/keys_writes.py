@@ -4,7 +4,18 @@ import json
 import re
 
 from ..browser import Console, Route, expect
-from ..keys_page import button, count, edit, editor, encoded, open_key, put_all, row, save, value
+from ..keys_page import (
+    button,
+    count,
+    edit,
+    editor,
+    encoded,
+    open_key,
+    put_all,
+    row,
+    save,
+    value,
+)
 from ..lab import wait_until
 from ..registry import scenario
 

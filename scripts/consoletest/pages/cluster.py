@@ -40,14 +40,14 @@ def the_verdict_follows_a_lost_member_and_a_lost_quorum(console: Console) -> Non
     page = console.open(node="n1")
     expect(verdict(page)).to_contain_text("The cluster is healthy")
     expect(zone(page, "frankfurt")).to_contain_text("Leader")
-    expect(zone(page, "amsterdam")).to_contain_text("May fail")
+    expect(zone(page, "amsterdam")).to_contain_text("Redundant")
 
     lab.stop("n3")
     expect(verdict(page).get_by_role("heading")).to_have_text("n3 is unreachable")
     expect(verdict(page)).to_contain_text("If one more voter fails, writes stop")
     expect(page.locator("#health")).to_have_text("1 member down")
     expect(zone(page, "paris")).to_contain_text("Down")
-    expect(zone(page, "amsterdam")).to_contain_text("Must not fail")
+    expect(zone(page, "amsterdam")).to_contain_text("Needed")
     page.get_by_role("button", name="Remove n2").click()
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("would lose its quorum")
     expect(page.get_by_role("button", name="Remove member")).to_be_disabled()
@@ -204,6 +204,7 @@ def a_critical_alarm_leads_and_its_keys_stay_text(console: Console) -> None:
     expect(page.locator(".alarm h3")).to_have_text(["A replica is quarantined: n2", "From a newer version: n2"])
     expect(page.locator(".alarm").first).to_contain_text("<img src=x onerror=alert(1)>")
     expect(page.locator(".differences")).to_contain_text("<img src=x onerror=alert(1)> to z (3 keys)")
+    expect(row(page, "n2")).to_contain_text("Quarantined")
     expect(page.locator("main img")).to_have_count(0)
 
 

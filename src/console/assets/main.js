@@ -8,6 +8,8 @@ import { authenticate } from "./shell/auth.js";
 import { header, markCurrent } from "./shell/header.js";
 import { ROUTES } from "./shell/routes.js";
 
+// Fetches the first page's modules meanwhile. The router reports a failure.
+(ROUTES.find(({ name }) => location.hash.startsWith(`#/${name}`)) ?? ROUTES[0]).load().catch(() => {});
 await authenticate();
 startHealth();
 

@@ -8,14 +8,13 @@ import { sentence } from "./format.js";
  * @typedef {Alarm & { title: string, isCritical: boolean, runbook: string | null, nodes: string[] }} AlarmGroup
  */
 
-/** Requests are rejected or about to be, or data is in danger. All other alarms are warnings. */
+/** The alarms that are critical in docs/monitoring/alerts.yml. All others are warnings. */
 const CRITICAL = new Set([
+  "backup_behind",
   "backup_broken",
-  "backup_damaged",
-  "backup_lost",
   "disk_nearly_full",
-  "member_forgot",
   "no_leader",
+  "open_files_low",
   "quorum_lost",
   "quota_full",
   "replica_mismatch",
@@ -80,7 +79,8 @@ export const RUNBOOKS = {
 function describe(alarm) {
   const [runbook, titles] = Object.entries(RUNBOOKS).find(([, titles]) => Object.hasOwn(titles, alarm.name)) ?? [];
   // A newer member may raise an alarm that this version does not know.
-  const title = titles?.[alarm.name] ?? sentence(alarm.name.replaceAll("_", " ")).slice(0, -1);
+  const headline = titles?.[alarm.name] ?? sentence(alarm.name.replaceAll("_", " ")).slice(0, -1);
+  const title = ["", "cluster"].includes(alarm.subject) ? headline : `${headline}: ${alarm.subject}`;
   return { ...alarm, title, runbook: runbook ?? null, isCritical: CRITICAL.has(alarm.name), nodes: [alarm.node] };
 }
 

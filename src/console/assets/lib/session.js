@@ -20,11 +20,14 @@ export const session = {
   valueBytesMax: /** @type {number | null} */ (null),
 };
 
-/** Fires "change" when `session` has changed. */
+/** Fires "change" when `session` has changed, and "authenticated" or "unauthenticated" after each check. */
 export const sessionEvents = new EventTarget();
 
 const EMPTY = new Uint8Array();
 const TIMEOUT_MS = 1500;
+
+/** @type {string | null} The credentials that `session` describes. */
+let acceptedHeader = null;
 
 /** @type {Record<Right, Right[]>} */
 const IMPLIED_BY = {
@@ -86,7 +89,12 @@ export async function refreshSession() {
   const header = authorization();
   try {
     const identity = await identify(header);
-    if (header === authorization()) change(identity ?? { enabled: session.enabled || header !== null });
+    if (header !== authorization()) return true;
+    // New credentials may be another user's.
+    const unknown = header === acceptedHeader ? {} : { enabled: header !== null, user: null, roles: [], grants: null };
+    acceptedHeader = header;
+    change(identity ?? unknown);
+    sessionEvents.dispatchEvent(new Event("authenticated"));
     return true;
   } catch (error) {
     if (!(error instanceof ApiError) || error.status !== 401) throw error;

@@ -15,6 +15,7 @@
  * @property {number} priority
  * @property {"promotion" | "removal" | null} pending
  * @property {string | null} version
+ * @property {boolean} [isQuarantined] Not in the response: the Cluster page derives it from the alarms.
  */
 /** @typedef {{ zone: string, voters: number, may_fail: boolean, may_fail_now: boolean }} Zone */
 /** @typedef {{ voters: number, needed: number, reachable: number, spare: number }} Quorum */

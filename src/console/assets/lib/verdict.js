@@ -73,12 +73,12 @@ function withLeader(health, cluster) {
   const alarms = alarmsOf(health);
   const down = cluster.members.filter((member) => !member.reachable);
   const serving = `The cluster has a leader and a quorum. ${tolerance(cluster)}`;
-  const active = plural(alarms.length, "active alarm");
+  const active = plural(alarms.length, "alarm");
   /** @type {(tone: Verdict["tone"]) => Verdict} */
   const ofFirstAlarm = (tone) => {
-    const [{ title, subject, action }] = alarms;
+    const [{ title, detail, action }] = alarms;
     const others = alarms.length > 1 ? ` ${plural(alarms.length - 1, "more alarm is", "more alarms are")} active.` : "";
-    return { tone, label: active, title: `${title}: ${subject}`, impact: serving + others, action: sentence(action) };
+    return { tone, label: active, title, impact: sentence(detail) + others, action: sentence(action) };
   };
   if (alarms[0]?.isCritical) return ofFirstAlarm("bad");
   if (down.length) {

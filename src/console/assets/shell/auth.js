@@ -29,7 +29,9 @@ function requireSignIn() {
     forget();
     closeDialogs();
     app.hidden = true;
-    await new Promise((resolve) => fill(gate, signInView(reason, () => resolve(null))));
+    fill(gate, signInView(reason));
+    // Credentials can also come from a page: enabling authentication returns a token.
+    await new Promise((resolve) => sessionEvents.addEventListener("authenticated", resolve, { once: true }));
     fill(gate);
     app.hidden = false;
     signingIn = null;

@@ -90,7 +90,12 @@ export function header() {
     "header.top",
     h(
       "div.top-inner",
-      h("a.brand", { href: "#/" }, h("img", { src: "logo.svg", alt: "", width: 26, height: 26 }), "Quorate"),
+      h(
+        "a.brand",
+        { href: "#/", "aria-label": "Quorate" },
+        h("img", { src: "logo.svg", alt: "", width: 26, height: 26 }),
+        h("span", "Quorate"),
+      ),
       h("nav.nav", { "aria-label": "Pages" }, links),
       h("div.top-tools", healthPill(), help, themeButton(), account()),
     ),

@@ -48,11 +48,8 @@ async function withToken(text) {
   await useToken(token);
 }
 
-/**
- * @param {string | null} reason Why the user must sign in again.
- * @param {() => void} onSignedIn
- */
-export function signInView(reason, onSignedIn) {
+/** @param {string | null} reason Why the user must sign in again. */
+export function signInView(reason) {
   const user = input({ name: "username", autocomplete: "username", required: true });
   const password = input({ name: "password", type: "password", autocomplete: "current-password", required: true });
   const token = input({ type: "password", required: true });
@@ -70,7 +67,6 @@ export function signInView(reason, onSignedIn) {
   async function signIn() {
     try {
       await (token.isConnected ? withToken(token.value) : withPassword(user.value.trim(), password.value));
-      onSignedIn();
     } catch (error) {
       fill(problem, errorNotice(error));
       (token.isConnected ? token : password).select();

@@ -8,7 +8,7 @@ import { card } from "../../ui/layout.js";
 const SHOWN_MAX = 50;
 
 /** @param {import("../../lib/alarms.js").AlarmGroup} alarm */
-function alarmItem({ name, title, subject, isCritical, detail, action, runbook, nodes, since_unix_ms }) {
+function alarmItem({ name, title, isCritical, detail, action, runbook, nodes, since_unix_ms }) {
   return h(
     "li.alarm",
     h(
@@ -16,7 +16,7 @@ function alarmItem({ name, title, subject, isCritical, detail, action, runbook, 
       h(
         "div.row",
         badge(isCritical ? "Critical" : "Warning", isCritical ? "bad" : "warn"),
-        h("h3", `${title}: ${subject}`),
+        h("h3", title),
       ),
       h("p", sentence(detail)),
       h("p.muted.small", h("code", name), ` · raised by ${list(nodes)} `, time(since_unix_ms)),

@@ -49,8 +49,9 @@ export function dryRunDialog({ title, intro, fields, plan, effect, applyLabel, d
       const { data } = await request(planned.method, planned.path, { json: planned.json, query: { dry_run: true } });
       // The fields have changed meanwhile.
       if (current !== generation) return;
-      const warnings = /** @type {string[]} */ (data.warnings).map((text) => notice("warn", null, sentence(text)));
-      fill(result, h("h3", "Dry run: nothing has changed yet"), effect(data), warnings);
+      const warnings = /** @type {string[]} */ (data.warnings).map((text) => h("p", sentence(text)));
+      const warning = warnings.length > 0 && notice("warn", null, h("div.stack-s", warnings));
+      fill(result, h("h3", "Dry run: nothing has changed yet"), effect(data), warning);
       shown = planned;
       apply.disabled = false;
     } catch (error) {

@@ -13,6 +13,17 @@ import { topologyCard } from "./topology.js";
 import { trends } from "./trends.js";
 import { verificationCard } from "./verification.js";
 
+/**
+ * The cluster with its quarantined members marked; null while the node knows no members.
+ * @param {import("../../lib/types.js").Health} data
+ */
+function clusterOf(data) {
+  if (!data.cluster?.members.length) return null;
+  const names = alarmsOf(data).filter(({ name }) => name === "replica_quarantined").map(({ subject }) => subject);
+  const members = data.cluster.members.map((member) => ({ ...member, isQuarantined: names.includes(member.name) }));
+  return { ...data.cluster, members };
+}
+
 /** @param {import("../../lib/router.js").Page} page */
 export function render({ root, signal }) {
   /** @type {import("../../lib/poll.js").Poller<import("./series.js").Series>} */
@@ -30,7 +41,7 @@ export function render({ root, signal }) {
   function draw() {
     const { data, error } = health.state;
     const recent = isStale(series) ? null : series.state.data;
-    const cluster = data?.cluster?.members.length ? data.cluster : null;
+    const cluster = data && clusterOf(data);
     update(verdict, data || error ? summary(health.state, recent) : loading());
     update(alarms, data && alarmsCard(alarmsOf(data), data.alarms?.silent ?? []));
     update(topology, data && cluster && topologyCard(cluster, data.status, recent));

@@ -13,7 +13,8 @@ const LAG_NOTABLE = 1000;
  * @param {Member} member
  * @returns {{ tone: "ok" | "warn" | "bad", label: string }}
  */
-export function memberState({ reachable, pending, lag_entries }) {
+export function memberState({ reachable, pending, lag_entries, isQuarantined }) {
+  if (isQuarantined) return { tone: "bad", label: "Quarantined" };
   if (!reachable) return { tone: "bad", label: "Unreachable" };
   if (pending) return { tone: "warn", label: pending === "promotion" ? "Joining" : "Leaving" };
   return (lag_entries ?? 0) > LAG_NOTABLE ? { tone: "warn", label: "Catching up" } : { tone: "ok", label: "Up" };

@@ -1,7 +1,7 @@
 // The top of the page: the verdict, what to do, and the few figures that back it up.
 
 import { h } from "../../lib/dom.js";
-import { compact, count, latency, list } from "../../lib/format.js";
+import { compact, count, latency, plural } from "../../lib/format.js";
 import { hasLeader, verdictOf } from "../../lib/verdict.js";
 import { toneIcon } from "../../ui/icons.js";
 import { stat } from "../../ui/layout.js";
@@ -13,15 +13,16 @@ import { highest, latest, READS, total, WRITES } from "./series.js";
 
 /** @param {Cluster} cluster */
 function zoneTolerance({ zones = [], members }) {
-  const label = "Data centre that may fail";
-  if (members.every((member) => !member.zone)) return stat(label, "–", "No member has a --zone");
+  const label = "Can survive losing";
+  if (members.every((member) => !member.zone)) return stat("Data centres", "–", "No member has a zone");
   // A data centre that is down already cannot fail.
   const isUp = (/** @type {string} */ zone) => members.some((member) => member.zone === zone && member.reachable);
-  const withVoters = zones.filter((zone) => zone.voters > 0);
-  const spare = withVoters.filter((zone) => zone.may_fail_now && isUp(zone.zone));
-  if (!spare.length) return stat(label, h("span.text-warn", "None"), "The quorum needs each one");
-  if (spare.length === withVoters.length) return stat(label, "Any one", `of ${withVoters.length}`);
-  return stat(label, `${spare.length} of ${withVoters.length}`, list(spare.map(({ zone }) => zone || "(no zone)")));
+  const up = zones.filter((zone) => zone.voters > 0 && isUp(zone.zone));
+  const spare = up.filter((zone) => zone.may_fail_now);
+  const note = `of ${plural(up.length, "data centre")}`;
+  if (!spare.length) return stat(label, h("span.text-warn", "None"), note);
+  if (spare.length === up.length) return stat(label, "Any one", note);
+  return stat(label, spare.map(({ zone }) => zone || "(no zone)").join(" or "), "but no other data centre");
 }
 
 /**
@@ -35,10 +36,11 @@ function figures(cluster, status, series) {
   const tone = quorum.reachable < quorum.needed ? "text-bad" : quorum.reachable < quorum.voters && "text-warn";
   const [requests, writes] = [[...READS, ...WRITES], WRITES].map((names) => series && latest(total(series, names)));
   const [median, tail] = ["write_p50_ms", "write_p99_ms"].map((name) => series && latest(highest(series, name)));
-  const term = `term ${count(cluster.term)}`;
+  const term = `Term ${count(cluster.term)}`;
+  const compacted = status.compacted_revision;
   return h(
     "div.verdict-figures",
-    stat("Leader", leader?.name ?? h("span.text-bad", "None"), leader?.zone ? `${leader.zone}, ${term}` : term),
+    stat("Leader", leader?.name ?? h("span.text-bad", "None"), leader?.zone ? `${term}, in ${leader.zone}` : term),
     stat(
       "Voters reachable",
       h("span", { class: tone }, `${quorum.reachable} of ${quorum.voters}`),
@@ -47,7 +49,7 @@ function figures(cluster, status, series) {
     zoneTolerance(cluster),
     stat("Requests per second", compact(requests), writes !== null && `${compact(writes)} are writes`),
     stat("Write latency, p99", latency(tail), median !== null && `Median ${latency(median)}`),
-    stat("Revision", count(status.revision), `History from ${count(Math.max(status.compacted_revision, 1))}`),
+    stat("Revision", count(status.revision), compacted ? `History from ${count(compacted)}` : "Never compacted"),
   );
 }
 

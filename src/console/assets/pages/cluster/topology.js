@@ -90,9 +90,12 @@ function linkLabel({ tone, text, note }, style) {
  */
 function zoneBadge({ zone, members }, cluster) {
   const report = cluster.zones?.find((report) => report.zone === zone);
-  if (!members.some((member) => member.reachable)) return badge("Down", "bad");
+  // Without a leader, this node may be the one that is cut off.
   if (!report || !hasLeader(cluster)) return null;
-  return report.may_fail_now ? badge("May fail", "ok") : badge("Must not fail", "warn");
+  if (!members.some((member) => member.reachable)) return badge("Down", "bad");
+  const element = report.may_fail_now ? badge("Redundant", "ok") : badge("Needed", "warn");
+  element.title = `The reachable voters elsewhere are ${report.may_fail_now ? "a" : "no"} quorum`;
+  return element;
 }
 
 /**
@@ -123,9 +126,9 @@ function band(states) {
   const xOf = (index) => states.length === 2 ? [19, 81][index] : (index + 0.5) * 100 / states.length;
   const lines = states.map(({ tone }, index) => {
     const [from, to] = [50 + (xOf(index) - 50) / 4, xOf(index)];
-    return svg("path", { "data-tone": tone, d: `M${from} 0C${from} 60 ${to} 30 ${to} 100` });
+    return svg("path", { "data-tone": tone, d: `M${from} 0C${from} 55 ${to} 45 ${to} 100` });
   });
-  const labels = states.map((state, index) => linkLabel(state, { left: `${50 + (xOf(index) - 50) * 0.75}%` }));
+  const labels = states.map((state, index) => linkLabel(state, { left: `${50 + (xOf(index) - 50) * 0.625}%` }));
   return h(
     "div.band",
     svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true }, lines),

@@ -71,7 +71,10 @@ function rangeOf(series, seconds) {
 function coverage({ data, error, at }, spanMs) {
   if (error && at) return h("span.text-warn", `Stale since ${clockTime(at)}`);
   const missing = (data?.members ?? []).filter((member) => !member.series).map((member) => member.name);
-  return [`Last ${duration(spanMs)}`, missing.length > 0 && h("span.text-warn", `, without ${list(missing)}`)];
+  return [
+    spanMs > 3_500_000 ? "Last hour" : `Last ${duration(spanMs)}`,
+    missing.length > 0 && h("span.text-warn", `, without ${list(missing)}`),
+  ];
 }
 
 /** @param {import("../../lib/poll.js").Poller<Series>} poller */

@@ -204,7 +204,7 @@ def the_largest_value_is_shown_compared_and_edited_in_parts(console: Console) ->
     save(page)
     assert console.lab.get("largest") == stored.replace(name.encode(), name.replace("é", "ü").encode())
     page.get_by_role("link", name="History").click()
-    expect(page.locator(".diff mark")).to_have_text(["é", "ü"])
+    expect(page.locator(".diff mark")).to_have_text([name.strip('"'), name.strip('"').replace("é", "ü")])
     console.lab.call("DELETE", "/v1/kv/largest")
 
 

@@ -12,6 +12,7 @@ import { visible } from "./value-view.js";
 const PART_ROWS = 400;
 /** Of a longer line, only so many bytes around its first difference are shown. */
 const LINE_BYTES_MAX = 1000;
+const WORD_BYTES_MAX = 16;
 const HEX_WIDTH = 16;
 
 /**
@@ -39,16 +40,30 @@ function comparable(before, after) {
 /**
  * @param {string} line
  * @param {string} other
- * @returns {[number, number]} The bytes of `line` that differ from `other`, widened to whole characters.
+ * @param {boolean} isHex
+ * @returns {[number, number]} The bytes of `line` that differ from `other`, widened to whole words.
  */
-function changedSpan(line, other) {
+function changedSpan(line, other, isHex) {
   let [start, end] = [0, line.length];
   while (start < end && line[start] === other[start]) start++;
   for (let at = other.length; end > start && at > start && line[end - 1] === other[at - 1]; at--) end--;
-  const isInsideCharacter = (/** @type {number} */ at) => (line.charCodeAt(at) & 0xc0) === 0x80;
-  while (start > 0 && isInsideCharacter(start)) start--;
-  while (isInsideCharacter(end)) end++;
+  if (isHex) return [start, end];
+  start = boundary(line, start);
+  for (let step = 0; step < 3 && (line.charCodeAt(end) & 0xc0) === 0x80; step++) end++;
+  if (start === end) return [start, end];
+  for (let step = 0; step < WORD_BYTES_MAX && /\w/.test(line.charAt(start - 1)); step++) start--;
+  for (let step = 0; step < WORD_BYTES_MAX && /\w/.test(line.charAt(end)); step++) end++;
   return [start, end];
+}
+
+/**
+ * The nearest position at or before `at` that does not split a character.
+ * @param {string} line
+ * @param {number} at
+ */
+function boundary(line, at) {
+  for (let step = 0; step < 3 && at > 0 && (line.charCodeAt(at) & 0xc0) === 0x80; step++) at--;
+  return at;
 }
 
 /**
@@ -67,9 +82,9 @@ function lineContent(line, other, form) {
   const body = line.slice(0, line.length - endOf(line).length);
   const [start, end] = other === undefined
     ? [0, 0]
-    : changedSpan(body, other.slice(0, other.length - endOf(other).length));
-  const from = body.length > LINE_BYTES_MAX ? Math.max(start - LINE_BYTES_MAX / 10, 0) : 0;
-  const to = Math.min(from + LINE_BYTES_MAX, body.length);
+    : changedSpan(body, other.slice(0, other.length - endOf(other).length), form === "hex");
+  const from = body.length > LINE_BYTES_MAX ? boundary(body, Math.max(start - LINE_BYTES_MAX / 10, 0)) : 0;
+  const to = boundary(body, Math.min(from + LINE_BYTES_MAX, body.length));
   const endNames = { "": "no line end", "\n": "LF", "\r\n": "CRLF" };
   return [
     from > 0 && h("span.escape", `${count(from)} bytes …`),

@@ -46,6 +46,13 @@ export class Editor {
   #review = h("div");
   #doubt = h("div");
   #message = h("div");
+  #reviewButton = button("Review changes", {
+    kind: "ghost",
+    onclick: () => {
+      this.#isReviewing = !this.#isReviewing;
+      this.#compare();
+    },
+  });
   #save = button("Save", { kind: "primary", onclick: () => this.#submit() });
 
   /**
@@ -63,10 +70,6 @@ export class Editor {
     this.ttl = input({ placeholder: "Never", value: edit.ttl });
     const onInput = throttled(() => this.#compare(), 400, signal);
     this.field = new ValueField(edit.value ?? edit.base.value, { fileName: () => this.key, onInput });
-    const review = () => {
-      this.#isReviewing = !this.#isReviewing;
-      this.#compare();
-    };
     this.element = h(
       "div.stack.editor",
       this.isNew && h(
@@ -83,7 +86,7 @@ export class Editor {
         "div.row",
         this.#save,
         button("Cancel", { onclick: () => this.#cancel() }),
-        !this.isNew && button("Review changes", { kind: "ghost", onclick: review }),
+        !this.isNew && this.#reviewButton,
         this.#moved,
       ),
     );
@@ -222,6 +225,7 @@ export class Editor {
   /** @param {Version | null} theirs */
   #setConflict(theirs) {
     this.#theirs = theirs;
+    this.#reviewButton.hidden = theirs !== null;
     fill(this.#moved);
     fill(this.#save, !theirs ? "Save" : theirs.exists ? "Overwrite theirs" : "Create the key again");
     this.#save.classList.toggle("danger", Boolean(theirs?.exists));

@@ -3,13 +3,15 @@
 import { ApiError } from "../../lib/api.js";
 import { toText } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
-import { ago, count, dateTime, sentence } from "../../lib/format.js";
-import { badge, button, copyButton, time } from "../../ui/controls.js";
+import { count, dateTime, sentence } from "../../lib/format.js";
+import { badge, button, copyButton } from "../../ui/controls.js";
 import { icon } from "../../ui/icons.js";
 import { errorNotice, notice } from "../../ui/states.js";
 import { folderLink, foldersOf, showKey, unpack } from "./bytestring.js";
 
 const CRUMBS_MAX = 12;
+/** Bounds this close are shown as one time. The store samples the time about once a minute. */
+const NARROW_MS = 120_000;
 
 /**
  * A key or prefix as a heading, with links to the folders above it.
@@ -38,13 +40,21 @@ export function readOnlyBadge(reason) {
  * @param {import("./store.js").Version} version
  */
 export function writtenAt({ notBefore, notAfter }) {
-  if (notBefore === null) return notAfter === null ? "–" : h("span", "before ", time(notAfter));
-  if (notBefore === notAfter) return time(notAfter);
-  const title = `Between ${dateTime(notBefore)} and ${notAfter === null ? "now" : dateTime(notAfter)}`;
-  const isRecent = Date.now() - notBefore < 120_000;
-  if (isRecent) return h("span", { title }, "in the last 2 min");
-  const isNarrow = (notAfter ?? Date.now()) - notBefore < Math.max(120_000, (Date.now() - notBefore) / 10);
-  return h("span", { title }, isNarrow ? `about ${ago(notBefore)}` : `${ago(notBefore)} or later`);
+  const known = notBefore ?? notAfter;
+  if (known === null) return "–";
+  if (notBefore === notAfter) return h("span", { title: dateTime(known) }, dateTime(known).slice(0, 19));
+  const isNarrow = notBefore !== null && (notAfter ?? Date.now()) - notBefore < NARROW_MS;
+  const word = isNarrow ? "about" : notBefore === null ? "before" : "after";
+  const bounds = [
+    notBefore !== null && `Not before ${dateTime(notBefore)}.`,
+    notAfter !== null && `Not after ${dateTime(notAfter)}.`,
+  ];
+  return h(
+    "span",
+    { title: bounds.filter(Boolean).join(" ") },
+    h("span.muted", `${word} `),
+    dateTime(known).slice(0, 16),
+  );
 }
 
 /**

@@ -70,7 +70,14 @@ export function readableScopes() {
     if (kept.some((outer) => intersect(scope, outer) === scope)) continue;
     kept = [...kept.filter((inner) => intersect(inner, scope) !== inner), scope];
   }
-  return kept.sort((a, b) => a.start < b.start ? -1 : 1);
+  kept.sort((a, b) => a.start < b.start ? -1 : 1);
+  // Only a range can overlap another scope in part. It gives way, so that no key is in the tree twice.
+  kept.slice(1).forEach((next, at) => {
+    if (!intersect(kept[at], next)) return;
+    if (kept[at].kind === "range") kept[at].end = next.start;
+    else next.start = kept[at].end;
+  });
+  return kept.filter(({ start, end }) => end === "" || start < end);
 }
 
 /** @param {(mirror: string) => boolean} matches */

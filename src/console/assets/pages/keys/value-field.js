@@ -22,7 +22,7 @@ const MODES = /** @type {const} */ ([
 export class ValueField {
   element = h("div.pane");
   #area = textarea({ "aria-label": "Value", class: "value-area" });
-  #status = h("span.muted.small.grow.wrap");
+  #status = h("span.muted.small.pane-notes");
   #problem = h("p.pane-problem.text-bad.small", { role: "alert" });
   #part = 0;
   /** Whether the text area holds something that is not in the draft, because it is invalid. */
@@ -141,6 +141,7 @@ export class ValueField {
       "div.pane-bar.row",
       this.#modes(),
       this.#status,
+      h("span.grow"),
       isJson && button("Indent", { small: true, kind: "ghost", onclick: () => this.#indent() }),
       button("Load a file", { small: true, kind: "ghost", onclick: () => this.#upload() }),
       button("Download the draft", { icon: "download", iconOnly: true, small: true, kind: "ghost", onclick: save }),

@@ -95,7 +95,7 @@ export function valueView(key, bytes, choices = {}) {
   const text = toText(bytes);
   const ends = text === null ? "LF" : lineEnds(text);
   const detected = detectFormat(bytes, key);
-  const [body, notes] = [h("div"), h("span.muted.small.grow")];
+  const [body, notes] = [h("div"), h("span.muted.small.pane-notes")];
   const indent = checkbox("Indent", { checked: !choices.isAsStored });
 
   function draw() {
@@ -127,6 +127,7 @@ export function valueView(key, bytes, choices = {}) {
     }),
     indent.element,
     notes,
+    h("span.grow"),
     text !== null && copyButton(text, "Copy the value"),
     button("Download", {
       icon: "download",

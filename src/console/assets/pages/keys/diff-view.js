@@ -1,6 +1,6 @@
 // Shows the difference between two values as a unified diff, one part at a time.
 
-import { equal, show, toText } from "../../lib/bytes.js";
+import { equal, toText } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
 import { pack, unpack } from "./bytestring.js";
@@ -13,6 +13,8 @@ const PART_ROWS = 400;
 /** Of a longer line, only so many bytes around its first difference are shown. */
 const LINE_BYTES_MAX = 1000;
 const WORD_BYTES_MAX = 16;
+/** Larger JSON is compared as it is stored: splitting millions of lines would block the page. */
+const INDENTED_BYTES_MAX = 8 * 1024 * 1024;
 const HEX_WIDTH = 16;
 
 /**
@@ -31,7 +33,7 @@ function comparable(before, after) {
   const [left, right] = values.map((bytes) => splitLines(pack(bytes)));
   // JSON that has its own lines is compared as it is stored, so that a change of white space shows.
   if (formats.every((format) => format === "json") && left.length <= 1 && right.length <= 1) {
-    const [a, b] = values.map((bytes) => bytes.length > 0 ? indentJson(bytes) : bytes);
+    const [a, b] = values.map((bytes) => bytes.length > 0 ? indentJson(bytes, INDENTED_BYTES_MAX) : bytes);
     if (a && b && !equal(a, b)) return { sides: [splitLines(pack(a)), splitLines(pack(b))], form: "json" };
   }
   return { sides: [left, right], form: "text" };
@@ -76,7 +78,7 @@ function lineContent(line, other, form) {
   const text = (piece) => {
     const bytes = unpack(piece);
     if (form === "hex") return Array.from(bytes, (byte) => `${byte.toString(16).padStart(2, "0")} `).join("");
-    return visible(toText(bytes) ?? show(bytes));
+    return visible(toText(bytes) ?? piece.replace(/[\x80-\xff]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16)}`));
   };
   const endOf = (/** @type {string} */ text) => form === "hex" ? "" : /\r?\n$/.exec(text.slice(-2))?.[0] ?? "";
   const body = line.slice(0, line.length - endOf(line).length);

@@ -95,11 +95,11 @@ function writeIndented(bytes, out) {
  * Returns `null` if the bytes are not JSON, or the result would be too large.
  * @param {Uint8Array} bytes
  */
-export function indentJson(bytes) {
+export function indentJson(bytes, bytesMax = INDENTED_BYTES_MAX) {
   const text = toText(bytes);
   if (text === null || jsonError(text) !== null) return null;
   const length = writeIndented(bytes, new Uint8Array());
-  if (length > INDENTED_BYTES_MAX) return null;
+  if (length > bytesMax) return null;
   const out = new Uint8Array(length).fill(SPACE);
   writeIndented(bytes, out);
   return out;

@@ -47,7 +47,7 @@ export function duration(ms) {
   /** @type {(size: number, unit: string, smallSize: number, smallUnit: string) => string} */
   const pair = (size, unit, smallSize, smallUnit) => {
     const [large, small] = [Math.floor(seconds / size), Math.floor(seconds % size / smallSize)];
-    return small && large < 10 ? `${large} ${unit} ${small} ${smallUnit}` : `${large} ${unit}`;
+    return small && (large < 10 || unit === "h") ? `${large} ${unit} ${small} ${smallUnit}` : `${large} ${unit}`;
   };
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return pair(60, "min", 1, "s");

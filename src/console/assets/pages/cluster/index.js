@@ -29,7 +29,8 @@ export function render({ root, signal }) {
   /** @type {import("../../lib/poll.js").Poller<import("./series.js").Series>} */
   const series = poll((signal) => get("/v1/cluster/series", { signal }), { signal, intervalMs: 10_000 });
   const charts = trends(series);
-  const [verdict, alarms, topology, members] = [1, 2, 3, 4].map(() => h("div.stack"));
+  const [verdict, alarms, topology] = [h("div.stack"), h("div.stack"), h("div.stack")];
+  const members = h("div.stack.members");
   const details = h(
     "div.stack.cluster-details",
     h("div.cluster-overview", topology, charts.traffic),

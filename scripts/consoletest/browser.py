@@ -31,6 +31,7 @@ from .lab import WAIT_SECONDS, Lab
 __all__ = ["DESKTOP", "PHONE", "Chromium", "Console", "Error", "Locator", "Page", "Route", "expect", "launch"]
 
 DESKTOP, PHONE = (1360, 860), (375, 740)
+SCREENSHOT_HEIGHT_MAX = 5000
 FLAGS = [
     "--disable-background-networking",
     "--disable-component-update",
@@ -193,9 +194,13 @@ class Console:
             self.problems.append(f"horizontal overflow: {overflow}")
 
     def screenshot(self, file: Path) -> None:
-        # A modal dialog covers only the viewport. Hiding the caret would need an inline style, which the policy forbids.
-        is_modal = self.page.locator("dialog:modal").count() > 0
-        self.page.screenshot(path=file, full_page=not is_modal, caret="initial")
+        """Enlarges the viewport to the whole page first. Otherwise fixed bars would cover the middle of the picture."""
+        size = self.page.viewport_size
+        if size and not self.page.locator("dialog:modal").count():
+            height = self.page.evaluate("() => document.documentElement.scrollHeight")
+            self.page.set_viewport_size({"width": size["width"], "height": min(height, SCREENSHOT_HEIGHT_MAX)})
+        # Hiding the caret would need an inline style, which the policy forbids.
+        self.page.screenshot(path=file, caret="initial")
 
     def check(self) -> None:
         """Fails if the console has done something that it must never do."""

@@ -284,10 +284,9 @@ def enabling_asks_for_the_setup_secret(console: Console) -> None:
     file.write_text(secret)
     with console.lab.other("guarded", flags=["--setup-secret-file", file]) as lab:
         page = console.open("#/access", lab=lab)
+        token = enable_authentication(page)
         page.get_by_label("Setup secret", exact=True).fill(secret)
         button(page, "Continue").click()
-        expect(page.get_by_text("No users yet")).to_be_visible()
-        token = enable_authentication(page)
         expect(row_with(page, "root")).to_contain_text("you")
         assert status_with(lab, token) == 200
 
@@ -359,7 +358,7 @@ def token_secret(console: Console) -> None:
 
 @view()
 def audit(console: Console) -> None:
-    show_table(console, "#/access/audit?request=secrets/")
+    show_table(console, "#/access/audit?key=secrets/payment-provider")
 
 
 @view(member_down=False)

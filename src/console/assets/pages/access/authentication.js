@@ -9,6 +9,7 @@ import { refreshSession, useToken } from "../../lib/session.js";
 import { button, codeBlock } from "../../ui/controls.js";
 import { confirm, formDialog } from "../../ui/dialog.js";
 import { checkbox, field, input } from "../../ui/forms.js";
+import { card } from "../../ui/layout.js";
 import { notice } from "../../ui/states.js";
 import { reportWrite, toast } from "../../ui/toast.js";
 
@@ -68,7 +69,10 @@ async function disable() {
   await refreshSession().catch(() => {});
 }
 
-export const disableButton = () => button("Disable authentication", { kind: "ghost", onclick: disable });
+export function enabledCard() {
+  const status = h("div", h("h2", "Authentication is enabled"), h("p.muted.small", "Clients need valid credentials."));
+  return card({}, h("div.spread", status, button("Disable authentication", { onclick: disable })));
+}
 
 export function disabledNotice() {
   return notice(

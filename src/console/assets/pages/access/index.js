@@ -8,7 +8,7 @@ import { pageHeader } from "../../ui/layout.js";
 import { empty } from "../../ui/states.js";
 import { accountView } from "./account.js";
 import { auditView } from "./audit.js";
-import { disableButton, disabledNotice } from "./authentication.js";
+import { disabledNotice, enabledCard } from "./authentication.js";
 import { rolesView } from "./roles.js";
 import { tokensView } from "./tokens.js";
 import { usersView } from "./users.js";
@@ -35,12 +35,10 @@ export function render(page) {
   }));
   page.root.append(h(
     "div.stack",
-    pageHeader("Access", {
-      subtitle: "A user has roles, and a role has permissions on keys.",
-      actions: session.enabled && disableButton(),
-    }),
+    pageHeader("Access", { subtitle: "Who can read and change what, and who did." }),
     !session.enabled && disabledNotice(),
     tabs(links),
     current ? current.view(page) : empty("Section not found", "Choose one of the sections above.", { icon: "help" }),
+    session.enabled && current?.name === "users" && enabledCard(),
   ));
 }

@@ -126,10 +126,12 @@ export function permissionsEditor(permissions) {
   }
 
   (permissions ? rowsOf(permissions) : [blank]).forEach(add);
-  const hint = "read includes watch. write includes lock, but not read. admin on all keys also manages the cluster. " +
-    "Write a byte as \\xNN, and a backslash as \\\\.";
+  const hint = [
+    h("div", "Read includes watch. Write includes lock, but not read. Admin on all keys also manages the cluster."),
+    h("div", "In a key, ", h("code", "\\xff"), " is a byte, and ", h("code", "\\\\"), " is a backslash."),
+  ];
   return {
-    element: h("fieldset.access-fieldset", h("legend", "Permissions"), list, h("div", more), h("p.hint", hint)),
+    element: h("fieldset.access-fieldset", h("legend", "Permissions"), list, h("div", more), h("div.hint", hint)),
     /** Throws if a range is invalid. */
     read: () => permissionsOf([...editors].map((editor) => editor.read())),
   };

@@ -80,9 +80,12 @@ export function rolesView(page) {
   return listCard(page, {
     title: "Roles",
     subtitle: "Permissions on prefixes, single keys and ranges.",
-    async load(read) {
+    async load(signal) {
       /** @type {[{ roles: Role[] }, { users: User[] }]} */
-      const [{ roles }, { users }] = [await read("/v1/auth/roles"), await read("/v1/auth/users")];
+      const [{ roles }, { users }] = await Promise.all([
+        get("/v1/auth/roles", { signal }),
+        get("/v1/auth/users", { signal }),
+      ]);
       /** @type {Map<string, number>} */
       const holders = new Map();
       for (const name of users.flatMap((user) => user.roles)) holders.set(name, (holders.get(name) ?? 0) + 1);

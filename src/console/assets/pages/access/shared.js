@@ -17,7 +17,6 @@ import { toast } from "../../ui/toast.js";
 /** @typedef {{ name: string, rights: Permission[], ranges?: Permission[] }} Role */
 /** @typedef {import("./permissions.js").Permission} Permission */
 /** @typedef {{ id: string, user: string, note: string, expires_unix_ms: number | null }} Token */
-/** @typedef {(path: string) => Promise<import("../../lib/api.js").Json>} Reader */
 /** @typedef {(change: () => Promise<unknown>) => () => Promise<void>} Action Makes the click handler for a change. */
 
 /** A cluster can have 10,000 users or tokens. The filter finds the others. */
@@ -66,7 +65,7 @@ export function rowButton(label, icon, onclick) {
  * @param {object} options
  * @param {string} options.title
  * @param {Child} options.subtitle
- * @param {(read: Reader) => Promise<T[]>} options.load
+ * @param {(signal: AbortSignal) => Promise<T[]>} options.load
  * @param {(row: T) => string[]} options.words What the filter searches.
  * @param {(action: Action) => { title: string, cell: (row: T) => Child }[]} options.columns
  * @param {() => Child} options.empty
@@ -79,8 +78,6 @@ export function listCard(page, options) {
   const content = h("div");
   /** @type {T[]} */
   let all = [];
-  // Only the first read asks for the setup secret. A poll must not open dialogs.
-  let setup = true;
 
   /** @type {Action} */
   const action = (change) => async () => {
@@ -111,7 +108,7 @@ export function listCard(page, options) {
   }
 
   const list = live(
-    (signal) => options.load((path) => get(path, { signal, setup })).finally(() => setup = false),
+    options.load,
     (rows) => {
       all = rows;
       draw();

@@ -1,6 +1,6 @@
 // The list of tokens, and the dialogs that create and revoke them. A secret exists only in the dialog that shows it.
 
-import { write } from "../../lib/api.js";
+import { get, write } from "../../lib/api.js";
 import { authorization } from "../../lib/credentials.js";
 import { h } from "../../lib/dom.js";
 import { dateTime } from "../../lib/format.js";
@@ -92,9 +92,9 @@ export function tokensView(page) {
   return listCard(page, {
     title: isAdmin() ? "Tokens" : "Your tokens",
     subtitle: "A token's secret is shown only when it is created.",
-    async load(read) {
+    async load(signal) {
       /** @type {{ tokens: Token[] }} */
-      const { tokens } = await read("/v1/auth/tokens");
+      const { tokens } = await get("/v1/auth/tokens", { signal });
       return tokens.sort((a, b) => a.user.localeCompare(b.user) || a.note.localeCompare(b.note));
     },
     words: ({ id, user, note }) => [id, user, note],

@@ -117,9 +117,12 @@ export function usersView(page) {
   return listCard(page, {
     title: "Users",
     subtitle: "People, programs and JWT claim mappings.",
-    async load(read) {
+    async load(signal) {
       /** @type {[{ users: User[] }, { tokens: Token[] }]} */
-      const [{ users }, { tokens }] = [await read("/v1/auth/users"), await read("/v1/auth/tokens")];
+      const [{ users }, { tokens }] = await Promise.all([
+        get("/v1/auth/users", { signal }),
+        get("/v1/auth/tokens", { signal }),
+      ]);
       /** @type {Map<string, number>} */
       const counts = new Map();
       for (const { user } of tokens) counts.set(user, (counts.get(user) ?? 0) + 1);

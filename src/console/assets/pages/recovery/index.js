@@ -2,7 +2,7 @@
 
 import { ApiError, get } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
-import { isAdmin, session } from "../../lib/session.js";
+import { isAdmin } from "../../lib/session.js";
 import { codeBlock } from "../../ui/controls.js";
 import { card, pageHeader } from "../../ui/layout.js";
 import { empty, live } from "../../ui/states.js";
@@ -19,11 +19,8 @@ function noArchive() {
   return card({}, empty("No backup target", text, { icon: "archive", action: codeBlock(commands) }));
 }
 
-/**
- * @param {AbortSignal} signal
- * @param {Promise<unknown>} ready Settles once the setup secret has been asked for, if it is needed.
- */
-function archivesView(signal, ready) {
+/** @param {AbortSignal} signal */
+function archivesView(signal) {
   /** @type {Map<string, ReturnType<typeof archiveCard>>} Cards outlive polls, because they hold the user's input. */
   let cards = new Map();
 
@@ -39,7 +36,6 @@ function archivesView(signal, ready) {
   };
 
   async function load() {
-    await ready;
     /** @type {{ backups: Backup[] }} */
     const { backups } = await get("/v1/backups", { signal });
     return await Promise.all(backups.map(withWindows));
@@ -68,7 +64,5 @@ export function render({ root, signal }) {
     const action = h("a.button", { href: "#/cluster" }, "See the alarms");
     return root.append(card({}, empty("For administrators only", text, { icon: "lock", action })));
   }
-  // One read may ask for the setup secret; a poll must not open dialogs. The polls report every error.
-  const ready = session.enabled ? Promise.resolve() : get("/v1/backups", { signal, setup: true }).catch(() => {});
-  root.append(archivesView(signal, ready), syncsView(signal, ready));
+  root.append(archivesView(signal), syncsView(signal));
 }

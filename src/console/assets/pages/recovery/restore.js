@@ -34,7 +34,7 @@ function setting(label, value, hint) {
 function destinationForm(isEncrypted, onChange) {
   const { status, cluster } = health.state.data ?? {};
   const member = cluster?.members.find(({ id }) => id === status?.id);
-  const directory = setting("Data directory", "/var/lib/quorate-restored", "Empty, or not there yet.");
+  const directory = setting("Data directory", "/var/lib/quorate-restored", "Must be empty or new.");
   const name = setting("Node name", member?.name);
   const peer = setting("Peer address", member?.peer_addr);
   const client = setting("Client URL", member?.client_url);
@@ -110,8 +110,8 @@ function step(title, text, command) {
     "div.stack-s",
     { role: "group", "aria-label": title },
     h("h3", title),
-    codeBlock(command),
     h("p.hint", text),
+    codeBlock(command),
   );
 }
 

@@ -90,11 +90,8 @@ function view({ syncs, view }) {
   ];
 }
 
-/**
- * @param {AbortSignal} signal
- * @param {Promise<unknown>} ready
- */
-export function syncsView(signal, ready) {
-  const load = () => ready.then(() => get("/v1/syncs", { query: { view: "leader" }, signal }));
+/** @param {AbortSignal} signal */
+export function syncsView(signal) {
+  const load = () => get("/v1/syncs", { query: { view: "leader" }, signal });
   return card({ title: "Mirrors and feeds", flush: true }, live(load, view, { signal, intervalMs: 3000 }).element);
 }

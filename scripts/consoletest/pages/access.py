@@ -174,7 +174,7 @@ def a_user_sees_the_secret_of_an_own_token_once(console: Console) -> None:
     lab = console.lab
     page = console.open("#/access/users", token=lab.user("dana", "read:dana/"))
     expect(page.locator(".card", has_text="Your account")).to_contain_text("prefix dana/")
-    expect(page.locator("tbody tr")).to_have_text([re.compile("dana.*this session")])
+    expect(page.locator("tbody tr")).to_have_text([re.compile("dana.*This session")])
     expect(page.get_by_role("link", name="Audit log")).to_have_count(0)
 
     dialog = dialog_of(page, "New token")
@@ -252,7 +252,7 @@ def authentication_is_enabled_and_disabled(console: Console) -> None:
         page = console.open("#/access", lab=lab)
         expect(page.get_by_text("No users yet")).to_be_visible()
         token = enable_authentication(page)
-        expect(row_with(page, "root")).to_contain_text("you")
+        expect(row_with(page, "root")).to_contain_text("You")
         assert lab.request("GET", "/v1/kv/a").status == 401
         assert lab.call("GET", "/v1/auth", token=token)["roles"] == ["admin"]
 
@@ -275,7 +275,7 @@ def a_lost_response_to_enabling_locks_nobody_out(console: Console) -> None:
         page.route("**/v1/auth/enable", lose_response)
         enable_authentication(page)
         expect(page.get_by_text("Outcome unknown")).to_be_visible()
-        expect(row_with(page, "root")).to_contain_text("you")
+        expect(row_with(page, "root")).to_contain_text("You")
 
 
 @scenario()
@@ -287,7 +287,7 @@ def enabling_asks_for_the_setup_secret(console: Console) -> None:
         token = enable_authentication(page)
         page.get_by_label("Setup secret", exact=True).fill(secret)
         button(page, "Continue").click()
-        expect(row_with(page, "root")).to_contain_text("you")
+        expect(row_with(page, "root")).to_contain_text("You")
         assert status_with(lab, token) == 200
 
 

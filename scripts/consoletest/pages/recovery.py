@@ -251,10 +251,10 @@ def a_follower_shows_the_lag_of_mirrors_and_feeds(console: Console) -> None:
 
         page = console.open("#/recovery", node=lab.follower())
         mirror, feed = (page.locator("tbody tr", has_text=kind) for kind in ("Mirror of", "Feed to"))
-        expect(mirror).to_contain_text(re.compile(r"<script>alert\(1\)</script>/.*following.*Caught up"))
-        expect(feed).to_contain_text(re.compile(r"needs attention.*\d revision"))
+        expect(mirror).to_contain_text(re.compile(r"<script>alert\(1\)</script>/.*Following.*Caught up"))
+        expect(feed).to_contain_text(re.compile(r"Needs attention.*\d revision"))
         source.stop("source")
-        expect(mirror).to_contain_text(re.compile("needs attention.*Unknown.*Last contact"))
+        expect(mirror).to_contain_text(re.compile("Needs attention.*Unknown.*Last contact"))
 
 
 @scenario(short=True)
@@ -295,4 +295,4 @@ def mirrors_and_feeds(console: Console) -> None:
     lab.put("orders/1", "paid")
     page = console.open("#/recovery", lab=lab)
     expect(page.get_by_text("Caught up")).to_be_visible()
-    expect(page.get_by_text("needs attention")).to_be_visible()
+    expect(page.get_by_text("Needs attention")).to_be_visible()

@@ -108,5 +108,5 @@ export function live(load, view, options) {
     const stale = Boolean(error) && notice("warn", `Stale since ${clockTime(at)}`, sentence(messageOf(error)));
     update(element, stale, view(/** @type {T} */ (data)));
   });
-  return { element, refresh: poller.refresh };
+  return { element, poller, refresh: poller.refresh };
 }

@@ -19,7 +19,7 @@ const SCOPES = [
   { value: "all", label: "All keys" },
 ];
 /** @type {Record<Right, import("../../lib/types.js").Tone>} */
-const TONES = { read: "info", watch: "info", write: "accent", lock: "accent", admin: "warn" };
+const TONES = { read: "neutral", watch: "neutral", write: "info", lock: "info", admin: "accent" };
 
 /**
  * @param {Permissions} permissions

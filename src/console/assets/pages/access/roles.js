@@ -95,7 +95,7 @@ export function rolesView(page) {
     columns: (action) => [
       {
         title: "Role",
-        cell: ({ name }) => h("div.row", h("strong.wrap", name), name === "admin" && badge("built in")),
+        cell: ({ name }) => h("div.row", h("strong.wrap", name), name === "admin" && badge("Built in")),
       },
       { title: "Permissions", cell: (role) => permissionList(role, PERMISSIONS_SHOWN) },
       {

@@ -84,7 +84,7 @@ function revokeToken({ id, user, note }) {
 /** @param {Token} token */
 function expiry({ expires_unix_ms }) {
   if (expires_unix_ms === null) return h("span.muted", "Never");
-  return expires_unix_ms <= Date.now() ? badge("expired", "bad") : time(expires_unix_ms);
+  return expires_unix_ms <= Date.now() ? badge("Expired", "bad") : time(expires_unix_ms);
 }
 
 /** @param {import("../../lib/router.js").Page} page */
@@ -102,7 +102,7 @@ export function tokensView(page) {
       {
         title: "User",
         cell: ({ id, user }) =>
-          h("div.row", h("strong.wrap", user), isThisSession(id) && badge("this session", "accent")),
+          h("div.row", h("strong.wrap", user), isThisSession(id) && badge("This session", "info")),
       },
       { title: "Note", cell: ({ note }) => h("span.wrap", note) },
       { title: "Id", cell: ({ id }) => h("code.muted", id) },

@@ -101,7 +101,7 @@ function deleteUser(name) {
 /** @param {string[]} roles */
 export function roleBadges(roles) {
   if (!roles.length) return h("span.muted", "None");
-  return h("div.row", roles.map((role) => badge(role, role === "admin" ? "warn" : "neutral")));
+  return h("div.row", roles.map((role) => badge(role, role === "admin" ? "accent" : "neutral")));
 }
 
 /** @param {User & { tokens: number }} user */
@@ -132,7 +132,7 @@ export function usersView(page) {
     columns: (action) => [
       {
         title: "User",
-        cell: ({ name }) => h("div.row", h("strong.wrap", name), name === session.user && badge("you", "accent")),
+        cell: ({ name }) => h("div.row", h("strong.wrap", name), name === session.user && badge("You", "info")),
       },
       { title: "Roles", cell: (user) => roleBadges(user.roles) },
       { title: "Credentials", cell: credentials },

@@ -5,7 +5,7 @@ import { h } from "../../lib/dom.js";
 import { isAdmin } from "../../lib/session.js";
 import { codeBlock } from "../../ui/controls.js";
 import { card, pageHeader } from "../../ui/layout.js";
-import { empty, live } from "../../ui/states.js";
+import { empty, freshness, live } from "../../ui/states.js";
 import { archiveCard } from "./archive.js";
 import { syncsView } from "./syncs.js";
 
@@ -52,17 +52,22 @@ function archivesView(signal) {
   }
 
   const list = live(load, view, { signal, intervalMs: 3000 });
-  return list.element;
+  return list;
 }
 
 /** @param {import("../../lib/router.js").Page} page */
 export function render({ root, signal }) {
-  root.append(pageHeader("Recovery", { subtitle: "What can be restored, and how much a disaster would lose now." }));
+  const subtitle = "What can be restored, and how much a disaster would lose now.";
   if (!isAdmin()) {
     const text =
       "Archives, mirrors and feeds need the admin permission on all keys. Their alarms are shown to everyone.";
     const action = h("a.button", { href: "#/cluster" }, "See the alarms");
-    return root.append(card({}, empty("For administrators only", text, { icon: "lock", action })));
+    return root.append(
+      pageHeader("Recovery", { subtitle }),
+      card({}, empty("For administrators only", text, { icon: "lock", action })),
+    );
   }
-  root.append(archivesView(signal), syncsView(signal));
+  const archives = archivesView(signal);
+  const actions = freshness(archives.poller, signal);
+  root.append(pageHeader("Recovery", { subtitle, actions }), archives.element, syncsView(signal));
 }

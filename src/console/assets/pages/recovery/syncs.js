@@ -43,11 +43,11 @@ function keysCell({ data }) {
 /** @param {Sync} sync */
 function stateCell({ state, trouble, compared }) {
   if (trouble) {
-    const mark = state === "paused" ? badge(state, "warn") : badge("needs attention", "bad");
+    const mark = state === "paused" ? badge("Paused", "warn") : badge("Needs attention", "bad");
     return [mark, h("div.small.wrap.sync-trouble", sentence(trouble))];
   }
   return [
-    badge(state, TONES[state]),
+    badge(state[0].toUpperCase() + state.slice(1), TONES[state]),
     compared && h("div.muted.small", "Compared ", time(compared.at_unix_ms), `, ${count(compared.repaired)} repaired`),
   ];
 }

@@ -252,3 +252,19 @@ def a_draft_survives_a_change_of_permissions(console: Console) -> None:
     row(page, "drafts/").click()
     button(page.get_by_role("dialog"), "Cancel").click()
     expect(editor(page)).to_have_value("unsaved")
+
+
+@scenario()
+def a_hidden_tab_frees_its_connection_and_misses_nothing(console: Console) -> None:
+    page = console.open("#/keys?prefix=hidden/")
+    wait_live(page)
+    set_hidden = """(value) => {
+        Object.defineProperty(document, "hidden", { value, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    with page.expect_event("requestfailed", lambda request: "/v1/watch" in request.url):
+        page.evaluate(set_hidden, True)
+    console.lab.put("hidden/a", "1")
+    console.lab.put("hidden/b", "1")
+    page.evaluate(set_hidden, False)
+    expect(page.locator(".feed li > .grow")).to_have_text(["hidden/b", "hidden/a"])

@@ -256,3 +256,26 @@ def a_new_key_does_not_replace_an_existing_one(console: Console) -> None:
     save(page)
     expect(page.locator(".key-facts .countdown")).to_contain_text("left")
     assert (console.lab.get("taken/a"), console.lab.get("taken/b")) == (b"theirs", b"mine")
+
+
+@scenario()
+def a_binary_value_is_uploaded_and_downloaded(console: Console) -> None:
+    content, file = bytes(range(256)), console.lab.site.folder / "upload.bin"
+    file.write_bytes(content)
+    page = console.open("#/keys?new=files/a.bin")
+    with page.expect_file_chooser() as chooser:
+        button(page, "Load a file").click()
+    chooser.value.set_files(file)
+    expect(editor(page)).to_have_value(re.compile("^00 01"))
+    button(page, "Text").click()
+    expect(page.locator(".pane-problem")).to_contain_text("Plain text would change this value")
+    digits = editor(page).input_value()
+    editor(page).fill(f"{digits} f")
+    button(page, "Save").click()
+    expect(page.get_by_text("Correct the value first")).to_be_visible()
+    editor(page).fill(digits)
+    save(page)
+    assert console.lab.get("files/a.bin") == content
+    with page.expect_download() as download:
+        button(page, "Download").click()
+    assert download.value.path().read_bytes() == content

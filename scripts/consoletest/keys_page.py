@@ -1,12 +1,14 @@
 """Steps that the scenarios and views of the Keys page share."""
 
 import base64
+import re
 from collections.abc import Iterable
 
 from .browser import Console, Locator, Page, expect
 from .lab import Lab, quoted
 
 TRANSACTION_OPERATIONS_MAX = 1000
+ABOUT_AN_HOUR = re.compile(r"^(1 h|5\d min)")
 
 
 def encoded(data: str | bytes) -> str:

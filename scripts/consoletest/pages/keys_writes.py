@@ -5,6 +5,7 @@ import re
 
 from ..browser import Console, Route, expect
 from ..keys_page import (
+    ABOUT_AN_HOUR,
     button,
     count,
     edit,
@@ -254,7 +255,7 @@ def a_new_key_does_not_replace_an_existing_one(console: Console) -> None:
     page.get_by_label("Key", exact=True).fill("taken/b")
     page.get_by_label("Expires after").fill("1h")
     save(page)
-    expect(page.locator(".key-facts .countdown")).to_contain_text("left")
+    expect(page.locator(".key-facts .countdown")).to_have_text(ABOUT_AN_HOUR)
     assert (console.lab.get("taken/a"), console.lab.get("taken/b")) == (b"theirs", b"mine")
 
 

@@ -1,7 +1,7 @@
 """The Leases page: leases, locks and elections."""
 
 from ..browser import Console, expect
-from ..keys_page import button
+from ..keys_page import ABOUT_AN_HOUR, button
 from ..lab import Lab
 from ..registry import scenario, seed, view
 
@@ -24,7 +24,7 @@ def revokes_a_lease_whose_id_no_number_can_hold(console: Console) -> None:
     page = console.open("#/leases")
     line = page.get_by_role("row").filter(has_text=lease)
     expect(line).to_contain_text("revoked/<b>a</b>")
-    expect(line.locator(".countdown")).to_contain_text("left")
+    expect(line.locator(".countdown")).to_have_text(ABOUT_AN_HOUR)
     page.get_by_role("link", name=lease).click()
     expect(page.get_by_role("heading", name=f"Lease {lease}")).to_be_visible()
     button(page, "Revoke").click()
@@ -44,7 +44,7 @@ def a_reader_sees_a_lock_pass_to_its_waiter(console: Console) -> None:
     page = console.open("#/leases/locks", token=lab.user("lock-reader", "read:queue/"))
     links = page.get_by_role("table").get_by_role("link")
     expect(links).to_have_text(["queue/nightly", holder, waiter])
-    expect(page.locator(".countdown")).to_contain_text("left")
+    expect(page.locator(".countdown")).to_have_text(ABOUT_AN_HOUR)
     lab.call("DELETE", f"/v1/leases/{holder}")
     expect(links).to_have_text(["queue/nightly", waiter])
 

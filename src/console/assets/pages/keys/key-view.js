@@ -32,7 +32,7 @@ export class KeyView {
   #choices = {};
   /** What the body shows, so that it is not drawn again without a change. */
   #shown = "";
-  #lease = { id: /** @type {string | null} */ (null), element: h("span.row"), poll: new AbortController() };
+  #lease = { id: /** @type {string | null} */ (null), element: h("span"), poll: new AbortController() };
   #actions = h("div.row");
   #facts = h("dl.key-facts");
   #banner = h("div");
@@ -114,14 +114,12 @@ export class KeyView {
     lease.poll.abort();
     if (id === null) return;
     lease.poll = new AbortController();
-    const link = h("a.mono", { href: href(["leases"], { id }) }, id);
-    const left = h("span");
-    fill(lease.element, link, left);
+    fill(lease.element, "–");
     poll((signal) => get(`/v1/leases/${id}`, { query: { key: unpack(this.key) }, signal }), {
       signal: AbortSignal.any([lease.poll.signal, this.signal]),
       intervalMs: 3000,
-      onData: (info) => fill(left, countdown(info.remaining_seconds, info.ttl_seconds, Date.now())),
-      onError: () => fill(left),
+      onData: (info) => fill(lease.element, countdown(info.remaining_seconds, info.ttl_seconds, Date.now())),
+      onError: () => fill(lease.element, "–"),
     });
   }
 
@@ -146,11 +144,14 @@ export class KeyView {
       this.#facts,
       current.exists && [
         fact("Revision", current.revision),
-        fact("Created in", current.createRevision),
+        fact("Create revision", current.createRevision),
         fact("Version", count(current.version)),
         fact("Size", size(current.size)),
         fact("Written", writtenAt(current)),
-        current.lease !== null && fact("Lease", this.#lease.element),
+        current.lease !== null && [
+          fact("Lease", h("a.mono", { href: href(["leases"], { id: current.lease }) }, current.lease)),
+          fact("Time left", this.#lease.element),
+        ],
       ],
     );
   }

@@ -10,7 +10,7 @@ function draw(element) {
   const fraction = left / Number(element.dataset.ttlMs);
   // The lease may have been kept alive since it was read, so it is never shown as expired.
   const text = left < 1000 ? "under 1 s" : duration(left);
-  fill(element, meter(fraction, fraction < 0.25 ? "warn" : "ok"), h("span.num", `${text} left`));
+  fill(element, meter(fraction, fraction < 0.25 ? "warn" : "ok"), h("span.num", text));
 }
 
 /**

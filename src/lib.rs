@@ -51,6 +51,7 @@ pub mod clock;
 pub mod codec;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod config;
+mod console;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod encryption;
 mod etcd;

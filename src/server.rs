@@ -76,7 +76,7 @@ use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
-use crate::types::Name;
+use crate::types::{BaseUrl, Name};
 use crate::wire::SyncDeclaration;
 
 // The configuration and errors of a member. Their own modules are internal.
@@ -170,6 +170,7 @@ pub enum ServerError {
 /// One member of a cluster, running in this process. Its listeners respond as soon as it is open.
 pub struct Server {
     node: Node,
+    api: Api,
     /// The folder with their files, and those that this member declares.
     syncs: (PathBuf, Vec<(Name, SyncDeclaration)>),
     config: NodeConfig,
@@ -258,9 +259,11 @@ impl Server {
         setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
         jwt.iter().for_each(|keys| service.set_jwt_keys(keys.clone()));
         let api = Api::with_service(service, config.api, api_metrics, move || text.encode());
+        api.allow_origin(&config.node.member.client_url);
         let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {
             node,
+            api: api.clone(),
             syncs: (sync_files, syncs),
             config: config.node,
             metrics,
@@ -311,6 +314,12 @@ impl Server {
     /// all is kept.
     pub fn start_auto_compaction(&self, history: History) {
         self.node.start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
+    }
+
+    /// Lets the console call the API from the origin of `url`, such as that of a proxy. The member's own client URL is
+    /// always allowed.
+    pub fn allow_console_origin(&self, url: &BaseUrl) {
+        self.api.allow_origin(url.as_str());
     }
 
     /// The node, for direct access without authentication. Its interface is internal.

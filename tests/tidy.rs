@@ -151,7 +151,8 @@ const MODULES: &[Module] = &[
         ],
         crates: &["axum", "http", "tonic", "prost"],
     },
-    Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd"], crates: &["axum", "http"] },
+    Module { name: "console", may_use: &[], crates: &["axum", "http", "rust_embed"] },
+    Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd", "console"], crates: &["axum", "http"] },
     // `migrate::etcd_gateway` only to re-export its types under their old paths.
     Module {
         name: "client",

@@ -6,6 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::ApiConfig;
 use super::metrics::ApiMetrics;
+use super::origin::AllowedOrigins;
 use crate::audit::AuditLog;
 use crate::service::{Admission, EventThrottle, JwtKeys, Service, SetupSecret};
 use crate::state::Grant;
@@ -20,6 +21,7 @@ struct Shared {
     metrics: ApiMetrics,
     metrics_text: Box<dyn Fn() -> String + Send + Sync>,
     log_throttle: EventThrottle,
+    origins: AllowedOrigins,
     /// Cancelled once the listener is to stop.
     closing: OnceLock<CancellationToken>,
 }
@@ -38,6 +40,7 @@ impl Api {
             metrics,
             metrics_text: Box::new(metrics_text),
             log_throttle: EventThrottle::default(),
+            origins: AllowedOrigins::default(),
             closing: OnceLock::new(),
         }))
     }
@@ -69,6 +72,15 @@ impl Api {
     /// Limits requests per second for each user, or for each IP address without a user.
     pub fn set_rate_limit(&self, per_second: u32) {
         self.service().set_rate_limit(per_second);
+    }
+
+    /// Lets the console call the API from the origin of this URL.
+    pub(crate) fn allow_origin(&self, url: &str) {
+        self.0.origins.add(url);
+    }
+
+    pub(super) fn origins(&self) -> &AllowedOrigins {
+        &self.0.origins
     }
 
     /// The earlier name of [`Self::set_jwt_keys`].

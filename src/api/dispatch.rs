@@ -45,7 +45,7 @@ impl FrontEnd {
     /// The request, and whether its head passes the checks that apply to every HTTP request.
     pub(crate) fn check_head(&self, request: Request) -> (Request, bool) {
         let (head, body) = request.into_parts();
-        let passes = guard::check(&head, self.api.config()).is_ok();
+        let passes = guard::check(&head, self.api.config(), self.api.origins()).is_ok();
         (Request::from_parts(head, body), passes)
     }
 
@@ -149,7 +149,7 @@ impl Api {
     }
 
     async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
-        guard::check(&call.head, self.config())?;
+        guard::check(&call.head, self.config(), self.origins())?;
         let route = route.ok_or(HttpError::UnknownEndpoint)?;
         let shown = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.

@@ -1,13 +1,14 @@
 //! Checks that apply to every request, whatever its route.
 //!
-//! Requests with `Origin` are rejected, so a web page cannot make a browser write. Encoded bodies are rejected, not
-//! stored as they are.
+//! Requests from web pages other than the console are rejected, so a page cannot make a browser write. Encoded bodies
+//! are rejected, not stored as they are.
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Version};
 
 use super::config::{ApiConfig, HEAD_BYTES_MAX, HEADERS_MAX};
+use super::origin::AllowedOrigins;
 use super::problem::{Failure, HttpError};
 use super::query::shown;
 use crate::wire::Invalid;
@@ -16,37 +17,36 @@ use crate::wire::Invalid;
 ///
 /// # Errors
 /// Why it is not served.
-pub(super) fn check(head: &Parts, config: &ApiConfig) -> Result<(), Failure> {
+pub(super) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedOrigins) -> Result<(), Failure> {
     let headers = &head.headers;
     let path_bytes = head.uri.path().len() + head.uri.query().map_or(0, str::len);
     let head_bytes = headers.iter().fold(path_bytes, |sum, (name, value)| sum + name.as_str().len() + value.len());
     if headers.len() > HEADERS_MAX || head_bytes > HEAD_BYTES_MAX {
         return Err(HttpError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX }.into());
     }
-    // A page of whatever site must not reach a store through the browser of somebody who can reach it (CSRF). Pages of
-    // this store do not exist, so no origin is the right one.
-    if let Some(origin) = headers.get(header::ORIGIN) {
+    let host = check_host(head, config)?;
+    let is_foreign = |origin: &&HeaderValue| !origins.allows(origin.as_bytes(), host, head);
+    if let Some(origin) = headers.get_all(header::ORIGIN).iter().find(is_foreign) {
         return Err(HttpError::FromBrowser { origin: shown(origin.as_bytes()) }.into());
     }
-    check_host(head, config)?;
     check_codings(&head.method, headers)
 }
 
 /// RFC 9112 §3.2: exactly one `Host` where the version is 1.1. On HTTP/2 `:authority` stands for it, which the parser puts
-/// into the URI; a `Host` beside it must say the same (RFC 9113 §8.3.1).
-fn check_host(head: &Parts, config: &ApiConfig) -> Result<(), Failure> {
+/// into the URI; a `Host` beside it must say the same (RFC 9113 §8.3.1). Returns the host.
+fn check_host<'a>(head: &'a Parts, config: &ApiConfig) -> Result<&'a [u8], Failure> {
     let mut hosts = head.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
     let authority = head.uri.authority().filter(|_| head.version == Version::HTTP_2);
     let authority = authority.map(|authority| authority.as_str().as_bytes());
     let host = match authority.or_else(|| hosts.next()) {
         Some(host) if hosts.all(|other| authority == Some(other)) => host,
-        None if head.version < Version::HTTP_11 => return Ok(()),
+        None if head.version < Version::HTTP_11 => return Ok(&[]),
         _ => return Err(Invalid::request("the request needs exactly one Host header").into()),
     };
     if config.local_hosts_only && !is_local(host) {
         return Err(HttpError::ForeignHost { host: shown(host) }.into());
     }
-    Ok(())
+    Ok(host)
 }
 
 /// Whether a host is an address or a name without a dot, like `localhost`: no stranger's name server answers for those.
@@ -101,7 +101,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
-        check(&head, config).map_err(|failure| (failure.class().status.as_u16(), failure.to_string()))
+        check(&head, config, &AllowedOrigins::default()).map_err(|failure| (failure.class().status.as_u16(), failure.to_string()))
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
         let status = |uri: &str, hosts: &[&str]| {
             let request = http::Request::builder().version(Version::HTTP_2).uri(uri);
             let request = hosts.iter().fold(request, |request, host| request.header("host", *host));
-            check(&request.body(()).unwrap().into_parts().0, &config)
+            check(&request.body(()).unwrap().into_parts().0, &config, &AllowedOrigins::default())
                 .err()
                 .map(|failure| failure.class().status.as_u16())
         };
@@ -150,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn no_origin_is_the_right_one() {
-        for origin in ["http://evil.example", "null", "http://127.0.0.1:7480"] {
+    fn a_foreign_origin_is_rejected_and_named() {
+        for origin in ["http://evil.example", "null", "http://127.0.0.1:7481"] {
             for method in ["GET", "POST"] {
                 let refused = checked(method, &[("host", "127.0.0.1:7480"), ("origin", origin)], &ApiConfig::default());
                 let (status, detail) = refused.unwrap_err();

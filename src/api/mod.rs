@@ -28,6 +28,7 @@ mod members;
 mod metrics;
 mod openapi;
 mod ops;
+mod origin;
 mod path;
 mod precondition;
 mod problem;
@@ -51,6 +52,7 @@ pub(crate) use dispatch::FrontEnd;
 pub use dispatch::router;
 pub use metrics::ApiMetrics;
 pub use openapi::openapi_json;
+pub(crate) use origin::OverTls;
 pub(crate) use raw_response::{replace_bare_response, too_many_connections};
 
 #[doc(hidden)]

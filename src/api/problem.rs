@@ -59,8 +59,8 @@ pub(crate) enum HttpError {
     #[error("the request has too many headers or too long ones; {headers} headers and {bytes} bytes are allowed")]
     HeadersTooLarge { headers: usize, bytes: usize },
     #[error(
-        "requests from web pages are not allowed (origin {origin}); use a client other than a browser, or a proxy \
-            that removes Origin"
+        "requests from web pages at {origin} are not allowed; if that is the console's address, open it at the node's \
+            advertised URL or IP address, or start the node with --console-origin"
     )]
     FromBrowser { origin: String },
     #[error("this port requires TLS: use https:// instead of http://")]

@@ -38,7 +38,7 @@ impl Dev {
     }
 }
 
-/// Where the nodes are, three lines to try, and how it ends.
+/// Where the nodes and the console are, three lines to try, and how it ends.
 fn banner(nodes: &[ServeConfig], data_dir: &Path) -> String {
     let mut text = String::new();
     for node in nodes {
@@ -46,8 +46,9 @@ fn banner(nodes: &[ServeConfig], data_dir: &Path) -> String {
     }
     let url = |index: usize| &nodes[index % nodes.len()].advertise_client_url;
     text + &format!(
-        "\nTry it:\n  curl -X PUT --data hello {}/v1/kv/greeting\n  curl {}/v1/kv/greeting\n  curl {}/v1/cluster\n\n\
+        "\nConsole: {}/console\n\nTry it:\n  curl -X PUT --data hello {}/v1/kv/greeting\n  curl {}/v1/kv/greeting\n  curl {}/v1/cluster\n\n\
          Ctrl-C stops the cluster; its data stays in {}\n",
+        url(0),
         url(0),
         url(1),
         url(2),
@@ -60,9 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_banner_names_every_node_and_three_commands() {
+    fn the_banner_names_every_node_the_console_and_three_commands() {
         let nodes = ServeConfig::dev(2, Path::new("d"), 7480).unwrap();
-        let expected = "n1  http://127.0.0.1:7480  d/n1\nn2  http://127.0.0.1:7482  d/n2\n\nTry it:\n  \
+        let expected = "n1  http://127.0.0.1:7480  d/n1\nn2  http://127.0.0.1:7482  d/n2\n\n\
+                        Console: http://127.0.0.1:7480/console\n\nTry it:\n  \
                         curl -X PUT --data hello http://127.0.0.1:7480/v1/kv/greeting\n  \
                         curl http://127.0.0.1:7482/v1/kv/greeting\n  curl http://127.0.0.1:7480/v1/cluster\n\n\
                         Ctrl-C stops the cluster; its data stays in d\n";

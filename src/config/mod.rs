@@ -27,7 +27,7 @@ pub use sync::SyncSettings;
 #[doc(hidden)]
 pub use values::HistoryRetention as Kept;
 pub use values::{
-    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
     InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
 };
 
@@ -193,6 +193,8 @@ pub struct ServeConfig {
     pub setup_secret_file: Option<PathBuf>,
     /// Where the key comes from, if its directory is encrypted.
     pub encryption_key: Option<KeySource>,
+    /// The origins of the console, other than the node's own.
+    pub console_origins: Vec<BaseUrl>,
     /// The rate limit per client, in requests per second.
     pub client_rate_max: Option<u32>,
     /// The audit log.
@@ -255,6 +257,7 @@ impl ServeConfig {
             jwt: jwt(&settings)?,
             setup_secret_file: settings.setup_secret_file.clone(),
             encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
+            console_origins: settings.console_origin.clone().unwrap_or_default().0,
             client_rate_max: settings
                 .client_rate_max
                 .map(|rate| between("client_rate_max", rate, 1, RATE_MAX))

@@ -13,7 +13,7 @@ use super::error::ConfigError;
 use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
-    Addresses, AuditRules, BaseUrl, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat, Name, Rate, Size,
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat, Name, Rate, Size,
     Span,
 };
 use crate::codec::text;
@@ -183,6 +183,13 @@ pub struct Settings {
     #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub setup_secret_file: Option<PathBuf>,
+    /// Other URLs at which browsers open the console, such as a load balancer's, separated by commas
+    ///
+    /// Not needed for the advertised client URL, an IP address, localhost, or a name in this node's TLS certificate.
+    /// Pages at these origins can call the API, so serve nothing else there
+    #[arg(long, env = "QUORATE_CONSOLE_ORIGIN", hide_env_values = true, value_name = "URL,...")]
+    #[arg(help_heading = "Security")]
+    pub console_origin: Option<ConsoleOrigins>,
     /// Key for encryption at rest of the log, state and snapshots: FILE, env:NAME or command:LINE
     ///
     /// 'openssl rand -hex 32' generates one. Only a new data directory can be encrypted. To rotate the key without a

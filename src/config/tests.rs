@@ -20,6 +20,14 @@ fn refusal(more: &str) -> String {
 }
 
 #[test]
+fn console_origins_are_a_list_of_urls_without_paths_or_wildcards() {
+    let origins = resolve("console_origin = ['https://a.example', 'http://b.example:8080/']").unwrap().console_origins;
+    assert_eq!(origins.iter().map(BaseUrl::as_str).collect::<Vec<_>>(), ["https://a.example", "http://b.example:8080"]);
+    assert!(refusal("console_origin = 'https://*.example'").contains("wildcards are not supported"));
+    assert!(refusal("console_origin = 'https://a.example/console'").contains("more than a host and a port"));
+}
+
+#[test]
 fn a_name_and_a_directory_are_enough() {
     let config = resolve("").unwrap();
     assert_eq!(config.client_addr.to_string(), "127.0.0.1:7480");

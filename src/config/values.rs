@@ -307,6 +307,21 @@ impl FromStr for Addresses {
     }
 }
 
+/// The origins at which browsers may open the console.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ConsoleOrigins(pub Vec<BaseUrl>);
+
+impl FromStr for ConsoleOrigins {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        if text.contains('*') {
+            return Err(InvalidValue::new("wildcards are not supported; list each origin, like https://db.example"));
+        }
+        text.split(',').map(|origin| origin.trim().parse()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
 /// The key accesses that the audit log records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuditRules(pub Vec<Grant>);
@@ -349,6 +364,7 @@ impl FromStr for KeyFrom {
 
 from_file_as_string!(KeyFrom, "a file, \"env:NAME\" or \"command:LINE\"");
 from_file_as_string!(AuditRules, "rules like \"read:secrets/,write:\"", joined by ",");
+from_file_as_string!(ConsoleOrigins, "URLs like \"https://db.example\"", joined by ",");
 from_file_as_string!(Addresses, "addresses like \"h1:7481,h2:7481\"", joined by ",");
 from_file_as_string!(InitialCluster, "members like \"n1=h1:7481,n2=h2:7481\"", joined by ",");
 

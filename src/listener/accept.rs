@@ -28,7 +28,7 @@ use super::http2;
 use super::slots::{SlotKind, SlotPool};
 use super::unread::UnreadBody;
 use crate::api::{
-    ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR, too_many_connections,
+    ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, OverTls, PARSER_FACTOR, too_many_connections,
 };
 use crate::etcd;
 use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};
@@ -178,10 +178,14 @@ where
             // Nothing was asked for yet.
             () = service.hangs_up() => return Ok(()),
         };
+        let is_tls = stream.is_encrypted();
         let io = MonitoredStream::new(stream, Arc::clone(activity), first, is_http2);
         let handler = |mut request: Request, slot| {
             if let Some(user) = &user {
                 request.extensions_mut().insert(user.clone());
+            }
+            if is_tls && request.headers().contains_key(header::ORIGIN) {
+                request.extensions_mut().insert(OverTls);
             }
             (service.handler)(request, slot, ip)
         };

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
-use crate::etcd;
 use crate::tls::NodeTls;
+use crate::{console, etcd};
 
 /// Serves the API on a listener until `shutdown`, then until its requests are done or the drain timeout has passed.
 pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken) {
@@ -71,6 +71,14 @@ fn dispatch(
     slot: SlotKind,
     ip: IpAddr,
 ) -> BoxFuture<'static, Response> {
+    // The HTTP front end answers the console's errors, such as an unknown file or a foreign host name.
+    let (request, is_console) = match slot {
+        SlotKind::Regular if console::is_console(&request) => http.check_head(request),
+        _ => (request, false),
+    };
+    if is_console && let Some(response) = console::serve(&request) {
+        return future::ready(response).boxed();
+    }
     let is_grpc = etcd::FrontEnd::is_grpc(&request);
     let (request, is_etcd) = match is_grpc {
         // The HTTP front end rejects and audits a request to the gateway that fails its checks, such as that of `Origin`.

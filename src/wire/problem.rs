@@ -87,9 +87,9 @@ codes! {
     }
     PermissionDenied = "permission_denied" {
         title: "permission denied",
-        cause: "no role of the user has the required permission; or the request has an `Origin` header, as requests \
-            from web pages do, or addresses `quorate dev` by a non-local host name",
-        advice: "ask for the permission that `detail` names; use a client other than a browser, and 127.0.0.1 or \
+        cause: "no role of the user has the required permission; or the request comes from a web page other \
+            than the console, or addresses `quorate dev` by a non-local host name",
+        advice: "ask for the permission that `detail` names; set `--console-origin` if the console is behind a proxy; use 127.0.0.1 or \
             localhost for `quorate dev`"
     }
     Unauthenticated = "unauthenticated" {

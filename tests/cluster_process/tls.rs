@@ -309,6 +309,26 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 }
 
 #[apply(concurrent_test!)]
+async fn the_console_may_write_from_its_https_origin_and_from_a_configured_one() {
+    let site = Site::new();
+    let mut cluster = site.cluster().await;
+    let node = &mut cluster.nodes[0];
+    node.terminate().await;
+    node.settings.flags.extend(["--console-origin".into(), "https://proxy.example".into()]);
+    node.start();
+    node.ready().await;
+    for (origin, status) in [
+        ("https://db.example", 200),
+        ("https://proxy.example", 200),
+        ("http://db.example", 403),
+        ("https://evil.example", 403),
+    ] {
+        let request = node.http().get(node.url("/v1/status")).header("host", "db.example").header("origin", origin);
+        assert_eq!(request.version(reqwest::Version::HTTP_11).send().await.unwrap().status(), status, "{origin}");
+    }
+}
+
+#[apply(concurrent_test!)]
 async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have() {
     let site = Site::new();
     let cluster = site.cluster().await;

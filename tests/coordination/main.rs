@@ -4,6 +4,7 @@
 
 mod audit;
 mod command;
+mod console;
 mod etcd;
 #[path = "../clients/fake.rs"]
 #[allow(dead_code, reason = "each test file uses its part")]

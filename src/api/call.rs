@@ -38,6 +38,9 @@ const PREFER: HeaderName = HeaderName::from_static("prefer");
 const CHALLENGE: HeaderValue =
     HeaderValue::from_static("Bearer realm=\"quorate\", Basic realm=\"quorate\", charset=\"UTF-8\"");
 
+/// For the console's requests, which carry `X-Requested-With`: `Basic` would make the browser open its own password box.
+const BEARER_CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"quorate\"");
+
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -228,7 +231,8 @@ impl Call {
             headers.insert(REQUEST_ID, id.clone());
         }
         if is_unknown {
-            headers.insert(header::WWW_AUTHENTICATE, CHALLENGE);
+            let is_from_page = self.head.headers.contains_key("x-requested-with");
+            headers.insert(header::WWW_AUTHENTICATE, if is_from_page { BEARER_CHALLENGE } else { CHALLENGE });
         }
         if details {
             self.details(api, headers);

@@ -101,7 +101,8 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
-        check(&head, config, &AllowedOrigins::default()).map_err(|failure| (failure.class().status.as_u16(), failure.to_string()))
+        check(&head, config, &AllowedOrigins::default())
+            .map_err(|failure| (failure.class().status.as_u16(), failure.to_string()))
     }
 
     #[test]

@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn another_host_port_or_scheme_is_another_origin() {
-        let others = ["null", "", "http://evil.example", "http://127.0.0.1:3000", "http://127.0.0.1", "http://localhost:7480"];
+        let others =
+            ["null", "", "http://evil.example", "http://127.0.0.1:3000", "http://127.0.0.1", "http://localhost:7480"];
         for origin in others.into_iter().chain(["https://127.0.0.1:7480", "http://127.0.0.1:7480.evil.example"]) {
             assert!(!allows(&AllowedOrigins::default(), origin, "127.0.0.1:7480", false), "{origin}");
         }

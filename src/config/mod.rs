@@ -27,8 +27,8 @@ pub use sync::SyncSettings;
 #[doc(hidden)]
 pub use values::HistoryRetention as Kept;
 pub use values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
-    InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
+    InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
 };
 
 use self::advertised::Advertised;

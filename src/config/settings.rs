@@ -13,8 +13,8 @@ use super::error::ConfigError;
 use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat, Name, Rate, Size,
-    Span,
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat,
+    Name, Rate, Size, Span,
 };
 use crate::codec::text;
 use crate::types::redact_urls;

@@ -28,7 +28,8 @@ use super::http2;
 use super::slots::{SlotKind, SlotPool};
 use super::unread::UnreadBody;
 use crate::api::{
-    ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, OverTls, PARSER_FACTOR, too_many_connections,
+    ApiConfig, ApiMetrics, CertificateUser, HEAD_BYTES_HARD_MAX, HEADERS_MAX, OverTls, PARSER_FACTOR,
+    too_many_connections,
 };
 use crate::etcd;
 use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};

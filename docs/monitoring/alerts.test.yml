@@ -93,6 +93,34 @@ tests:
     alert_rule_test:
       - {alertname: QuorateQuorumLost, eval_time: 210s, exp_alerts: []}
 
+  - name: nodes that never finish their bootstrap page; one that never finishes joining is a warning
+    interval: 30s
+    input_series:
+      - {series: 'quorate_build_info{cluster="a", instance="a1", version="1"}', values: 1x20}
+      - {series: 'quorate_build_info{cluster="b", instance="b1", version="1"}', values: 1x20}
+      - {series: 'quorate_raft_has_leader{cluster="b", instance="b1"}', values: 1x20}
+      - {series: 'quorate_build_info{cluster="b", instance="b2", version="1"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="QuorateQuorumLost", severity="critical", cluster="a"}', value: 1}
+          - {labels: '{alertname="QuorateMemberWithoutLeader", severity="warning", cluster="b", instance="b2"}', value: 1}
+
+  - name: slow disks that prevent elections page once
+    interval: 30s
+    input_series:
+      - {series: 'quorate_raft_has_leader{cluster="a", instance="a1"}', values: 0x20}
+      - {series: 'quorate_raft_has_quorum{cluster="a", instance="a1"}', values: 1x20}
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="1.6384"}', values: 0x40}
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="3.2768"}', values: 0+100x40}
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="+Inf"}', values: 0+100x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="QuorateNoLeader", severity="critical", cluster="a"}', value: 1}
+
   - name: a partitioned member is one warning, and so is a member that is down
     interval: 30s
     input_series:

@@ -12,6 +12,9 @@ groups:
       # The leader raises many alarms. The extra 45 s keep their alerts active during a failover.
       - record: cluster:quorate_alarm:active
         expr: group by (cluster, name, subject) (max_over_time(quorate_alarm[45s]))
+      # A node has no Raft metrics while it bootstraps or joins, and it can be stuck there.
+      - record: instance:quorate_raft_has_leader:max
+        expr: max by (cluster, instance) (quorate_raft_has_leader or 0 * quorate_build_info)
       - record: cluster:quorate_raft_has_quorum:max
         expr: max by (cluster) (quorate_raft_has_quorum)
       - record: cluster:quorate_raft_term:max
@@ -28,7 +31,7 @@ groups:
 
       - alert: QuorateQuorumLost
         expr: |
-          max by (cluster) (quorate_raft_has_leader) == 0
+          max by (cluster) (instance:quorate_raft_has_leader:max) == 0
           unless on (cluster) cluster:quorate_raft_has_quorum:max == 1
         for: 1m
         labels: {severity: critical}
@@ -41,7 +44,7 @@ groups:
       # It looks back a minute, so that a quorum that comes and goes is reported too.
       - alert: QuorateNoLeader
         expr: |
-          max by (cluster) (quorate_raft_has_leader) == 0
+          max by (cluster) (instance:quorate_raft_has_leader:max) == 0
           and on (cluster) max_over_time(cluster:quorate_raft_has_quorum:max[1m]) == 1
         for: 2m
         labels: {severity: critical}
@@ -87,7 +90,7 @@ groups:
 
       - alert: QuorateMemberWithoutLeader
         expr: |
-          max by (cluster, instance) (quorate_raft_has_leader) == 0
+          instance:quorate_raft_has_leader:max == 0
           unless on (cluster) cluster:quorate_alarm:active{name="member_unreachable"}
           unless on (cluster) cluster:quorate_outage:recent
         for: 5m
@@ -135,7 +138,9 @@ groups:
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(quorate_raft_log_flush_seconds_bucket[2m])))
 
       - alert: QuorateDiskVerySlow
-        expr: max by (cluster) (instance:quorate_raft_log_flush_seconds:p99 > 1)
+        expr: |
+          max by (cluster) (instance:quorate_raft_log_flush_seconds:p99 > 1)
+          unless on (cluster) cluster:quorate_outage:recent
         for: 3m
         labels: {severity: critical}
         annotations:

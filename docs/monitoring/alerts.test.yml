@@ -702,6 +702,55 @@ tests:
       - {alertname: QuorateOverloaded, eval_time: 9m, exp_alerts: []}
       - {alertname: QuorateRequestsSlow, eval_time: 17m, exp_alerts: []}
 
+  - name: errors and overload that a slow disk causes stay quiet
+    interval: 30s
+    input_series:
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="0.4096"}', values: 0x40}
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="0.8192"}', values: 0+100x40}
+      - {series: 'quorate_raft_log_flush_seconds_bucket{cluster="a", instance="a1", le="+Inf"}', values: 0+100x40}
+      - series: 'quorate_http_requests_total{cluster="a", instance="a1", route="/v1/txn", method="POST", status="200"}'
+        values: 0+980x40
+      - series: 'quorate_http_requests_total{cluster="a", instance="a1", route="/v1/txn", method="POST", status="504"}'
+        values: 0+20x40
+      - {series: 'quorate_http_requests_refused_total{cluster="a", instance="a1", reason="write_time"}', values: 0+50x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="QuorateDiskSlow", severity="warning", cluster="a", instance="a1"}', value: 1}
+
+  - name: overload, slow requests and unreachable members stay quiet during an outage
+    interval: 30s
+    input_series:
+      - {series: 'quorate_raft_has_leader{cluster="a", instance="a1"}', values: 0x40}
+      - {series: 'quorate_raft_term{cluster="a", instance="a1", job="quorate"}', values: 1x40}
+      - series: 'quorate_http_requests_total{cluster="a", instance="a1", route="/v1/txn", method="POST", status="503"}'
+        values: 0+100x40
+      - {series: 'quorate_http_requests_refused_total{cluster="a", instance="a1", reason="requests"}', values: 0+50x40}
+      - series: 'quorate_http_request_duration_seconds_bucket{cluster="a", instance="a1", route="/v1/txn", le="0.5"}'
+        values: 0x40
+      - series: 'quorate_http_request_duration_seconds_bucket{cluster="a", instance="a1", route="/v1/txn", le="1.0"}'
+        values: 0+100x40
+      - series: 'quorate_http_request_duration_seconds_bucket{cluster="a", instance="a1", route="/v1/txn", le="+Inf"}'
+        values: 0+100x40
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="member_unreachable", subject="n2"}', values: 1x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="QuorateQuorumLost", severity="critical", cluster="a"}', value: 1}
+
+  - name: the lag of an unreachable member stays quiet
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="member_unreachable", subject="n2"}', values: 1x40}
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="member_lag_growing", subject="n2"}', values: 1x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="QuorateMemberUnreachable", severity="warning", cluster="a", name="member_unreachable", subject="n2"}', value: 1}
+
   - name: slow round trips, but not those that --rtt allows or of a member that is gone
     interval: 30s
     input_series:

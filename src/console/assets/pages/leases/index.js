@@ -3,6 +3,7 @@
 import { href } from "../../lib/router.js";
 import { tabs } from "../../ui/controls.js";
 import { pageHeader } from "../../ui/layout.js";
+import { freshness } from "../../ui/states.js";
 import { leaseDetails, leaseList } from "./leases.js";
 import { lockList } from "./locks.js";
 
@@ -10,16 +11,17 @@ import { lockList } from "./locks.js";
 export function render({ root, path, query, signal, setTitle }) {
   const [showsLocks, id] = [path[0] === "locks", query.get("id")];
   if (showsLocks) setTitle("Locks");
+  const view = showsLocks
+    ? lockList(query, signal)
+    : id === null
+    ? leaseList(query.get("after"), signal)
+    : leaseDetails(id, signal);
   root.append(
-    pageHeader("Leases and locks"),
+    pageHeader("Leases and locks", { actions: freshness(view.poller, signal) }),
     tabs([
       { label: "Leases", href: href(["leases"]), current: !showsLocks },
       { label: "Locks and elections", href: href(["leases", "locks"]), current: showsLocks },
     ]),
-    showsLocks
-      ? lockList(query, signal)
-      : id === null
-      ? leaseList(query.get("after"), signal)
-      : leaseDetails(id, signal),
+    view.element,
   );
 }

@@ -129,7 +129,7 @@ export function leaseList(after, signal) {
     ];
     return [card({ flush: true }, list), links.some(Boolean) && h("div.row", links)];
   }, { signal, intervalMs: POLL_MS });
-  return view.element;
+  return view;
 }
 
 /**
@@ -137,9 +137,10 @@ export function leaseList(after, signal) {
  * @param {AbortSignal} signal
  */
 export function leaseDetails(id, signal) {
-  if (!/^-?\d{1,20}$/.test(id)) return card({}, empty("Invalid lease id", `"${id}" is not a decimal number.`));
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
+    // The id is from the address bar, and becomes part of a path.
+    if (!/^-?\d{1,20}$/.test(id)) throw new Error(`The lease id "${id}" is not a decimal number.`);
     try {
       return { ...await get(`/v1/leases/${id}`, { signal }), readAt: Date.now() };
     } catch (error) {
@@ -172,5 +173,5 @@ export function leaseDetails(id, signal) {
       ),
     ];
   }, { signal, intervalMs: POLL_MS });
-  return view.element;
+  return view;
 }

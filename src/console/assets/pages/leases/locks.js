@@ -110,5 +110,5 @@ export function lockList(query, signal) {
     const links = [(from.scope > 0 || from.cursor !== null) && link("First page"), next && link("Next page", next)];
     return [card({ flush: true }, list), links.some(Boolean) && h("div.row", links)];
   }, { signal, intervalMs: POLL_MS });
-  return h("div.stack", filterForm(text), view.element);
+  return { ...view, element: h("div.stack", filterForm(text), view.element) };
 }

@@ -13,8 +13,8 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
 use crate::wire::{
-    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupsReply, Invalid,
-    Problem,
+    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
+    BackupsReply, Invalid, Problem,
 };
 
 /// What stands before the name in the path.
@@ -53,6 +53,28 @@ pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Fai
 pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     json(StatusCode::OK, &BackupInfo::from(api.service().backup(&call.caller, name(call)).await?))
+}
+
+/// Get the restorable windows of an archive
+///
+/// A member that has the target reads the manifests in the object store. The response also has the arguments that `quorate
+/// restore` needs. It is served without a quorum too.
+#[utoipa::path(get, path = "/v1/backups/{name}/windows", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the windows and the full snapshots", body = BackupWindowsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no member could read the archive in time",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn get_windows(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name = name(call).strip_suffix("/windows").unwrap_or_default();
+    let windows = api.service().archive_windows(call.request(api, name)?).await?;
+    json(StatusCode::OK, &BackupWindowsReply::new(name, windows))
 }
 
 /// Add a backup target

@@ -12,7 +12,10 @@ use super::context::Api;
 use super::problem::{BodyErrorResponses, Failure};
 use crate::state::Level;
 use crate::types::NodeId;
-use crate::wire::{ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply};
+use crate::wire::{
+    AnyTransferReply, ClusterReply, ClusterWithZones, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem,
+    StatusReply, TransferPreview,
+};
 
 /// What says who shall lead.
 const LEADER_EXAMPLE: &str = "{\"to\": 2}";
@@ -31,14 +34,15 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
 ///
 /// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
-    (status = 200, description = "the members and their status", body = ClusterReply),
+    (status = 200, description = "the members and their status", body = ClusterWithZones),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &ClusterReply::from(api.service().cluster(&call.caller).await?))
+    let cluster = ClusterReply::from(api.service().cluster(&call.caller).await?);
+    json(StatusCode::OK, &ClusterWithZones { zones: cluster.zones(), cluster })
 }
 
 /// Transfer leadership
@@ -47,10 +51,11 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
 /// leader is elected. Writes wait in the meantime. If the target is already the leader, the request succeeds with
 /// `moved` false.
 #[utoipa::path(post, path = "/v1/cluster/leader", tag = "cluster", params(
+    ("dry_run" = Option<bool>, Query, description = "only check the target, and report what would happen"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = LeaderRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "the member is the leader", body = LeaderReply),
+    (status = 200, description = "the member is the leader; with dry_run, what would happen", body = AnyTransferReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the member is a learner, is unreachable or lags too much, or another \
@@ -59,8 +64,16 @@ pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Fail
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let order: LeaderRequest = body::read_json(api, call, body, LEADER_EXAMPLE).await?;
-    let (moved, leader) = api.service().transfer_leadership(call.request(api, NodeId::new(order.to))?).await?;
+    let is_dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
+    call.reject_idempotency_key()?;
+    call.deadline(api)?;
+    let held = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
+    let order: LeaderRequest = body::object(&held.bytes, LEADER_EXAMPLE)?;
+    let request = call.request(api, NodeId::new(order.to))?;
+    if is_dry_run {
+        return json(StatusCode::OK, &TransferPreview::new(api.service().preview_transfer(request).await?));
+    }
+    let (moved, leader) = api.service().transfer_leadership(request).await?;
     let reply = LeaderReply { leader: (moved.leader, leader).into(), term: moved.term.get(), moved: moved.moved };
     json(StatusCode::OK, &reply)
 }

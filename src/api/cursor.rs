@@ -6,6 +6,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{BufMut, BytesMut};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::framed;
@@ -16,11 +17,11 @@ use crate::wire::Invalid;
 
 const MAGIC: [u8; 4] = *b"qcur";
 
-/// Version 1: postcard of [`Cursor`].
+/// Version 1: postcard of the cursor. Each kind of cursor has its own magic.
 const VERSION: u8 = 1;
 
-/// The longest text that can be a cursor: two bounds and a key with some numbers, in base64.
-const CHARS_MAX: usize = (3 * (KEY_BYTES_MAX + 8) + 64) * 4 / 3;
+/// The longest text that can be a cursor: two bounds, a key, a search text and some numbers, in base64.
+const CHARS_MAX: usize = (3 * (KEY_BYTES_MAX + 8) + 512) * 4 / 3;
 
 /// Everything that must stay the same from page to page, and the place reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,22 +40,36 @@ pub(super) struct Cursor {
     pub(super) last: Key,
 }
 
+/// The text of a cursor of any kind.
+pub(super) fn seal(magic: [u8; 4], cursor: &impl Serialize) -> String {
+    // Serializing plain data into a growing vector can't fail.
+    let body = postcard::to_stdvec(cursor).unwrap_or_default();
+    URL_SAFE_NO_PAD.encode(framed::seal(magic, VERSION, &body))
+}
+
+/// Reads what [`seal`] wrote with the same magic. A client can forge the content, so it must be validated.
+pub(super) fn open<T: DeserializeOwned>(magic: [u8; 4], text: &str) -> Result<T, Invalid> {
+    if text.len() > CHARS_MAX {
+        return Err(refused());
+    }
+    let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| refused())?;
+    let (_, body) = framed::open(magic, VERSION, &bytes).map_err(|_| refused())?;
+    let (cursor, rest) = postcard::take_from_bytes(body).map_err(|_| refused())?;
+    if rest.is_empty() { Ok(cursor) } else { Err(refused()) }
+}
+
+pub(super) fn refused() -> Invalid {
+    Invalid::request("the cursor was not issued by this server; restart the listing without it")
+}
+
 impl Cursor {
     pub(super) fn encode(&self) -> String {
-        // Serializing plain data into a growing vector can't fail.
-        let body = postcard::to_stdvec(self).unwrap_or_default();
-        URL_SAFE_NO_PAD.encode(framed::seal(MAGIC, VERSION, &body))
+        seal(MAGIC, self)
     }
 
     pub(super) fn decode(text: &str) -> Result<Self, Invalid> {
-        let refused = || Invalid::request("the cursor was not issued by this server; restart the listing without it");
-        if text.len() > CHARS_MAX {
-            return Err(refused());
-        }
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| refused())?;
-        let (_, body) = framed::open(MAGIC, VERSION, &bytes).map_err(|_| refused())?;
-        let (cursor, rest): (Self, &[u8]) = postcard::take_from_bytes(body).map_err(|_| refused())?;
-        let sound = rest.is_empty() && (1..=JSON_INTEGER_MAX).contains(&cursor.revision.get());
+        let cursor: Self = open(MAGIC, text)?;
+        let sound = (1..=JSON_INTEGER_MAX).contains(&cursor.revision.get());
         if sound && cursor.range.contains(cursor.last.as_bytes()) { Ok(cursor) } else { Err(refused()) }
     }
 

@@ -95,7 +95,7 @@ pub fn router(api: Api) -> Router {
     for route in Route::ALL.iter().copied() {
         router = match route {
             // The key is read from the raw path, so the router must only find out that there is one.
-            Route::Key | Route::Quota | Route::Lock | Route::Election | Route::Outcome => {
+            Route::Key | Route::History | Route::Quota | Route::Lock | Route::Election | Route::Outcome => {
                 let folder = route.template().split_once('{').map_or("", |(folder, _)| folder);
                 router.route(folder, to(Some(route))).route(&format!("{folder}{{*key}}"), to(Some(route)))
             }

@@ -12,11 +12,12 @@ use super::context::Api;
 use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::node::WriteError;
-use crate::service::{ServiceError, new_lease_id};
+use crate::service::{ListedLease, ServiceError, new_lease_id};
 use crate::state::{Lease, OpReply, Txn, TxnOp};
 use crate::types::{Key, LeaseId};
 use crate::wire::{
-    DeleteReply, GrantLeaseRequest, Invalid, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply, Problem, TxnReply,
+    AnyLeasesPage, DeleteReply, GrantLeaseRequest, Invalid, LeaseDetails, LeaseDetailsPage, LeaseInfo, LeaseReply,
+    LeasesReply, OutcomeReply, Problem, TxnReply,
 };
 
 /// What stands before an id in a path.
@@ -36,6 +37,10 @@ pub(super) const TTL_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
 const PAGE_MAX: usize = 10_000;
 const PAGE_DEFAULT: u64 = 1_000;
 
+/// The same for a page with details.
+const DETAILS_MAX: u64 = 1_000;
+const DETAILS_DEFAULT: u64 = 100;
+
 /// How long a lease is to last, in milliseconds.
 pub(super) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
@@ -49,21 +54,45 @@ fn seconds(time: Duration) -> u64 {
     time.as_secs()
 }
 
+fn details(ListedLease { id, lease, left, keys, key_count, more_keys }: ListedLease) -> LeaseDetails {
+    let (keys, keys_base64) = LeaseDetails::split_keys(&keys);
+    LeaseDetails {
+        id: id.get(),
+        id_string: id.signed().to_string(),
+        ttl_seconds: lease.ttl_ms / 1_000,
+        remaining_seconds: left.map(seconds),
+        owner: lease.owner,
+        key_count: key_count as u64,
+        more_keys,
+        keys,
+        keys_base64,
+    }
+}
+
 /// List leases
 #[utoipa::path(get, path = "/v1/leases", tag = "leases", params(
     ("after" = Option<String>, Query, description = "only leases after this id; negative ids come last"),
     ("limit" = Option<u64>, Query, description = "maximum number of leases, 1 to 10,000; 1,000 by default"),
+    ("details" = Option<bool>, Query, description = "add the remaining time, the owner and the first keys of each \
+        lease; limit is then at most 1,000, and 100 by default"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "leases in the order of their ids", body = LeasesReply),
+    (status = 200, description = "leases in the order of their ids", body = AnyLeasesPage),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "no_leader, no_quorum, not_ready",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    let query = call.query(&["after", "limit"])?;
+    let query = call.query(&["after", "limit", "details"])?;
     let after = query.lease_id("after")?.unwrap_or_default();
+    if query.flag("details")? == Some(true) {
+        let limit = query.number("limit", 1..=DETAILS_MAX)?.unwrap_or(DETAILS_DEFAULT) as usize;
+        let (leases, revision, more) = api.service().lease_details(call.request(api, (after, limit))?).await?;
+        call.revision = Some(revision);
+        let leases = leases.into_iter().map(details).collect();
+        return super::call::counted_json(api, &LeaseDetailsPage { leases, more });
+    }
     let limit = query.number("limit", 1..=PAGE_MAX as u64)?.unwrap_or(PAGE_DEFAULT) as usize;
     let page = api.service().leases(call.request(api, (after, limit))?).await?;
     call.revision = Some(page.revision);

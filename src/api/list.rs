@@ -11,6 +11,7 @@ use http::header::{self, HeaderValue};
 use http::{HeaderMap, StatusCode};
 
 use super::accept::{VARY, preference};
+use super::browse::Browse;
 use super::call::{Call, json_bytes};
 use super::context::Api;
 use super::cursor::Cursor;
@@ -25,9 +26,9 @@ use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
 use crate::types::{KeyRange, Revision, Selector};
 use crate::wire::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
-use crate::wire::{Invalid, Listing, Problem, Record};
+use crate::wire::{AnyListing, Invalid, Listing, Problem, Record};
 
-const PARAMETERS: &[&str] = &[
+pub(super) const PARAMETERS: &[&str] = &[
     "prefix",
     "start",
     "end",
@@ -40,6 +41,9 @@ const PARAMETERS: &[&str] = &[
     "max_staleness",
     "min_revision",
     "revision",
+    "delimiter",
+    "after",
+    "contains",
 ];
 
 const NDJSON_TYPE: &str = "application/x-ndjson";
@@ -55,18 +59,35 @@ const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
 /// What a listing asks for.
 #[derive(Debug, PartialEq, Eq)]
-struct Plan {
-    range: KeyRange,
-    order: Order,
-    limit: usize,
-    keys_only: bool,
-    count_only: bool,
+pub(super) struct Plan {
+    pub(super) range: KeyRange,
+    pub(super) order: Order,
+    pub(super) limit: usize,
+    pub(super) keys_only: bool,
+    pub(super) count_only: bool,
     cursor: Option<Cursor>,
-    freshness: Freshness,
+    pub(super) freshness: Freshness,
+}
+
+/// The error for a parameter that contradicts the cursor.
+pub(super) fn contradicts_cursor(name: &str) -> Invalid {
+    Invalid::request(format!(
+        "{name} differs from the listing that the cursor belongs to; omit it or restart the listing"
+    ))
 }
 
 impl Plan {
     fn parse(query: &Query<'_>, local_only: bool) -> Result<Self, Invalid> {
+        let plan = Self::without_cursor(query, local_only)?;
+        let Some(text) = query.text("cursor")? else { return Ok(plan) };
+        let is_given = |name| query.bytes(name).is_some();
+        let range = ["prefix", "start", "end"].into_iter().any(is_given).then(|| plan.range.clone());
+        let (order, keys_only) = (is_given("order").then_some(plan.order), query.flag("keys_only")?);
+        plan.resume(Cursor::decode(text)?, range, order, keys_only)
+    }
+
+    /// Reads all parameters but the cursor.
+    pub(super) fn without_cursor(query: &Query<'_>, local_only: bool) -> Result<Self, Invalid> {
         let freshness = freshness::parse(query, local_only)?;
         let order = match query.bytes("order") {
             None => None,
@@ -82,19 +103,15 @@ impl Plan {
         };
         let keys_only = query.flag("keys_only")?;
         let count_only = query.flag("count_only")?.unwrap_or(false);
-        let plan = Self {
-            range: range.clone().unwrap_or_else(KeyRange::all),
+        Ok(Self {
+            range: range.unwrap_or_else(KeyRange::all),
             order: order.unwrap_or(Order::Ascending),
             limit: limit as usize,
             keys_only: keys_only.unwrap_or(false),
             count_only,
             cursor: None,
             freshness,
-        };
-        match query.text("cursor")? {
-            None => Ok(plan),
-            Some(text) => plan.resume(Cursor::decode(text)?, range, order, keys_only),
-        }
+        })
     }
 
     /// Takes everything from the cursor; what was said beside it must say the same.
@@ -105,22 +122,17 @@ impl Plan {
         order: Option<Order>,
         keys_only: Option<bool>,
     ) -> Result<Self, Invalid> {
-        let contradicts = |name: &str| {
-            Invalid::request(format!(
-                "{name} differs from the listing that the cursor belongs to; omit it or restart the listing"
-            ))
-        };
         if range.is_some_and(|range| range != cursor.range) {
-            return Err(contradicts("the range (prefix, start, end)"));
+            return Err(contradicts_cursor("the range (prefix, start, end)"));
         }
         if order.is_some_and(|order| order != cursor.order()) {
-            return Err(contradicts("order"));
+            return Err(contradicts_cursor("order"));
         }
         if keys_only.is_some_and(|keys_only| keys_only != cursor.keys_only) {
-            return Err(contradicts("keys_only"));
+            return Err(contradicts_cursor("keys_only"));
         }
         if self.freshness.at_revision.is_some_and(|revision| revision != cursor.revision) {
-            return Err(contradicts("revision"));
+            return Err(contradicts_cursor("revision"));
         }
         if self.count_only {
             return Err(Invalid::request(
@@ -154,6 +166,9 @@ impl Plan {
 /// Returns a page of a range, or of all keys if no range is given. `count` covers the whole range. With `Accept:
 /// application/x-ndjson`, streams the whole range, one record per line. A stream that ends without a connection error
 /// is complete.
+///
+/// With `delimiter`, returns one level of the key tree: the keys directly under the prefix, and the prefixes of the
+/// deeper ones. With `contains`, returns the keys that contain a text. Neither response has a `count`.
 #[utoipa::path(get, path = "/v1/kv", tag = "keys", params(
     ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
     ("start" = Option<String>, Query, description = "the inclusive lower bound"),
@@ -162,6 +177,12 @@ impl Plan {
         description = "maximum records per page, 1 to 10,000; 1,000 by default. A page of large records may have fewer"),
     ("cursor" = Option<String>, Query,
         description = "next_cursor of the previous page; keeps range, order, keys_only and revision"),
+    ("delimiter" = Option<String>, Query,
+        description = "1 to 16 bytes, usually a slash: keys that have it after the prefix are grouped into `prefixes`"),
+    ("after" = Option<String>, Query,
+        description = "with delimiter, instead of cursor: start after this key or prefix, in the requested order"),
+    ("contains" = Option<String>, Query, description = "only keys that contain these 1 to 256 bytes, ignoring case. \
+        A request examines about 50,000 keys, so a page can be empty although there is a next one"),
     ("keys_only" = Option<bool>, Query, description = "leave the values out"),
     ("count_only" = Option<bool>, Query, description = "only count"),
     ("order" = Option<String>, Query, description = "asc (default) or desc"),
@@ -174,7 +195,7 @@ impl Plan {
 ), responses(
     (status = 200,
         description = "a page, or all records, one per line",
-        content((Listing = "application/json"), (Record = "application/x-ndjson"))),
+        content((AnyListing = "application/json"), (Record = "application/x-ndjson"))),
     (status = 400, description = "bad_request, invalid_range",
         body = Problem, content_type = "application/problem+json"),
     (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
@@ -185,9 +206,12 @@ impl Plan {
 pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let streamed = wants_stream(call.headers());
     let query = call.query(PARAMETERS)?;
+    if !streamed && let Some(browse) = Browse::parse(&query, call.prefers("local"))? {
+        return browse.respond(api, call).await;
+    }
     let plan = Plan::parse(&query, call.prefers("local"))?;
     if streamed {
-        for name in ["limit", "cursor", "count_only"] {
+        for name in ["limit", "cursor", "count_only", "delimiter", "after", "contains"] {
             if query.bytes(name).is_some() {
                 let detail = format!(
                     "the query parameter \"{name}\" is not allowed with {NDJSON_TYPE}, which streams the \

@@ -5,8 +5,10 @@
 
 mod accept;
 mod audit;
+mod audit_search;
 mod backups;
 mod body;
+mod browse;
 mod call;
 mod cluster;
 mod compaction;
@@ -20,9 +22,11 @@ mod dispatch;
 mod etag;
 mod freshness;
 mod guard;
+mod history;
 mod kv;
 mod leases;
 mod list;
+mod lock_list;
 mod locks;
 mod members;
 mod metrics;

@@ -11,8 +11,8 @@ use utoipa::OpenApi;
 use super::call::{Call, JSON};
 use super::problem::Failure;
 use super::{
-    audit, backups, cluster, compaction, digest, kv, leases, list, locks, members, ops, quotas, syncs, txn, users,
-    watch,
+    audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
+    ops, quotas, syncs, txn, users, watch,
 };
 use crate::wire;
 
@@ -31,6 +31,8 @@ use crate::wire;
         kv::delete_key,
         kv::delete_keys,
         list::list_keys,
+        history::get_history,
+        history::get_history_by_query,
         txn::run_txn,
         watch::watch,
         leases::get_outcome,
@@ -39,6 +41,7 @@ use crate::wire;
         leases::get_lease,
         leases::delete_lease,
         leases::keep_lease,
+        lock_list::list_locks,
         locks::get_lock,
         locks::post_lock,
         locks::delete_lock,
@@ -62,6 +65,7 @@ use crate::wire;
         ops::get_snapshot,
         backups::list_backups,
         backups::get_backup,
+        backups::get_windows,
         backups::post_backup,
         backups::patch_backup,
         backups::delete_backup,
@@ -74,7 +78,9 @@ use crate::wire;
         syncs::delete_sync,
         syncs::order_sync,
         audit::get_audit,
+        audit_search::search_audit,
         users::get_auth,
+        users::get_permissions,
         users::enable_auth,
         users::disable_auth,
         users::sign_in,

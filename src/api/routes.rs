@@ -13,8 +13,8 @@ use super::context::Api;
 use super::metrics::ApiMetrics;
 use super::problem::{Failure, HttpError};
 use super::{
-    audit, backups, cluster, compaction, digest, kv, leases, list, locks, members, openapi, ops, quotas, syncs, txn,
-    users, watch,
+    audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
+    openapi, ops, quotas, syncs, txn, users, watch,
 };
 use crate::service::RequestKind;
 
@@ -86,6 +86,12 @@ endpoints! {
         GET => list::list_keys(api, call).await,
         DELETE => kv::delete_keys(api, call).await,
     }
+    History "/v1/history/{key}" {
+        GET => history::get_history(api, call).await,
+    }
+    HistoryByQuery "/v1/history" {
+        GET => history::get_history_by_query(api, call).await,
+    }
     Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
@@ -108,6 +114,9 @@ endpoints! {
     }
     LeaseKeepalive "/v1/leases/{id}/keepalive" {
         POST => leases::keep_lease(api, call).await,
+    }
+    Locks "/v1/locks" {
+        GET => lock_list::list_locks(api, call).await,
     }
     Lock "/v1/locks/{name}" {
         GET => locks::get_lock(api, call).await,
@@ -166,8 +175,11 @@ endpoints! {
     BackupRun "/v1/backups/{name}/run" {
         POST => backups::run_backup(api, call, body).await,
     }
+    BackupWindows "/v1/backups/{name}/windows" {
+        GET => backups::get_windows(api, call).await,
+    }
     Syncs "/v1/syncs" {
-        GET | HEAD => syncs::list_syncs(api, call),
+        GET | HEAD => syncs::list_syncs(api, call).await,
     }
     Sync "/v1/syncs/{name}" {
         GET | HEAD => syncs::get_sync(api, call),
@@ -180,11 +192,17 @@ endpoints! {
     Audit "/v1/audit" {
         GET => audit::get_audit(api, call).await,
     }
+    AuditSearch "/v1/audit/search" {
+        GET => audit_search::search_audit(api, call).await,
+    }
     Alarms "/v1/alarms" {
         GET | HEAD => backups::list_alarms(api, call).await,
     }
     Auth "/v1/auth" {
         GET | HEAD => users::get_auth(api, call).await,
+    }
+    Permissions "/v1/auth/permissions" {
+        GET | HEAD => users::get_permissions(api, call).await,
     }
     AuthEnable "/v1/auth/enable" {
         POST => users::enable_auth(api, call, body).await,
@@ -242,9 +260,11 @@ impl Route {
             Self::SignIn => RequestKind::SignIn,
             Self::Status | Self::Cluster | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
-            Self::Auth | Self::Tokens | Self::Token => RequestKind::AccountRead,
+            Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key
             | Self::Keys
+            | Self::History
+            | Self::HistoryByQuery
             | Self::Digest
             | Self::Txn
             | Self::Watch
@@ -252,10 +272,11 @@ impl Route {
             | Self::Leases
             | Self::Lease
             | Self::LeaseKeepalive
+            | Self::Locks
             | Self::Lock
             | Self::Election => RequestKind::Data,
             Self::Snapshot => RequestKind::Snapshot,
-            Self::Audit => RequestKind::AuditLog,
+            Self::Audit | Self::AuditSearch => RequestKind::AuditLog,
             Self::Compact
             | Self::Quotas
             | Self::Quota
@@ -266,6 +287,7 @@ impl Route {
             | Self::Backups
             | Self::Backup
             | Self::BackupRun
+            | Self::BackupWindows
             | Self::Syncs
             | Self::Sync
             | Self::SyncOrder

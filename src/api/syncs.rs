@@ -12,7 +12,10 @@ use crate::node::SourceStatus;
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
 use crate::state::{Mirror, MirrorChange};
 use crate::types::Name;
-use crate::wire::{ComparedInfo, Invalid, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply};
+use crate::wire::{
+    AnySyncsReply, ComparedInfo, Invalid, LeaderSyncsReply, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply,
+    ViewSource,
+};
 
 const SYNCS: &str = "/v1/syncs/";
 
@@ -69,14 +72,26 @@ fn name(call: &Call) -> &str {
 
 /// List syncs
 ///
-/// Shows the progress of each sync. Only the leader knows the lag and the current error.
-#[utoipa::path(get, path = "/v1/syncs", tag = "operations", responses(
-    (status = 200, description = "all syncs by name, from this node's state", body = SyncsReply),
+/// Shows the progress of each sync. Only the leader knows the lag and the current error; with `view=leader`, any
+/// node asks it for them.
+#[utoipa::path(get, path = "/v1/syncs", tag = "operations", params(
+    ("view" = Option<String>, Query, description = "local (default) or leader"),
+), responses(
+    (status = 200, description = "all syncs by name, from this node's state", body = AnySyncsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+pub(super) async fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
+    let asks_leader = match call.query(&["view"])?.bytes("view") {
+        None | Some(b"local") => false,
+        Some(b"leader") => true,
+        Some(_) => return Err(Invalid::request("the query parameter \"view\" must be local or leader").into()),
+    };
+    if asks_leader {
+        let (syncs, is_from_leader) = api.service().syncs_at_leader(call.request(api, ())?).await?;
+        let view = if is_from_leader { ViewSource::Leader } else { ViewSource::Local };
+        return json(StatusCode::OK, &LeaderSyncsReply { syncs: syncs.into_iter().map(info).collect(), view });
+    }
     let syncs = api.service().syncs(&call.caller)?.into_iter().map(info).collect();
     json(StatusCode::OK, &SyncsReply { syncs })
 }

@@ -8,15 +8,16 @@ use axum::response::Response;
 use http::{HeaderValue, StatusCode, header};
 
 use super::body;
-use super::call::{Call, json};
+use super::call::{Call, counted_json, json};
 use super::context::Api;
 use super::path;
 use super::problem::{BodyErrorResponses, Failure};
-use crate::service::{CreateToken, EnableAuth, NewToken, SetUser, SignIn};
+use crate::service::{CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
 use crate::state::{Token, User};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, Invalid, NewTokenReply, NewTokenRequest, Problem, RoleDetails, RoleDetailsReply,
-    RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+    AuthReply, EnableAuthRequest, Invalid, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, Problem,
+    RoleDetails, RoleDetailsReply, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo,
+    UsersReply,
 };
 
 const USERS: &str = "/v1/auth/users/";
@@ -57,6 +58,32 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
     call.query(&[])?;
     let account = api.service().account(call.request(api, ())?).await?;
     json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
+}
+
+/// Get the caller's permissions
+///
+/// Returns the permissions of all roles of the caller, and the prefixes among them that a mirror makes read-only. Every
+/// user may ask. While authentication is disabled, every caller has all permissions.
+#[utoipa::path(get, path = "/v1/auth/permissions", tag = "users", responses(
+    (status = 200, description = "the current state on this node", body = PermissionsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let Permissions { account, is_admin, grants, mirrored } = api.service().permissions(call.request(api, ())?).await?;
+    let RoleDetails { rights, ranges, .. } = RoleDetails::new("", &grants);
+    let reply = PermissionsReply {
+        enabled: account.auth_enabled,
+        user: account.user,
+        roles: account.roles,
+        admin: is_admin,
+        rights,
+        ranges,
+        mirrored: mirrored.into_iter().map(|prefix| MirroredPrefix { prefix }).collect(),
+        value_bytes_max: api.config().value_bytes_max as u64,
+    };
+    counted_json(api, &reply)
 }
 
 /// Enable authentication

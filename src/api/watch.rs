@@ -27,7 +27,8 @@ use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
 use crate::wire::{Invalid, Problem, Selector, WatchMessage};
 
-const PARAMETERS: &[&str] = &["key", "prefix", "start", "end", "from_revision", "prev", "type", "progress"];
+const PARAMETERS: &[&str] =
+    &["key", "prefix", "start", "end", "from_revision", "prev", "keys_only", "type", "progress"];
 
 /// Where a client of server-sent events stands that connects again.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -60,6 +61,7 @@ const RECONNECT_MS: u64 = 1_000;
     ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
     ("from_revision" = Option<u64>, Query, description = "the first revision to deliver"),
     ("prev" = Option<bool>, Query, description = "add the previous record to each event, or `prev_missing`"),
+    ("keys_only" = Option<bool>, Query, description = "leave the values out; not with prev"),
     ("type" = Option<String>, Query, description = "put or delete: only these"),
     ("progress" = Option<String>, Query, description = "interval of progress notifications; 100ms to 1m, 10s by \
         default"),
@@ -75,10 +77,15 @@ const RECONNECT_MS: u64 = 1_000;
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
-    let watch = parse(&call.query(PARAMETERS)?, call.headers(), api.config().idle_timeout)?;
+    let query = call.query(PARAMETERS)?;
+    let watch = parse(&query, call.headers(), api.config().idle_timeout)?;
+    let keys_only = query.flag("keys_only")?.unwrap_or(false);
+    if keys_only && watch.previous {
+        return Err(Invalid::request("keys_only and prev are mutually exclusive").into());
+    }
     let form = form_of(call.headers());
     let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
-    Ok(response(form, WatchStream { api: api.clone(), watcher, form, is_first: true }))
+    Ok(response(form, WatchStream { api: api.clone(), watcher, form, keys_only, is_first: true }))
 }
 
 /// Somebody who is told piece by piece.
@@ -201,6 +208,7 @@ struct WatchStream {
     api: Api,
     watcher: Watcher,
     form: Form,
+    keys_only: bool,
     is_first: bool,
 }
 
@@ -229,7 +237,8 @@ impl WatchStream {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
     async fn encode(&mut self, found: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
         let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
-        let measure = move || Ok::<_, ServiceError>(Messages::new(found));
+        let keys_only = self.keys_only;
+        let measure = move || Ok::<_, ServiceError>(Messages::new(found, keys_only));
         let messages = if is_large { service.scan(None, measure).await } else { measure() }?;
         // Reserved before the messages are written: each watcher that does not read holds its own copy.
         let memory = tokio::select! {

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::files::{self, LogFile, ReadPosition};
 use super::record::Record;
+use super::search::{self, AuditFilter, AuditMatches, SearchPosition};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::types::WallTime;
@@ -208,12 +209,31 @@ impl AuditLog {
     /// # Errors
     /// An I/O error.
     pub async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
+        self.flush().await;
+        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
+        host::blocking(move || files::position_after(&folder, &parts, seq)).await.map_err(io::Error::other)?
+    }
+
+    /// Waits until the records that are queued have been written.
+    async fn flush(&self) {
         let (done, written) = oneshot::channel();
         if self.enqueue(None, Some(done)).await {
             let _ = written.await;
         }
+    }
+
+    /// One step of a search: up to `limit` matching records before `from`, or before the end of the log, newest first.
+    pub(crate) async fn search(
+        &self,
+        filter: AuditFilter,
+        from: Option<SearchPosition>,
+        limit: usize,
+    ) -> io::Result<AuditMatches> {
+        if from.is_none() {
+            self.flush().await;
+        }
         let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
-        host::blocking(move || files::position_after(&folder, &parts, seq)).await.map_err(io::Error::other)?
+        host::blocking(move || search::search(&folder, &parts, &filter, from, limit)).await.map_err(io::Error::other)?
     }
 
     /// The next complete lines, and the position after them. Empty at the end of the log.

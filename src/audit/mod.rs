@@ -13,11 +13,13 @@ mod compat;
 mod files;
 mod log;
 mod record;
+mod search;
 
 pub use chain::{ChainError, ChainVerifier};
 pub use files::{ReadPosition, is_log};
 pub use log::{AuditLog, FOLDER};
 pub use record::{KeyAccess, Record, first_seq};
+pub(crate) use search::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition, TIME_MS_MAX};
 
 // Former names, kept for compatibility.
 #[doc(hidden)]

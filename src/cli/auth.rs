@@ -33,6 +33,7 @@ use crate::wire::{
                         quorate auth token create --user billing")]
 pub(super) enum AuthCommand {
     Status(Status),
+    Permissions(Permissions),
     Enable(Enable),
     Disable(Disable),
     SignIn(SignIn),
@@ -49,6 +50,11 @@ pub(super) enum AuthCommand {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth status")]
 pub(super) struct Status {}
+
+/// Show your own permissions, from all your roles
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate auth permissions")]
+pub(super) struct Permissions {}
 
 /// Enable authentication, and print the first administrator's token
 ///
@@ -306,6 +312,16 @@ impl AuthCommand {
                     }
                     None => "authentication is enabled".to_owned(),
                 };
+                print_result(global, &reply, &text)
+            }
+            Self::Permissions(Permissions {}) => {
+                let reply = global.client()?.permissions().await?.value;
+                let (name, ranges) = (String::new(), reply.ranges.clone());
+                let mut text =
+                    format!("permissions: {}", rights(&RoleDetails { name, rights: reply.rights.clone(), ranges }));
+                for mirrored in &reply.mirrored {
+                    text = format!("{text}\nread-only, because it is mirrored: {}", readable(&mirrored.prefix));
+                }
                 print_result(global, &reply, &text)
             }
             Self::Enable(Enable { user }) => {

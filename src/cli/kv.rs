@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal as _};
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use super::Failure;
+use super::browse::{self, Filter};
 use super::connect::{Global, ReadArgs, key, range, standard_input};
 use super::output::{Format, json_text, readable};
 use super::prompt::ask;
@@ -194,9 +195,11 @@ impl Del {
 
 /// List keys and values in order, all at one revision
 ///
-/// Text output has one record per line: the key, a tab and the value. Binary data is escaped.
+/// Text output has one record per line: the key, a tab and the value. Binary data is escaped. With --delimiter, a subtree
+/// is one line with its prefix.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate list config/\n  quorate list --keys-only --limit 10\n  \
+                        quorate list config/ --delimiter /\n  quorate list --contains password --keys-only\n  \
                         quorate list --start a --end b --desc --output json")]
 pub(super) struct List {
     /// Only keys with this prefix
@@ -207,6 +210,12 @@ pub(super) struct List {
     /// End of the range (exclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     end: Option<OsString>,
+    /// List one level of the key tree: keys that have this text after the prefix are grouped into subtrees
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["start", "end", "contains"])]
+    delimiter: Option<OsString>,
+    /// Only keys that contain this text, ignoring case
+    #[arg(long, value_name = "TEXT")]
+    contains: Option<OsString>,
     /// Maximum number of records
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -224,6 +233,11 @@ impl List {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let options = self.read.options()?;
         let range = range(self.prefix, self.start, self.end)?;
+        if let Some(filter) = self.delimiter.map(Filter::Delimiter).or(self.contains.map(Filter::Contains)) {
+            let options =
+                ListOptions { read: options, page_records: None, keys_only: self.keys_only, descending: self.desc };
+            return browse::list(global, &range, &filter, options, self.limit).await;
+        }
         let client = global.client()?;
         let mut out = global.out();
         let mut left = self.limit.unwrap_or(u64::MAX);
@@ -264,7 +278,7 @@ impl List {
     }
 }
 
-fn text_line(record: &Record) -> String {
+pub(super) fn text_line(record: &Record) -> String {
     match &record.value {
         Some(value) => format!("{}\t{}", readable(&record.key), readable(value)),
         None => readable(&record.key),

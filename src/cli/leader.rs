@@ -31,13 +31,17 @@ pub(super) struct LeaderTransfer {
     /// Name or id of the voter
     #[arg(value_name = "MEMBER")]
     to: String,
+    /// Only check the target, and show what would happen
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl LeaderCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Show(LeaderShow {}) => show(global).await,
-            Self::Transfer(LeaderTransfer { to }) => transfer(global, &to).await,
+            Self::Transfer(LeaderTransfer { to, dry_run: false }) => transfer(global, &to).await,
+            Self::Transfer(LeaderTransfer { to, dry_run: true }) => preview(global, &to).await,
         }
     }
 }
@@ -54,6 +58,23 @@ async fn show(global: &Global) -> Result<(), Failure> {
         Format::Text => {
             out.text(&format!("{} (id {}) is the leader in term {}\n", leader.name, leader.id, cluster.term))?;
         }
+    }
+    out.finish()
+}
+
+async fn preview(global: &Global, to: &str) -> Result<(), Failure> {
+    let client = global.client()?;
+    let id = member::find(&client.cluster().await?.value, to)?;
+    let preview = client.preview_leadership_transfer(id).await?.value;
+    let (from, to, mut out) = (&preview.leader.name, &preview.to.name, global.out());
+    match out.format {
+        Format::Json => out.json(&preview)?,
+        Format::Text if preview.would_move => {
+            let lag = preview.lag_entries;
+            out.line(&format!("dry run: leadership would move from {from} to {to}, which lags by {lag} log entries"))?;
+            preview.warnings.iter().try_for_each(|warning| out.line(&format!("warning: {warning}")))?;
+        }
+        Format::Text => out.line(&format!("dry run: {to} is already the leader"))?,
     }
     out.finish()
 }

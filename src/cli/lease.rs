@@ -7,11 +7,12 @@ use std::time::Duration;
 use super::Failure;
 use super::connect::Global;
 use super::failure::note;
-use super::output::{Format, heading, readable};
+use super::output::{Format, Output, heading, known, readable};
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::config::{Span, wait};
 use crate::types::LeaseId;
+use crate::wire::LeaseDetails;
 
 /// Manage leases: keys that expire together unless they are kept alive
 #[derive(Debug, clap::Subcommand)]
@@ -61,7 +62,11 @@ pub(super) struct Revoke {
 /// List all leases
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease list --output json")]
-pub(super) struct List {}
+pub(super) struct List {
+    /// Also show the remaining time, the owner and the number of keys
+    #[arg(long)]
+    details: bool,
+}
 
 /// Show a lease's remaining TTL and its keys
 #[derive(Debug, clap::Args)]
@@ -78,7 +83,7 @@ const RENEWALS_PER_TTL: u32 = 3;
 /// Between two tries to keep one alive.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-fn seconds(seconds: u64) -> String {
+pub(super) fn seconds(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
@@ -122,6 +127,26 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
     }
 }
 
+async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> {
+    let (mut all, mut more) = (Vec::<LeaseDetails>::new(), true);
+    while more {
+        let page = client.lease_details(LeaseId::new(all.last().map_or(0, |lease| lease.id))).await?.value;
+        more = page.more;
+        all.extend(page.leases);
+    }
+    let row = |lease: &LeaseDetails| {
+        let keys = format!("{}{}", lease.key_count, if lease.more_keys { "+" } else { "" });
+        let (left, owner) = (lease.remaining_seconds.map(seconds), lease.owner.as_ref());
+        let owner = owner.map(|owner| readable(owner.as_bytes()));
+        vec![lease.id_string.clone(), seconds(lease.ttl_seconds), known(left), known(owner), keys]
+    };
+    let head = heading(&["LEASE", "TTL", "LEFT", "OWNER", "KEYS"]);
+    match out.format {
+        Format::Json => out.json(&all),
+        Format::Text => out.table(&std::iter::once(head).chain(all.iter().map(row)).collect::<Vec<_>>()),
+    }
+}
+
 impl LeaseCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
@@ -153,7 +178,8 @@ impl LeaseCommand {
                     }
                 }
             }
-            Self::List(List {}) => {
+            Self::List(List { details: true }) => list_details(&client, &mut out).await?,
+            Self::List(List { details: false }) => {
                 let mut all = Vec::new();
                 loop {
                     let after = all.last().map_or(0, |lease: &crate::wire::LeaseReply| lease.id);

@@ -10,6 +10,7 @@ mod audit;
 mod auth;
 mod backup;
 mod bench;
+mod browse;
 mod check_history;
 mod completions;
 mod connect;
@@ -86,12 +87,14 @@ enum Command {
     Get(kv::Get),
     Del(kv::Del),
     List(kv::List),
+    History(browse::History),
     Txn(txn::TxnFile),
     Watch(watch::Watch),
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
     Lock(lock::Lock),
     Elect(lock::Elect),
+    Locks(browse::Locks),
     Status(status::Status),
     Doctor(doctor::Doctor),
     #[command(subcommand)]
@@ -172,6 +175,8 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Get(get) => client_command(async { get.run(global).await }),
         Command::Del(del) => client_command(async { del.run(global).await }),
         Command::List(list) => client_command(async { list.run(global).await }),
+        Command::History(history) => client_command(async { history.run(global).await }),
+        Command::Locks(locks) => client_command(async { locks.run(global).await }),
         Command::Txn(txn) => client_command(async { txn.run(global).await }),
         Command::Doctor(doctor) => client_command(async { doctor.run(global).await }),
         Command::Export(export) => client_command(async { export.run(global).await }),

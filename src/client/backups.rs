@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::call::Call;
 use super::{Client, Error, Response};
-use crate::wire::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupsReply};
+use crate::wire::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupWindowsReply, BackupsReply};
 
 /// How long a change may take: the store is tried first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,6 +28,14 @@ impl Client {
     /// [`Error`].
     pub async fn backups(&self) -> Result<Response<BackupsReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/backups".to_owned())).await?.json()
+    }
+
+    /// The restorable windows of a target's archive, and the arguments that a restore needs.
+    ///
+    /// # Errors
+    /// [`Error`]; `conflict` if no member can read the archive.
+    pub async fn backup_windows(&self, name: &str) -> Result<Response<BackupWindowsReply>, Error> {
+        self.call(Call::read(Method::GET, format!("/v1/backups/{}/windows", encoded(name)))).await?.json()
     }
 
     /// Starts a full backup to this target. A repeated request may upload it twice, which is harmless.

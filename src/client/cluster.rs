@@ -12,7 +12,7 @@ use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
     AddMemberRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
-    MemberChangeReply, StatusReply, UpdateMemberRequest,
+    MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -40,6 +40,17 @@ impl Client {
     /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<Response<LeaderReply>, Error> {
         self.post_json("/v1/cluster/leader", &LeaderRequest { to: to.get() }).await
+    }
+
+    /// Checks a transfer of the leadership, and changes nothing.
+    ///
+    /// # Errors
+    /// [`Error`], as the transfer would fail.
+    pub async fn preview_leadership_transfer(&self, to: NodeId) -> Result<Response<TransferPreview>, Error> {
+        let body =
+            serde_json::to_vec(&LeaderRequest { to: to.get() }).map_err(|error| Error::Usage(error.to_string()))?;
+        let call = Call::read(Method::POST, "/v1/cluster/leader?dry_run=true".to_owned());
+        self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
     }
 
     /// Raises the format level of the cluster, and returns the current level.

@@ -86,11 +86,7 @@ impl Client {
         options: ListOptions,
     ) -> Result<Response<Listing>, Error> {
         let mut query = range_query(range);
-        query.extend(read_query(options.read));
-        query.extend(options.page_records.map(|limit| format!("limit={limit}")));
-        query.extend(options.keys_only.then(|| "keys_only=true".to_owned()));
-        query.extend(options.descending.then(|| "order=desc".to_owned()));
-        query.extend(cursor.map(|cursor| format!("cursor={}", percent_encode(cursor.as_bytes(), SEGMENT))));
+        query.extend(list_query(cursor, options));
         let mut target = "/v1/kv".to_owned();
         append(&mut target, &query);
         let call = Call::read(Method::GET, target).timeout(options.read.timeout);
@@ -190,6 +186,15 @@ pub(super) fn range_query(range: &KeyRange) -> Vec<String> {
         // An empty end is the end of the key space.
         format!("end={}", percent_encode(end, SEGMENT)),
     ]
+}
+
+pub(super) fn list_query(cursor: Option<&str>, options: ListOptions) -> Vec<String> {
+    let mut query = read_query(options.read);
+    query.extend(options.page_records.map(|limit| format!("limit={limit}")));
+    query.extend(options.keys_only.then(|| "keys_only=true".to_owned()));
+    query.extend(options.descending.then(|| "order=desc".to_owned()));
+    query.extend(cursor.map(|cursor| format!("cursor={}", percent_encode(cursor.as_bytes(), SEGMENT))));
+    query
 }
 
 fn read_query(options: ReadOptions) -> Vec<String> {

@@ -6,6 +6,7 @@
 
 mod audit;
 mod backups;
+mod browse;
 mod call;
 mod cluster;
 mod credentials;
@@ -30,6 +31,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use backups::BackupChangeOptions;
+pub use browse::AuditSearch;
 pub use cluster::MemberOptions;
 pub use error::Error;
 pub use leases::Expiry;

@@ -10,7 +10,7 @@ use super::kv::SEGMENT;
 use super::{Client, Error, Response};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
-use crate::wire::{Code, LeaseReply, LeasesReply, SyncDeclaration, SyncInfo, SyncsReply};
+use crate::wire::{Code, LeaderSyncsReply, LeaseReply, LeasesReply, SyncDeclaration, SyncInfo, SyncsReply};
 
 /// An action on a mirror or feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +46,14 @@ impl Client {
     /// [`Error`].
     pub async fn syncs(&self) -> Result<Response<SyncsReply>, Error> {
         self.call(Call::read(Method::GET, "/v1/syncs".to_owned())).await?.json()
+    }
+
+    /// All syncs, with the lag and the errors that only the leader knows. Any endpoint serves it.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn syncs_at_leader(&self) -> Result<Response<LeaderSyncsReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/syncs?view=leader".to_owned())).await?.json()
     }
 
     /// Creates a mirror of another cluster, or a feed to a sink. `overwrites` allows existing keys, and replaces a sync

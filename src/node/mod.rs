@@ -19,6 +19,7 @@ mod legacy;
 mod lifecycle;
 mod membership;
 mod mirrors;
+mod peer_query;
 mod peer_rpc;
 mod request;
 mod status;
@@ -32,6 +33,7 @@ pub use archiving::{
     BackupChangeResult, BackupError, BackupOrigin, BackupTargetStatus, DeclarationParser, DrillSettings, OffsiteRule,
     VerificationStatus,
 };
+pub(crate) use archiving::{ArchivePoint, ArchiveWindows};
 #[doc(hidden)]
 pub use archiving::{
     ArchivedPosition as Archived, ArchivedSnapshot as Full, ArchivingFailure as Trouble,
@@ -45,6 +47,7 @@ pub use cluster::format_level::FormatLevels;
 pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
+pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, DirectoryError, Identity};
 pub use datadir::open_files::OpenFiles;

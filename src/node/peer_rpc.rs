@@ -2,6 +2,7 @@
 //!
 //! Raft messages begin with their format version, which stays below 128. The other types are [`BOOTSTRAP`], [`GROUP`]
 //! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`] and [`ECHO`].
+//! [`QUERY`] asks for data that only one member has.
 //!
 //! Bootstrap messages and probes are answered as soon as the node is open. Raft messages that arrive before Raft runs
 //! get no response, so the sender retries. With peer certificates, a caller that is not a member can change nothing
@@ -20,6 +21,7 @@ use super::kv::compaction::{COMPACTED, ManualCompaction};
 use super::kv::leases::{LEASE, LeaseManager};
 use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
 use super::membership::{self, MEMBERSHIP, Membership};
+use super::peer_query::{PeerQueries, QUERY};
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
 /// The handlers that exist once Raft runs.
@@ -37,6 +39,8 @@ pub(super) struct PeerRouter {
     free_space: FreeSpace,
     raft: OnceLock<Running>,
     compactions: Arc<ManualCompaction>,
+    /// Set once Raft runs.
+    pub(super) queries: OnceLock<PeerQueries>,
 }
 
 impl PeerRouter {
@@ -45,7 +49,7 @@ impl PeerRouter {
         free_space: FreeSpace,
         compactions: Arc<ManualCompaction>,
     ) -> Self {
-        Self { bootstrap, free_space, raft: OnceLock::new(), compactions }
+        Self { bootstrap, free_space, raft: OnceLock::new(), queries: OnceLock::new(), compactions }
     }
 
     /// Enables the handlers that need Raft.
@@ -69,7 +73,7 @@ impl PeerHandler for PeerRouter {
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
-        let is_for_members = matches!(request.first(), Some(&(TRANSFER | LEASE | ARCHIVE | COMPACTED)));
+        let is_for_members = matches!(request.first(), Some(&(TRANSFER | QUERY | LEASE | ARCHIVE | COMPACTED)));
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
@@ -97,6 +101,7 @@ impl PeerRouter {
                 Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
             }
             (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
+            (Some(&QUERY), Some(_)) => Box::pin(async move { self.queries.get()?.handle(&request).await }),
             (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),
             (Some(&COMPACTED), Some(running)) => {
                 Box::pin(std::future::ready(self.compactions.handle(running.membership.transfers.cluster, request)))

@@ -11,8 +11,9 @@ use super::{Caller, Permit, Request, Service, ServiceError};
 use crate::audit::{AuditLog, ReadPosition};
 use crate::clock::{self, Instant};
 use crate::node::{
-    BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Change, ChangeOptions,
-    ChangeOutcome, Node, ReadError, SnapshotFile, TransferOutcome, WriteError,
+    ArchiveWindows, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Change,
+    ChangeOptions, ChangeOutcome, Node, ReadError, SnapshotFile, TransferError, TransferOutcome, TransferPreview,
+    WriteError,
 };
 use crate::state::{Denial, Level, Quota, Quotas, Rejection};
 use crate::types::{Member, NodeId, Revision};
@@ -61,7 +62,7 @@ impl Service {
     }
 
     /// As [`Self::authorize_admin_read`], for a request that needs the setup secret too.
-    async fn authorize_export(&self, caller: &Caller, deadline: Instant) -> Result<(), ServiceError> {
+    pub(super) async fn authorize_export(&self, caller: &Caller, deadline: Instant) -> Result<(), ServiceError> {
         self.authorize_admin_read(caller, deadline).await?;
         self.check_setup_secret(caller)
     }
@@ -84,6 +85,13 @@ impl Service {
         let moved = self.authorize_change(&caller, deadline).await?.transfer_leadership(target, deadline).await?;
         let leader = self.node.member(moved.leader);
         Ok((moved, leader))
+    }
+
+    /// Checks a leadership transfer, and changes nothing.
+    pub(crate) async fn preview_transfer(&self, request: Request<NodeId>) -> Result<TransferPreview, ServiceError> {
+        let Request { caller, deadline, operation: target } = request;
+        let cluster = self.authorize_change(&caller, deadline).await?.cluster().await;
+        Ok(cluster.map_err(TransferError::NotReady)?.preview_transfer(target)?)
     }
 
     /// Raises the format level. Returns the level that the cluster is at.
@@ -155,6 +163,15 @@ impl Service {
         let known: Vec<_> = targets.into_iter().map(|target| target.name).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         Err(BackupError::Unknown { name: name.to_owned(), known }.into())
+    }
+
+    /// What can be restored from the archive of a backup target. Served without a quorum too.
+    pub(crate) async fn archive_windows(&self, request: Request<&str>) -> Result<ArchiveWindows, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
+        let target = self.backup(&caller, name).await?;
+        let windows = self.node.peer_queries()?.archive_windows(&target, deadline).await;
+        self.check_admin(&caller)?;
+        Ok(windows?)
     }
 
     /// Declares, changes or removes a backup target.

@@ -2,6 +2,7 @@
 //!
 //! A caller sees only leases that it may use, and only keys that it may read.
 
+pub(super) mod details;
 mod revoke;
 
 use std::time::Duration;
@@ -66,8 +67,12 @@ impl Service {
 
     /// Up to `limit` of the caller's leases with an id above `after`.
     pub(crate) async fn leases(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
+        let view = self.newest_view(&request.caller, request.deadline).await?;
+        self.leases_in(&view, request).await
+    }
+
+    async fn leases_in(&self, view: &StateView, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let Request { caller, deadline, operation: (mut after, limit) } = request;
-        let view = self.newest_view(&caller, deadline).await?;
         let (users, mut leases, mut more) = (self.node.users(), Vec::new(), true);
         // One more than the limit, so that `more` does not count other users' leases.
         while more && leases.len() <= limit {

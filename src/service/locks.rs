@@ -7,6 +7,7 @@
 //! In the order of writes, a lock never has two holders. Their actions elsewhere can still overlap, because a lease can
 //! expire while its holder is paused. The fencing token guards against that.
 
+pub(super) mod listing;
 pub(super) mod observe;
 mod waiting;
 

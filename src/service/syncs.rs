@@ -61,6 +61,20 @@ impl Service {
         Ok(mirrors.iter().map(|(name, mirror)| self.status_of(name, mirror)).collect())
     }
 
+    /// All syncs with the leader's status of each, and whether a leader responded.
+    pub(crate) async fn syncs_at_leader(&self, request: Request<()>) -> Result<(Vec<SyncStatus>, bool), ServiceError> {
+        let reports = self.node.peer_queries()?.syncs(request.deadline).await;
+        let mut syncs = self.syncs(&request.caller)?;
+        let Some(mut reports) = reports else { return Ok((syncs, false)) };
+        for sync in &mut syncs {
+            if let Some(mut report) = reports.remove(&sync.name) {
+                sync.seen = report.take_source();
+                (sync.reached, sync.failed_switch) = (report.reached, report.problem);
+            }
+        }
+        Ok((syncs, true))
+    }
+
     /// The sync with this name.
     pub(crate) fn sync(&self, caller: &Caller, name: &str) -> Result<SyncStatus, ServiceError> {
         self.check_admin(caller)?;

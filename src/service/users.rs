@@ -34,6 +34,16 @@ pub(crate) struct Account {
     pub(crate) roles: Vec<String>,
 }
 
+/// The caller's effective permissions.
+pub(crate) struct Permissions {
+    pub(crate) account: Account,
+    pub(crate) is_admin: bool,
+    /// Sorted, without duplicates.
+    pub(crate) grants: Vec<ScopedGrant>,
+    /// The prefixes of mirrors that overlap these grants.
+    pub(crate) mirrored: Vec<Bytes>,
+}
+
 /// Enables authentication and creates the first administrator.
 pub(crate) struct EnableAuth {
     pub(crate) user: String,
@@ -106,7 +116,37 @@ fn role_in(users: &Users, name: &str) -> Result<Vec<ScopedGrant>, ServiceError> 
     grants.ok_or_else(|| unknown("role", name))
 }
 
+/// Whether a scope has a key with this prefix.
+fn overlaps(scope: &KeyScope, prefix: &Bytes) -> bool {
+    match scope {
+        KeyScope::Prefix(own) => own.starts_with(prefix) || prefix.starts_with(own),
+        KeyScope::Key(key) => key.starts_with(prefix),
+        KeyScope::Range { start, end } => {
+            (start < prefix || start.starts_with(prefix)) && end.as_ref().is_none_or(|end| prefix < end)
+        }
+    }
+}
+
 impl Service {
+    /// The permissions of all roles of the caller. While authentication is disabled, every caller is an administrator.
+    pub(crate) async fn permissions(&self, request: Request<()>) -> Result<Permissions, ServiceError> {
+        let Request { caller, deadline, .. } = request;
+        self.node.confirm_permissions(deadline).await?;
+        let (mirrors, users) = (self.node.mirrors(), self.node.applied_users()?);
+        caller.check(&users)?;
+        let account = account_in(&users, &caller);
+        let is_admin = users.check(&caller.principal, Permission::Admin, KeySpan::ALL).is_ok();
+        let mut grants = match is_admin {
+            true => admin_grants(),
+            false => account.roles.iter().filter_map(|role| users.role_grants(role)).flatten().collect(),
+        };
+        grants.sort_unstable();
+        grants.dedup();
+        let prefixes = mirrors.iter().flat_map(|(_, mirror)| &mirror.prefixes);
+        let mirrored = prefixes.filter(|prefix| grants.iter().any(|grant| overlaps(&grant.scope, prefix)));
+        Ok(Permissions { mirrored: mirrored.cloned().collect(), account, is_admin, grants })
+    }
+
     /// Whether authentication is enabled, and the caller's name and roles.
     pub(crate) async fn account(&self, request: Request<()>) -> Result<Account, ServiceError> {
         self.node.confirm_permissions(request.deadline).await?;

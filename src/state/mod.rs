@@ -8,6 +8,7 @@
 mod authorize;
 mod backup_targets;
 mod batch;
+mod browse;
 mod cache;
 mod caller;
 mod checkpoint;
@@ -21,6 +22,7 @@ mod gaps;
 mod history;
 mod internal;
 mod interval;
+mod key_history;
 mod leases;
 mod level;
 mod load;
@@ -58,6 +60,7 @@ mod view_query;
 
 pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use batch::{Batch, BatchError};
+pub(crate) use browse::{BrowsePage, subtree_of};
 pub(crate) use caller::CLAIM_MAPPINGS_MAX;
 pub use caller::{Credential, Identity};
 pub use checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
@@ -68,6 +71,7 @@ pub use command::{
 pub use compaction::{CompactionReport, RemovedRecords};
 pub(crate) use cost::INLINE_COST_MAX;
 pub use internal::{InternalKey, InternalMark};
+pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};
 pub use leases::Lease;
 pub use level::Level;
 pub use load::{LoadError, fill, load};

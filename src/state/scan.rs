@@ -42,6 +42,14 @@ enum Candidate {
     InGap,
 }
 
+/// The result of [`LiveScan::next_within`].
+pub(super) enum ScanStep {
+    Key(Bytes, LiveValue),
+    /// The scan has used up its rows before this part of the range.
+    Paused(Interval),
+    End,
+}
+
 /// The keys of a range that have a value at a revision, in order.
 pub(super) struct LiveScan<'a> {
     store: &'a RecordSpace,
@@ -120,17 +128,46 @@ impl<'a> LiveScan<'a> {
 
     /// The next key.
     pub(super) fn next(&mut self) -> Result<Option<(Bytes, LiveValue)>, Error> {
+        Ok(match self.next_within(usize::MAX)? {
+            ScanStep::Key(key, live) => Some((key, live)),
+            ScanStep::Paused(_) | ScanStep::End => None,
+        })
+    }
+
+    /// The next key, unless the scan would have to read another chunk after `rows_max` rows. The scan then ends.
+    pub(super) fn next_within(&mut self, rows_max: usize) -> Result<ScanStep, Error> {
         loop {
-            if let Some(found) = self.next_ready()? {
-                return Ok(Some(found));
+            if let Some((key, live)) = self.next_ready()? {
+                return Ok(ScanStep::Key(key, live));
             }
-            let Some(rest) = self.rest.take() else {
-                self.run.end();
-                return Ok(None);
+            let rest = match self.rest.take() {
+                Some(rest) if self.rows < rows_max => rest,
+                rest => {
+                    self.run.end();
+                    return Ok(rest.map_or(ScanStep::End, ScanStep::Paused));
+                }
             };
             let rows_before = self.rows;
             self.fill(rest)?;
             self.store.note_rows_read(self.rows - rows_before);
+        }
+    }
+
+    /// Skips the rest of an interval that contains the last key returned. Reads none of its rows.
+    pub(super) fn skip(&mut self, skipped: &Interval) {
+        while self.ready.as_slice().first().is_some_and(|(key, _)| skipped.contains(key)) {
+            self.ready.next();
+        }
+        let order = self.order;
+        let reaches_into = |rest: &mut Interval| match order {
+            Order::Ascending => skipped.end.as_ref().is_none_or(|end| rest.start < *end),
+            Order::Descending => rest.end.as_ref().is_none_or(|end| skipped.start < *end),
+        };
+        if let Some(rest) = self.rest.take_if(reaches_into) {
+            // A run of deleted keys must not span keys that were not read.
+            self.run.end();
+            self.rest = rest.after(skipped, order);
+            self.chunk = CHUNK_KEYS_MIN;
         }
     }
 

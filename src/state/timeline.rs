@@ -23,6 +23,13 @@ struct Sample {
     written: u64,
 }
 
+/// The earliest and the latest time that a change can have been stamped with; `None` where that is unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TimeBounds {
+    pub(crate) earliest: Option<WallTime>,
+    pub(crate) latest: Option<WallTime>,
+}
+
 /// Samples of revisions over time. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
@@ -82,6 +89,17 @@ impl Timeline {
         self.samples.iter().rev().find(|moment| moment.at <= time).map(|moment| moment.revision)
     }
 
+    /// When a revision was written, provided that the stamps never went back. `newest` is the current revision.
+    pub(super) fn bounds_of(&self, revision: Revision, newest: Revision) -> TimeBounds {
+        let next = self.samples.partition_point(|sample| sample.revision < revision);
+        let now = Sample { at: self.latest, revision: newest, written: self.written };
+        let after = self.samples.get(next).copied().unwrap_or(now);
+        let latest = Some(after.at).filter(|at| *at != WallTime::ZERO);
+        // A sample without written bytes has the time when sampling began, not that of its revision.
+        let is_exact = after.revision == revision && after.written > 0;
+        TimeBounds { earliest: if is_exact { latest } else { self.samples[..next].last().map(|one| one.at) }, latest }
+    }
+
     /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
     #[must_use]
     pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
@@ -134,6 +152,21 @@ mod tests {
         }
         timeline.forget_before(Revision::new(minutes / 2));
         assert!(timeline.samples.first().unwrap().revision.get() >= minutes / 2);
+    }
+
+    #[test]
+    fn the_time_of_a_revision_is_exact_only_where_it_was_recorded() {
+        let mut timeline = Timeline::default();
+        assert_eq!(timeline.bounds_of(Revision::new(1), Revision::new(2)), TimeBounds::default());
+        // The format level is raised at revision 2.
+        for (seconds, revision, bytes) in [(10, 2, 0), (20, 3, 1), (80, 4, 1), (90, 5, 1), (95, 6, 1)] {
+            timeline.note(WallTime::new(seconds * 1_000), Revision::new(revision), bytes);
+        }
+        let seconds = |revision| {
+            let TimeBounds { earliest, latest } = timeline.bounds_of(Revision::new(revision), Revision::new(6));
+            [earliest, latest].map(|at| at.map_or(0, |at| at.get() / 1_000))
+        };
+        assert_eq!([1, 2, 3, 4, 5, 6].map(seconds), [[0, 10], [0, 10], [10, 80], [80, 80], [80, 95], [95, 95]]);
     }
 
     #[test]

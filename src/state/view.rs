@@ -72,6 +72,13 @@ pub struct RangeRead {
     pub keys_only: bool,
 }
 
+impl RangeRead {
+    /// All keys of a range in ascending order, without their values.
+    pub(crate) fn keys(range: KeyRange) -> Self {
+        Self { range, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX, keys_only: true }
+    }
+}
+
 /// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {

@@ -26,6 +26,7 @@ pub(super) struct Name {
 }
 
 pub(super) const KEY: Name = Name { plain: "key", base64: "key_base64" };
+pub(super) const NAME: Name = Name { plain: "name", base64: "name_base64" };
 pub(super) const VALUE: Name = Name { plain: "value", base64: "value_base64" };
 pub(super) const PREFIX: Name = Name { plain: "prefix", base64: "prefix_base64" };
 pub(super) const START: Name = Name { plain: "start", base64: "start_base64" };

@@ -236,5 +236,28 @@ macro_rules! schema_of {
 }
 pub(super) use schema_of;
 
+/// The schema of a response whose type depends on the request's parameters.
+macro_rules! any_of {
+    ($type:ident: $($one:ident),+) => {
+        impl utoipa::PartialSchema for $type {
+            fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+                use utoipa::openapi::schema::{AnyOfBuilder, Ref, Schema};
+                let any = AnyOfBuilder::new()$(.item(Ref::from_schema_name(<$one as ToSchema>::name())))+;
+                Schema::AnyOf(any.build()).into()
+            }
+        }
+
+        impl ToSchema for $type {
+            fn schemas(schemas: &mut Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>) {
+                $(
+                    schemas.push((<$one as ToSchema>::name().into(), <$one as utoipa::PartialSchema>::schema()));
+                    <$one as ToSchema>::schemas(schemas);
+                )+
+            }
+        }
+    };
+}
+pub(super) use any_of;
+
 schema_of!(Record, RecordFields, "Record");
 schema_of!(PutReply, PutReplyFields, "PutReply");

@@ -5,6 +5,8 @@
 //! server. Configurable limits are checked on conversion to the types of the state machine.
 
 mod backups;
+mod browse;
+mod byte_fields;
 mod bytestring;
 mod cluster;
 mod compare;
@@ -15,6 +17,7 @@ mod leases;
 mod locks;
 mod members;
 mod operation;
+mod overview;
 mod problem;
 mod quotas;
 mod roles;
@@ -36,6 +39,11 @@ pub use backups::{
     ArchivingFailureInfo as TroubleInfo, FailedCheckInfo as FailedInfo, FullSnapshotInfo as FullInfo,
     VerificationInfo as ProofsInfo,
 };
+pub(crate) use browse::{AnyLeasesPage, AnyListing};
+pub use browse::{
+    HistoryPage, KeyVersion, LeaseDetails, LeaseDetailsPage, LockClaim, LockDetails, LocksPage, OlderVersions,
+    SearchPage, TreePage, VersionKind,
+};
 pub(crate) use bytestring::Encoded;
 pub use cluster::{
     ClusterReply, CompactReply, CompactRequest, FormatInfo, LeaderInfo, LeaderReply, LeaderRequest, LevelReply,
@@ -50,6 +58,11 @@ pub use locks::{CampaignRequest, LockReply, LockRequest};
 pub use members::{AddMemberRequest, MemberChangeReply, QuorumReport, UpdateMemberRequest, ZoneReport};
 pub use operation::{
     QueryOptions, SortBy, SortOrder, TxnDelete, TxnDeleteWithPrev, TxnGet, TxnOp, TxnPut, TxnQuery, TxnUpdate,
+};
+pub(crate) use overview::{AnySyncsReply, AnyTransferReply, ClusterWithZones};
+pub use overview::{
+    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, LeaderSyncsReply, MirroredPrefix,
+    PermissionsReply, RestoreWindow, TransferPreview, ZoneStatus,
 };
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
 pub(crate) use problem::{ProblemBody, Reason};

@@ -63,8 +63,16 @@ async fn every_endpoint_asks_who_is_there_and_what_they_may() {
     let document: Value = serde_json::from_slice(&openapi_json()).unwrap();
     // Open to all; and what any user may ask, as it tells of no key.
     let open = ["/healthz", "/readyz", "/openapi.json", "/v1/auth/sign-in"];
-    let for_users =
-        ["/v1/status", "/v1/cluster", "/v1/alarms", "/metrics", "/v1/auth", "/v1/auth/tokens", "/v1/leases"];
+    let for_users = [
+        "/v1/status",
+        "/v1/cluster",
+        "/v1/alarms",
+        "/metrics",
+        "/v1/auth",
+        "/v1/auth/permissions",
+        "/v1/auth/tokens",
+        "/v1/leases",
+    ];
     let mut asked = 0;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for method in operations.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
@@ -77,6 +85,7 @@ async fn every_endpoint_asks_who_is_there_and_what_they_may() {
                 _ => Value::Null,
             };
             let target = if method == "DELETE" && path == "/v1/kv" { format!("{target}?prefix=") } else { target };
+            let target = if path == "/v1/history" { format!("{target}?key=k") } else { target };
             let target =
                 if method == "DELETE" && path.contains("{name}") && !path.contains("auth") && !path.contains("backups")
                 {

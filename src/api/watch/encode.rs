@@ -26,6 +26,8 @@ pub(super) struct Messages {
     /// The positions of the changes whose previous value does not fit, in ascending order.
     omitted: Vec<usize>,
     bytes: usize,
+    /// Whether values are left out.
+    keys_only: bool,
 }
 
 /// How one message is written.
@@ -40,8 +42,11 @@ pub(super) fn is_large(found: &ChangeBatch) -> bool {
     found.bytes() + found.iter().count() * RECORD_OVERHEAD_BYTES > 256 * 1024
 }
 
-fn event_len(change: &KeyChange, encoding: Encoding) -> usize {
+fn event_len(change: &KeyChange, encoding: Encoding, keys_only: bool) -> usize {
     let key: &[u8] = change.record.key.as_bytes();
+    if keys_only {
+        return encoding.record_len(key, &[]);
+    }
     match (change.form.get().filter(|_| encoding == Encoding::Text), &change.record.change) {
         (Some(json), _) => json.len() + PREV_MISSING.len() + 1,
         (None, Change::Put { value, .. }) => encoding.record_len(key, value),
@@ -55,19 +60,19 @@ fn previous_len(previous: Option<&state::Record>, encoding: Encoding) -> usize {
 
 impl Messages {
     /// Measures the changes.
-    pub(super) fn new(found: ChangeBatch) -> Self {
+    pub(super) fn new(found: ChangeBatch, keys_only: bool) -> Self {
         let changes: Vec<_> = found.iter().collect();
         let (mut layouts, mut omitted, mut bytes, mut first) = (Vec::new(), Vec::new(), 0, 0);
         for events in changes.chunk_by(|one, next| one.0.record.revision == next.0.record.revision) {
             let mut encoding = Encoding::Text;
             let mut len = MESSAGE_OVERHEAD_BYTES;
             for (change, previous) in events {
-                len += event_len(change, encoding) + previous_len(*previous, encoding);
+                len += event_len(change, encoding, keys_only) + previous_len(*previous, encoding);
             }
             if len > CLIENT_BYTES_MAX {
                 encoding = Encoding::Shortest;
                 len = MESSAGE_OVERHEAD_BYTES;
-                len += events.iter().map(|(change, _)| event_len(change, encoding)).sum::<usize>();
+                len += events.iter().map(|(change, _)| event_len(change, encoding, keys_only)).sum::<usize>();
                 for (at, (_, previous)) in (first..).zip(events).filter(|(_, (_, previous))| previous.is_some()) {
                     match len + previous_len(*previous, encoding) {
                         longer @ ..=CLIENT_BYTES_MAX => len = longer,
@@ -79,7 +84,7 @@ impl Messages {
             bytes += len;
             first += events.len();
         }
-        Self { found, layouts, omitted, bytes }
+        Self { found, layouts, omitted, bytes, keys_only }
     }
 
     /// The most bytes that [`Self::write`] returns.
@@ -94,7 +99,11 @@ impl Messages {
             form.begin("changes", revision, &mut out);
             out.extend_from_slice(format!("{{\"event\":\"changes\",\"revision\":{revision},\"events\":[").as_bytes());
             for (at, (change, previous)) in changes.by_ref().take(events) {
-                let event = event_json(change, encoding)?;
+                let event = if self.keys_only {
+                    key_event_json(change, encoding)?.into()
+                } else {
+                    event_json(change, encoding)?
+                };
                 // The previous value goes before the closing brace.
                 out.extend_from_slice(&event[..event.len() - 1]);
                 if self.found.is_previous_missing(at) || self.omitted.binary_search(&at).is_ok() {
@@ -111,6 +120,15 @@ impl Messages {
         }
         Ok(out)
     }
+}
+
+/// An event without any value.
+fn key_event_json(change: &KeyChange, encoding: Encoding) -> serde_json::Result<Vec<u8>> {
+    let mut event = WatchEvent::from_state(&change.record);
+    if let WatchEvent::Put { record, .. } = &mut event {
+        record.value = None;
+    }
+    serde_json::to_vec(&Encoded(&event, encoding))
 }
 
 /// An event without its previous value. It is encoded once for all watchers, unless it is too large for their cache.

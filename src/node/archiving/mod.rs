@@ -19,6 +19,7 @@ mod source;
 mod status_exchange;
 mod target;
 mod thread;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -43,6 +44,7 @@ pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
 use self::target::BackupTarget;
 use self::thread::ArchiverContext;
+pub(crate) use self::windows::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
 use crate::audit::AuditLog;

@@ -11,6 +11,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
+use super::windows::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
 use crate::backup::maintenance::ArchiveHealth;
@@ -43,6 +44,7 @@ pub(super) struct BackupTarget {
     pub(super) declared: Option<Bytes>,
     /// Why the last drill could not run on this node.
     drill_trouble: Mutex<Option<ArchivingFailure>>,
+    pub(super) window_requests: WindowRequests,
 }
 
 impl BackupTarget {
@@ -59,6 +61,7 @@ impl BackupTarget {
             refused: Mutex::new(None),
             declared: None,
             drill_trouble: Mutex::new(None),
+            window_requests: WindowRequests::default(),
         }
     }
 
@@ -107,6 +110,11 @@ impl BackupTarget {
     pub(super) fn set_refused(&self, why: Option<String>) {
         let mut refused = self.refused.lock();
         *refused = why.map(|why| (refused.as_ref().map_or_else(clock::wall, |(since, _)| *since), why));
+    }
+
+    /// Why this node can't open the store, while that is so.
+    pub(super) fn open_error(&self) -> Option<String> {
+        self.refused.lock().as_ref().map(|(_, why)| why.clone())
     }
 
     /// The ongoing failure, if any.

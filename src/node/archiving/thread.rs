@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use super::source::RaftSource;
 use super::target::{self, BackupTarget};
-use super::{audit, drills};
+use super::{audit, drills, windows};
 use crate::audit::AuditLog;
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
@@ -209,6 +209,7 @@ async fn archive(
             () = maintainer.run(active.clone()) => return,
             () = drills::run(target, context, active, drill_slot, &repository) => return,
             () = audit::run(context, &target.settings.recipients, &repository) => return,
+            () = windows::serve(target, context.cluster, &repository, &options) => return,
             () = target::renewed(target, &options) => {
                 tracing::info!(backup = target.settings.name, "credentials of the backup target changed; reopening it");
             }

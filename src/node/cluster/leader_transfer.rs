@@ -192,7 +192,7 @@ pub(in crate::node) fn name_of(status: &RaftStatus, id: NodeId) -> String {
 }
 
 /// The member, if it may lead.
-fn eligible(members: &[(NodeId, Member, bool)], target: NodeId) -> Result<Member, TransferError> {
+pub(super) fn eligible(members: &[(NodeId, Member, bool)], target: NodeId) -> Result<Member, TransferError> {
     let voters = || {
         let voters = members.iter().filter(|(.., voter)| *voter);
         voters.map(|(id, member, _)| format!("{} ({})", id.get(), member.name)).collect::<Vec<_>>().join(", ")

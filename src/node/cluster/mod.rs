@@ -5,4 +5,5 @@ pub(super) mod leader_transfer;
 pub(super) mod monitor;
 pub(super) mod probes;
 mod step_down;
+pub(super) mod transfer_preview;
 pub(super) mod view;

@@ -12,6 +12,7 @@
 
 mod backlog;
 mod expiry;
+mod remaining;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

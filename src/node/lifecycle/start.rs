@@ -26,6 +26,7 @@ use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::{Join, MemberPolicy, Membership};
 use crate::node::mirrors::MirrorCollector;
+use crate::node::peer_query::PeerQueries;
 use crate::raft::{OpenError, RaftConfig, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
@@ -224,6 +225,14 @@ impl Node {
             Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
         });
         let leases = parts.leases.get_or_init(|| LeaseManager::new(cluster, raft.clone(), transport.clone()));
+        parts.peer_router.queries.get_or_init(|| PeerQueries {
+            context: parts.context.clone(),
+            raft: raft.clone(),
+            leases: leases.clone(),
+            mirrors: parts.mirrors.clone(),
+            archiving: archiving.clone(),
+            audit: parts.audit.get().cloned(),
+        });
         parts.peer_router.open(raft.handler(), view, membership.clone(), archiving.clone(), leases.clone());
         RunningParts { membership, archiving, leases }
     }

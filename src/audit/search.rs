@@ -1,0 +1,242 @@
+//! Searches an audit log backwards, in steps of bounded work.
+//!
+//! A line that is not a record is skipped; `chain` reports such lines.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use super::files::LogFile;
+use super::record::Record;
+
+/// The bytes that are read at a time, and about the most that one step reads. Tests use tiny limits.
+const BLOCK_BYTES: u64 = if cfg!(test) { 64 } else { 256 * 1024 };
+const EXAMINED_BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 4 * 1024 * 1024 };
+
+/// A step ends once its matches have this many bytes.
+pub(crate) const MATCHED_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A search goes on this far beyond its earliest time, in milliseconds, because the clock may have been set back.
+const CLOCK_STEP_MS: u64 = 60 * 60 * 1_000;
+
+/// The last millisecond of the year 9999, which is the latest time that RFC 3339 can express.
+pub(crate) const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Which records a search returns. All conditions must hold.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AuditFilter {
+    pub(crate) user: Option<String>,
+    /// A key that was accessed, alone or in a range.
+    pub(crate) key: Option<Vec<u8>>,
+    /// A part of the method and path.
+    pub(crate) request: Option<String>,
+    /// Only the statuses 401 and 403.
+    pub(crate) refused: bool,
+    /// The earliest and the latest time, inclusive, in milliseconds since the Unix epoch.
+    pub(crate) since_ms: Option<u64>,
+    pub(crate) until_ms: Option<u64>,
+}
+
+/// A search continues with the record that ends at this offset of this file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SearchPosition {
+    /// The number of the file's first record.
+    pub(crate) file: u64,
+    pub(crate) offset: u64,
+}
+
+/// A record that passes the filter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AuditMatch {
+    pub(crate) time: String,
+    pub(crate) line: String,
+    /// A search from here finds this record first.
+    pub(crate) position: SearchPosition,
+}
+
+/// The result of one step of a search.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AuditMatches {
+    /// Newest first.
+    pub(crate) matches: Vec<AuditMatch>,
+    /// The time of the last record that was examined.
+    pub(crate) reached: String,
+    /// Where the next step starts; `None` if the search is complete.
+    pub(crate) rest: Option<SearchPosition>,
+}
+
+/// A time as records have it. Such strings sort by time.
+fn timestamp(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
+}
+
+impl AuditFilter {
+    /// Checks all conditions but the times.
+    fn accepts(&self, record: &Record) -> bool {
+        (self.user.is_none() || self.user == record.user)
+            && self.key.as_ref().is_none_or(|key| record.keys.iter().any(|access| access.contains(key)))
+            && self.request.as_ref().is_none_or(|part| record.request.contains(part.as_str()))
+            && (!self.refused || matches!(record.status, Some(401 | 403)))
+    }
+}
+
+/// The whole lines that end at `end`: a block of them, or one longer line.
+fn lines_before(file: &mut File, end: u64) -> io::Result<Vec<u8>> {
+    let mut wanted = BLOCK_BYTES;
+    loop {
+        let start = end.saturating_sub(wanted);
+        let mut text = vec![0; (end - start) as usize];
+        file.seek(SeekFrom::Start(start))?;
+        file.read_exact(&mut text)?;
+        if start == 0 {
+            return Ok(text);
+        }
+        match text.iter().position(|byte| *byte == b'\n').filter(|at| at + 1 < text.len()) {
+            Some(at) => return Ok(text.split_off(at + 1)),
+            None => wanted = wanted.saturating_mul(2),
+        }
+    }
+}
+
+/// Up to `limit` matches before `from`, or before the end of the log. Blocks on the disk.
+pub(super) fn search(
+    folder: &Path,
+    parts: &[LogFile],
+    filter: &AuditFilter,
+    from: Option<SearchPosition>,
+    limit: usize,
+) -> io::Result<AuditMatches> {
+    let since = filter.since_ms.unwrap_or(0);
+    let times = timestamp(since)..=timestamp(filter.until_ms.unwrap_or(TIME_MS_MAX));
+    let earliest = timestamp(since.saturating_sub(CLOCK_STEP_MS));
+    let (mut found, mut examined, mut matched) = (AuditMatches::default(), 0, 0);
+    for part in parts.iter().rev().filter(|part| from.is_none_or(|from| part.first <= from.file)) {
+        let mut end =
+            from.filter(|from| from.file == part.first).map_or(part.bytes, |from| from.offset.min(part.bytes));
+        let mut file = match File::open(part.path(folder)) {
+            // It was rotated out during the search.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        while end > 0 {
+            for line in lines_before(&mut file, end)?.split_inclusive(|byte| *byte == b'\n').rev() {
+                let position = SearchPosition { file: part.first, offset: end };
+                if found.matches.len() >= limit || examined >= EXAMINED_BYTES_MAX || matched >= MATCHED_BYTES_MAX {
+                    return Ok(AuditMatches { rest: Some(position), ..found });
+                }
+                end -= line.len() as u64;
+                examined += line.len();
+                let Ok(record) = serde_json::from_slice::<Record>(line) else { continue };
+                if record.time.is_empty() {
+                    continue;
+                }
+                if record.time < earliest {
+                    return Ok(found);
+                }
+                if times.contains(&record.time) && filter.accepts(&record) {
+                    matched += line.len();
+                    let line = String::from_utf8_lossy(line).into_owned();
+                    found.matches.push(AuditMatch { time: record.time.clone(), line, position });
+                }
+                found.reached = record.time;
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::audit::KeyAccess;
+
+    const RECORDS: u64 = 60;
+    const MINUTE: u64 = 60_000;
+
+    /// Record `seq` is written in minute `10 * seq`. Each file has 20 records and a line that is none.
+    fn log() -> (tempfile::TempDir, Vec<LogFile>) {
+        let folder = tempfile::tempdir().unwrap();
+        let record = |seq: u64| Record {
+            seq,
+            time: timestamp(10 * seq * MINUTE),
+            user: Some(if seq.is_multiple_of(2) { "ada" } else { "bob" }.to_owned()),
+            request: format!("PUT /v1/kv/{}", "k".repeat(seq as usize * 3)),
+            keys: vec![KeyAccess::key("write", &[seq as u8])],
+            status: Some(if seq.is_multiple_of(25) { 403 } else { 200 }),
+            ..Record::default()
+        };
+        let file = |first: u64| {
+            let lines: Vec<String> = (first..first + 20).map(|seq| record(seq).line().0).collect();
+            let text = format!("{}\nnot a record\n{{}}\n", lines.join("\n"));
+            let part = LogFile { first, log: 1, bytes: text.len() as u64 };
+            std::fs::write(part.path(folder.path()), text).unwrap();
+            part
+        };
+        let parts = (1..=RECORDS).step_by(20).map(file).collect();
+        (folder, parts)
+    }
+
+    /// The numbers of all matches, and the steps that it took to find them.
+    fn search_all(filter: &AuditFilter, limit: usize) -> (Vec<u64>, usize) {
+        let ((folder, parts), mut from, mut numbers, mut steps) = (log(), None, Vec::new(), 0);
+        loop {
+            let found = search(folder.path(), &parts, filter, from, limit).unwrap();
+            assert!(found.matches.len() <= limit);
+            for one in &found.matches {
+                let again = search(folder.path(), &parts, filter, Some(one.position), 1).unwrap();
+                assert_eq!(again.matches.first(), Some(one));
+                numbers.push(serde_json::from_str::<Record>(&one.line).unwrap().seq);
+            }
+            (from, steps) = (found.rest, steps + 1);
+            if from.is_none() {
+                return (numbers, steps);
+            }
+        }
+    }
+
+    #[test]
+    fn every_record_is_found_once_and_newest_first_across_files() {
+        for limit in [1, 2, 100] {
+            assert_eq!(search_all(&AuditFilter::default(), limit).0, (1..=RECORDS).rev().collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn all_conditions_of_a_filter_must_hold() {
+        let any = AuditFilter::default;
+        for (filter, expected) in [
+            (AuditFilter { refused: true, ..any() }, vec![50, 25]),
+            (AuditFilter { refused: true, user: Some("bob".into()), ..any() }, vec![25]),
+            (AuditFilter { key: Some(vec![7]), ..any() }, vec![7]),
+            (AuditFilter { request: Some("k".repeat(177)), ..any() }, vec![60, 59]),
+            (AuditFilter { since_ms: Some(300 * MINUTE), until_ms: Some(320 * MINUTE), ..any() }, vec![32, 31, 30]),
+        ] {
+            assert_eq!(search_all(&filter, 100).0, expected, "{filter:?}");
+        }
+    }
+
+    #[test]
+    fn a_step_examines_few_records_and_a_search_ends_soon_after_its_earliest_time() {
+        let nobody = AuditFilter { user: Some("eve".into()), ..AuditFilter::default() };
+        let (found, steps) = search_all(&nobody, 100);
+        assert!(found.is_empty() && steps > 10, "{steps} steps");
+        let (_, steps) = search_all(&AuditFilter { since_ms: Some(600 * MINUTE), ..nobody }, 100);
+        assert!(steps <= 4, "{steps} steps");
+    }
+
+    #[test]
+    fn a_position_inside_a_line_or_in_a_removed_file_is_harmless() {
+        let (folder, parts) = log();
+        let first_match = |file, offset| {
+            let from = Some(SearchPosition { file, offset });
+            let found = search(folder.path(), &parts, &AuditFilter::default(), from, 1).unwrap();
+            found.matches.first().map(|one| serde_json::from_str::<Record>(&one.line).unwrap().seq)
+        };
+        assert_eq!([first_match(21, 9), first_match(21, u64::MAX), first_match(0, 9)], [Some(20), Some(40), None]);
+        std::fs::remove_file(parts[0].path(folder.path())).unwrap();
+        assert_eq!(first_match(21, 0), None);
+    }
+}

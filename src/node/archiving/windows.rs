@@ -1,0 +1,198 @@
+//! The restorable windows of an archive, read from its manifests on request.
+//!
+//! The target's archiver thread reads them, so the serving thread neither waits for the store nor parses manifests. The
+//! catalogue is kept for a while, so that a repeated request reads only the new manifests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, oneshot};
+
+use super::Archiving;
+use super::target::BackupTarget;
+use crate::backup::catalogue::{Catalogue, CatalogueError};
+use crate::backup::layout::{cluster_name, is_encrypted};
+use crate::backup::manifest::Object;
+use crate::backup::plan::{self, PointInfo};
+use crate::backup::repository::Repository;
+use crate::backup::target::Options;
+use crate::clock::Instant;
+use crate::types::{ClusterId, redact_urls};
+
+/// The most windows, and the most full snapshots, that are reported.
+const LISTED_MAX: usize = 1_000;
+
+/// The most requests that wait for one read of the manifests.
+const WAITING_MAX: usize = 64;
+
+/// The catalogue is dropped after this time without a request.
+const CATALOGUE_KEPT: Duration = Duration::from_secs(300);
+
+/// The store options that a restore may need and that hold no secret, without the name of the cloud in front.
+const SHOWN_OPTIONS: [&str; 16] = [
+    "account_name",
+    "allow_http",
+    "base_url",
+    "default_region",
+    "endpoint",
+    "endpoint_url",
+    "endpoint_url_s3",
+    "region",
+    "request_payer",
+    "s3_express",
+    "skip_signature",
+    "storage_account",
+    "storage_account_name",
+    "use_emulator",
+    "use_fabric_endpoint",
+    "virtual_hosted_style_request",
+];
+
+/// A point in an archive, as far as the manifests describe it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchivePoint {
+    pub(crate) index: u64,
+    pub(crate) revision: Option<u64>,
+    pub(crate) time_unix_ms: Option<u64>,
+}
+
+/// What can be restored from an archive, and what a restore command needs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchiveWindows {
+    /// Without secrets.
+    pub(crate) url: String,
+    /// The name of the cluster's folder.
+    pub(crate) cluster: String,
+    /// Whether any object is encrypted.
+    pub(crate) encrypted: bool,
+    pub(crate) store_options: BTreeMap<String, String>,
+    /// The first and the last point of each window, oldest first.
+    pub(crate) windows: Vec<(ArchivePoint, ArchivePoint)>,
+    /// The full snapshots with their stored sizes, oldest first.
+    pub(crate) fulls: Vec<(ArchivePoint, u64)>,
+    /// Whether older windows or snapshots were left out.
+    pub(crate) truncated: bool,
+}
+
+/// The requests that wait for a target's archiver thread.
+#[derive(Default)]
+pub(super) struct WindowRequests {
+    waiting: Mutex<Vec<oneshot::Sender<Result<ArchiveWindows, String>>>>,
+    arrived: Notify,
+}
+
+fn shown_options(options: &Options) -> BTreeMap<String, String> {
+    let is_shown = |name: &str| {
+        let name = name.to_ascii_lowercase();
+        let bare = ["aws_", "azure_", "google_"].iter().find_map(|cloud| name.strip_prefix(cloud));
+        SHOWN_OPTIONS.contains(&bare.unwrap_or(&name))
+    };
+    options.iter().filter(|(name, _)| is_shown(name)).map(|(name, value)| (name.clone(), redact_urls(value))).collect()
+}
+
+fn summarize(target: &BackupTarget, options: &Options, catalogue: &Catalogue) -> ArchiveWindows {
+    let point = |point: PointInfo| ArchivePoint {
+        index: point.index.get(),
+        revision: point.revision.map(|revision| revision.get()),
+        time_unix_ms: point.at.map(|at| at.get()),
+    };
+    let full = |full: &&Object| {
+        let (revision, time_unix_ms) = (full.state.map(|state| state.revision), full.times.map(|(at, _)| at));
+        (ArchivePoint { index: full.last.index, revision, time_unix_ms }, full.bytes)
+    };
+    let (windows, fulls) = (plan::windows(catalogue), catalogue.fulls());
+    let newest_windows = &windows[windows.len().saturating_sub(LISTED_MAX)..];
+    ArchiveWindows {
+        url: target.url.clone(),
+        cluster: cluster_name(catalogue.cluster()),
+        encrypted: catalogue.objects().any(|object| is_encrypted(&object.name)),
+        store_options: shown_options(options),
+        windows: newest_windows.iter().map(|window| (point(window.from), point(window.to))).collect(),
+        fulls: fulls[fulls.len().saturating_sub(LISTED_MAX)..].iter().map(full).collect(),
+        truncated: windows.len().max(fulls.len()) > LISTED_MAX,
+    }
+}
+
+/// The current catalogue: the known one with its new manifests, or else one that is read from the start.
+async fn current(
+    known: Option<Catalogue>,
+    repository: &Repository,
+    id: ClusterId,
+) -> Result<Catalogue, CatalogueError> {
+    if let Some(mut known) = known
+        && known.refresh(repository).await.is_ok()
+    {
+        return Ok(known);
+    }
+    Catalogue::read(repository, id).await
+}
+
+/// Answers the requests for a target until it is dropped.
+pub(super) async fn serve(target: &BackupTarget, cluster: ClusterId, repository: &Repository, options: &Options) {
+    let (requests, mut known) = (&target.window_requests, None);
+    loop {
+        if known.is_none() {
+            requests.arrived.notified().await;
+        } else if tokio::time::timeout(CATALOGUE_KEPT, requests.arrived.notified()).await.is_err() {
+            known = None;
+            continue;
+        }
+        // A request that arrives during the read may know of later manifests, so it waits for the next read.
+        let waiting = std::mem::take(&mut *requests.waiting.lock());
+        let read = current(known.take(), repository, cluster).await;
+        let result = read.as_ref().map(|read| summarize(target, options, read)).map_err(ToString::to_string);
+        known = read.ok();
+        for request in waiting {
+            let _ = request.send(result.clone());
+        }
+    }
+}
+
+impl Archiving {
+    /// The windows of a target's archive as this node reads them, or the reason why it can't.
+    pub(in crate::node) async fn windows(&self, name: &str, deadline: Instant) -> Result<ArchiveWindows, String> {
+        let target = self.list().iter().find(|target| target.settings.name == name).cloned();
+        let target = target.ok_or("the node does not have this backup target")?;
+        if let Some(why) = target.open_error() {
+            return Err(why);
+        }
+        let (request, response) = oneshot::channel();
+        {
+            let mut waiting = target.window_requests.waiting.lock();
+            waiting.retain(|request| !request.is_closed());
+            if waiting.len() >= WAITING_MAX {
+                return Err("too many requests are waiting for the object store".to_owned());
+            }
+            waiting.push(request);
+        }
+        target.window_requests.arrived.notify_one();
+        match tokio::time::timeout_at(deadline, response).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err("the backup target is being reopened".to_owned()),
+            Err(_) => Err("the object store did not respond in time".to_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_options_that_hold_no_secret_are_shown() {
+        let given = [
+            ("aws_region", "eu-central-1"),
+            ("AWS_ENDPOINT", "https://ada:hunter2@minio.test:9000"),
+            ("aws_secret_access_key", "hunter2"),
+            ("azure_storage_account_key", "hunter2"),
+            ("google_service_account_key", "hunter2"),
+            ("unknown", "hunter2"),
+        ];
+        let shown =
+            shown_options(&given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect());
+        assert_eq!(shown.keys().collect::<Vec<_>>(), ["AWS_ENDPOINT", "aws_region"]);
+        assert!(shown["AWS_ENDPOINT"].contains("minio.test") && !format!("{shown:?}").contains("hunter2"), "{shown:?}");
+    }
+}

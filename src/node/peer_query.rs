@@ -1,0 +1,285 @@
+//! Read-only queries for data that only another member has: lease timers, the lag of syncs, archives and audit logs.
+//!
+//! ```text
+//! 0xFB | version (1) | postcard of Envelope or Response
+//! ```
+//!
+//! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the client
+//! on the node that asks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::archiving::{ArchiveWindows, Archiving, BackupError, BackupTargetStatus};
+use super::context::Context;
+use super::kv::leases::LeaseManager;
+use super::mirrors::{MirrorManager, SourceStatus};
+use super::{Node, ReadError};
+use crate::audit::{AuditFilter, AuditLog, AuditMatches, SearchPosition};
+use crate::clock::{self, Instant};
+use crate::raft::RaftNode;
+use crate::transport::Channel;
+use crate::types::{ClusterId, LeaseId, NodeId, Revision, WallTime};
+
+/// The first byte of these messages.
+pub(super) const QUERY: u8 = 0xFB;
+
+/// The newest format of these messages.
+const VERSION: u8 = 1;
+
+/// The longest wait for one member.
+const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
+/// The pause before a new leader is asked again whether its lease timers run.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Envelope {
+    cluster: ClusterId,
+    to: NodeId,
+    timeout_ms: u64,
+    query: PeerQuery,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum PeerQuery {
+    LeaseTimes(Vec<LeaseId>),
+    Syncs,
+    ArchiveWindows(String),
+    AuditSearch { filter: AuditFilter, from: Option<SearchPosition>, limit: usize },
+}
+
+/// `None` means that the member is not the leader, or has no readable audit log.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Response {
+    LeaseTimes(Option<Vec<Option<Duration>>>),
+    Syncs(Option<BTreeMap<String, SyncReport>>),
+    ArchiveWindows(Result<ArchiveWindows, String>),
+    AuditSearch(Option<AuditMatches>),
+}
+
+/// The leader's status of one sync.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SyncReport {
+    source: Option<SourceReport>,
+    /// The source revision up to which everything is replicated.
+    pub(crate) reached: Revision,
+    /// Why a switchover was rolled back, or a feed was paused.
+    pub(crate) problem: Option<String>,
+}
+
+/// A [`SourceStatus`] that does not depend on the leader's monotonic clock.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SourceReport {
+    revision: Revision,
+    at: Option<WallTime>,
+    reached: Revision,
+    lag: Option<Duration>,
+    revision_bytes: u64,
+    upstream: Vec<u64>,
+    gaps: u64,
+    trouble: Option<String>,
+}
+
+impl From<SourceStatus> for SourceReport {
+    fn from(status: SourceStatus) -> Self {
+        let SourceStatus { revision, at, reached, behind_since, revision_bytes, upstream, gaps, trouble } = status;
+        let lag = behind_since.map(|since| since.elapsed());
+        Self { revision, at, reached, lag, revision_bytes, upstream, gaps, trouble }
+    }
+}
+
+impl SyncReport {
+    /// Takes the status of the sync's source out of the report.
+    pub(crate) fn take_source(&mut self) -> Option<SourceStatus> {
+        let SourceReport { revision, at, reached, lag, revision_bytes, upstream, gaps, trouble } =
+            self.source.take()?;
+        let behind_since = lag.and_then(|lag| clock::now().checked_sub(lag));
+        Some(SourceStatus { revision, at, reached, behind_since, revision_bytes, upstream, gaps, trouble })
+    }
+}
+
+/// Sends these queries, and answers them.
+pub(crate) struct PeerQueries {
+    pub(super) context: Arc<Context>,
+    pub(super) raft: RaftNode,
+    pub(super) leases: LeaseManager,
+    pub(super) mirrors: Arc<MirrorManager>,
+    pub(super) archiving: Archiving,
+    pub(super) audit: Option<AuditLog>,
+}
+
+/// The deadline for one member. It leaves half of the time for another member, or for a partial result.
+fn member_deadline(deadline: Instant) -> Instant {
+    let now = clock::now();
+    now + (deadline.saturating_duration_since(now) / 2).min(MEMBER_TIMEOUT_MAX)
+}
+
+impl Node {
+    /// The queries to other members.
+    pub(crate) fn peer_queries(&self) -> Result<&PeerQueries, ReadError> {
+        self.0.context.running(&self.0.peer_router.queries).map_err(ReadError::NotReady)
+    }
+}
+
+impl PeerQueries {
+    /// Answers another member; `None` for a message that is not meant for this one.
+    pub(super) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
+        let Envelope { cluster, to, timeout_ms, query } = decode(message)?;
+        if (cluster, to) != (self.context.cluster_id(), self.raft.id()) {
+            return None;
+        }
+        // An error must reach the caller before its own deadline.
+        let timeout = Duration::from_millis(timeout_ms).min(MEMBER_TIMEOUT_MAX) * 7 / 8;
+        Some(encode(&self.answer(query, clock::now() + timeout).await?))
+    }
+
+    async fn answer(&self, query: PeerQuery, deadline: Instant) -> Option<Response> {
+        Some(match query {
+            PeerQuery::LeaseTimes(leases) => Response::LeaseTimes(self.leases.remaining_times(&leases).await),
+            PeerQuery::Syncs => Response::Syncs(self.raft.leads().then(|| self.sync_reports())),
+            PeerQuery::ArchiveWindows(name) => Response::ArchiveWindows(self.archiving.windows(&name, deadline).await),
+            PeerQuery::AuditSearch { filter, from, limit } => {
+                let Some(log) = &self.audit else { return Some(Response::AuditSearch(None)) };
+                let found = tokio::time::timeout_at(deadline, log.search(filter, from, limit)).await.ok()?;
+                Response::AuditSearch(found.inspect_err(|error| tracing::warn!(%error, "audit search failed")).ok())
+            }
+        })
+    }
+
+    fn sync_reports(&self) -> BTreeMap<String, SyncReport> {
+        let (manager, mut reports) = (&self.mirrors, BTreeMap::new());
+        for (name, mirror) in manager.mirrors().iter() {
+            let report = SyncReport {
+                source: manager.source_status(name).map(SourceReport::from),
+                reached: manager.synced_revision(name, mirror),
+                problem: manager.failed_switch(name).or_else(|| manager.pause_reason(name)),
+            };
+            reports.insert(name.to_owned(), report);
+        }
+        reports
+    }
+
+    /// Asks a member, which may be this one; `None` if it does not respond.
+    async fn ask(&self, to: NodeId, query: PeerQuery, deadline: Instant) -> Option<Response> {
+        if to == self.raft.id() {
+            return self.answer(query, deadline).await;
+        }
+        let address = self.raft.roster().members.get(&to)?.peer_addr.clone();
+        let timeout_ms = deadline.saturating_duration_since(clock::now()).as_millis() as u64;
+        let message = encode(&Envelope { cluster: self.context.cluster_id(), to, timeout_ms, query });
+        let response = self.context.transport.call(&address, Channel::Forward, message, deadline).await;
+        decode(&response.inspect_err(|error| tracing::debug!(%error, "a query to a member failed")).ok()?)
+    }
+
+    /// The remaining time of each lease, where the leader reports one.
+    pub(crate) async fn lease_times(&self, leases: &[LeaseId], deadline: Instant) -> BTreeMap<LeaseId, Duration> {
+        let deadline = member_deadline(deadline);
+        while let Some((leader, _)) = self.context.leader().filter(|_| !leases.is_empty()) {
+            match self.ask(leader, PeerQuery::LeaseTimes(leases.to_vec()), deadline).await {
+                Some(Response::LeaseTimes(Some(times))) => {
+                    return leases.iter().zip(times).filter_map(|(id, left)| Some((*id, left?))).collect();
+                }
+                Some(_) if clock::now() + RETRY_PAUSE < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                _ => break,
+            }
+        }
+        BTreeMap::new()
+    }
+
+    /// The leader's status of each sync, by name; `None` if no leader responds.
+    pub(crate) async fn syncs(&self, deadline: Instant) -> Option<BTreeMap<String, SyncReport>> {
+        let (leader, _) = self.context.leader()?;
+        match self.ask(leader, PeerQuery::Syncs, member_deadline(deadline)).await? {
+            Response::Syncs(reports) => reports,
+            _ => None,
+        }
+    }
+
+    /// The windows of a target's archive, from the first member that can read it. The archiving member is asked first: a
+    /// `file://` URL may name a different directory on each machine.
+    pub(crate) async fn archive_windows(
+        &self,
+        target: &BackupTargetStatus,
+        deadline: Instant,
+    ) -> Result<ArchiveWindows, BackupError> {
+        let (name, mut members, mut first_error) = (&target.name, target.candidates.clone(), None);
+        members.sort_by_key(|id| (Some(*id) != target.active, *id != self.raft.id()));
+        for member in members {
+            match self.ask(member, PeerQuery::ArchiveWindows(name.clone()), member_deadline(deadline)).await {
+                Some(Response::ArchiveWindows(Ok(windows))) => return Ok(windows),
+                Some(Response::ArchiveWindows(Err(why))) => first_error = first_error.or(Some(why)),
+                _ => {}
+            }
+        }
+        let why = first_error.or_else(|| target.idle.clone());
+        let why = why.as_deref().unwrap_or("no member that has this backup target responds");
+        Err(BackupError::Conflict(format!(
+            "the archive of {name} can't be read: {why}; 'quorate backup show' reads it without the cluster"
+        )))
+    }
+
+    /// One step of a search in the audit log of each of these members; `None` for a member that does not respond.
+    pub(crate) async fn search_audit(
+        &self,
+        members: &[(NodeId, Option<SearchPosition>)],
+        filter: &AuditFilter,
+        limit: usize,
+        deadline: Instant,
+    ) -> Vec<Option<AuditMatches>> {
+        let (deadline, mut searches) = (member_deadline(deadline), Vec::new());
+        for (id, from) in members {
+            searches.push(self.ask(
+                *id,
+                PeerQuery::AuditSearch { filter: filter.clone(), from: *from, limit },
+                deadline,
+            ));
+        }
+        let matches = |response| if let Some(Response::AuditSearch(found)) = response { found } else { None };
+        join_all(searches).await.into_iter().map(matches).collect()
+    }
+}
+
+fn encode<T: Serialize>(value: &T) -> Bytes {
+    let out = postcard::to_io(value, vec![QUERY, VERSION]);
+    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match bytes {
+        [QUERY, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn envelope(query: PeerQuery) -> Envelope {
+        Envelope { cluster: ClusterId::new(7), to: NodeId::new(2), timeout_ms: 100, query }
+    }
+
+    #[test]
+    fn the_bytes_of_format_one_stay_readable() {
+        let message = envelope(PeerQuery::ArchiveWindows("main".into()));
+        assert_eq!(&encode(&message)[..], b"\xFB\x01\x07\x02\x64\x02\x04main");
+        assert_eq!(decode::<Envelope>(&encode(&message)), Some(message));
+        assert_eq!(decode::<Envelope>(b"\xFB\x02\x07\x02\x64\x01"), None);
+    }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        let search = PeerQuery::AuditSearch { filter: AuditFilter::default(), from: None, limit: 9 };
+        let times = Response::LeaseTimes(Some(vec![Some(Duration::from_secs(1)), None]));
+        crate::test_support::fuzz::run([encode(&envelope(search)), encode(&times)], |bytes| {
+            decode::<Envelope>(bytes).is_some() | decode::<Response>(bytes).is_some()
+        });
+    }
+}

@@ -1,0 +1,70 @@
+//! A page of leases with their remaining times and their first keys.
+//!
+//! Keys that the caller may not read are neither listed nor counted.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::node::ReadError;
+use crate::service::{Request, Service, ServiceError};
+use crate::state::{KeySpan, Lease, Permission};
+use crate::types::{Key, LeaseId, Revision};
+
+/// The most keys of a lease that are counted, and the most that are listed.
+const KEYS_COUNTED_MAX: usize = 100;
+const KEYS_LISTED_MAX: usize = 3;
+
+/// A page ends once it has read keys of this many bytes.
+const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A lease in a listing.
+pub(crate) struct ListedLease {
+    pub(crate) id: LeaseId,
+    pub(crate) lease: Lease,
+    /// `None` if the leader did not report it.
+    pub(crate) left: Option<Duration>,
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) key_count: usize,
+    /// Whether it has more keys than were counted.
+    pub(crate) more_keys: bool,
+}
+
+impl Service {
+    /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are more.
+    pub(crate) async fn lease_details(
+        &self,
+        request: Request<(LeaseId, usize)>,
+    ) -> Result<(Vec<ListedLease>, Revision, bool), ServiceError> {
+        let Request { caller, deadline, operation: (after, limit) } = request;
+        let view = self.newest_view(&caller, deadline).await?;
+        let page =
+            self.leases_in(&view, Request { caller: caller.clone(), deadline, operation: (after, limit) }).await?;
+        let (users, principal, revision) = (self.node.applied_users()?, caller.principal.clone(), page.revision);
+        let read = move || -> Result<(Vec<ListedLease>, bool), ServiceError> {
+            let (mut listed, mut bytes) = (Vec::new(), 0);
+            for (id, lease) in page.leases {
+                if bytes >= KEY_BYTES_MAX {
+                    return Ok((listed, true));
+                }
+                let keys = view.lease_keys(id, &lease, KEYS_COUNTED_MAX + 1).map_err(ReadError::from)?;
+                let mut keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).collect();
+                bytes += keys.iter().map(Bytes::len).sum::<usize>();
+                keys.retain(|key| users.check(&principal, Permission::Read, KeySpan::one(key)).is_ok());
+                let (key_count, more_keys) = (keys.len().min(KEYS_COUNTED_MAX), keys.len() > KEYS_COUNTED_MAX);
+                keys.truncate(KEYS_LISTED_MAX);
+                listed.push(ListedLease { id, lease, left: None, keys, key_count, more_keys });
+            }
+            Ok((listed, page.more))
+        };
+        let (mut listed, more) = self.scan(Some(deadline), read).await?;
+        let ids: Vec<LeaseId> = listed.iter().map(|lease| lease.id).collect();
+        let times = self.node.peer_queries()?.lease_times(&ids, deadline).await;
+        for lease in &mut listed {
+            lease.left = times.get(&lease.id).copied();
+            // Also records these reads in the audit log.
+            lease.keys.retain(|key| self.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
+        }
+        Ok((listed, revision, more))
+    }
+}

@@ -1,0 +1,280 @@
+//! JSON types for browsing: a level of the key tree, a key search, the history of a key, and listings of leases and locks.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::byte_fields::{self, KeyField, NameField, ValueField};
+use super::kv::any_of;
+use super::{LeasesReply, Listing, Record};
+use crate::state;
+use crate::types::{Key, LeaseId, Revision, WallTime};
+
+/// The responses of `GET /v1/kv`, for the OpenAPI document.
+pub(crate) struct AnyListing;
+
+any_of!(AnyListing: Listing, TreePage, SearchPage);
+
+/// The responses of `GET /v1/leases`, for the OpenAPI document.
+pub(crate) struct AnyLeasesPage;
+
+any_of!(AnyLeasesPage: LeasesReply, LeaseDetailsPage);
+
+/// One page of a listing with a delimiter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TreePage {
+    /// The revision that every page of this listing is read at.
+    pub revision: u64,
+    /// The keys without a delimiter after the prefix, in the requested order.
+    pub items: Vec<Record>,
+    /// The subtrees whose prefixes are UTF-8, in the requested order. Each is a whole prefix that ends with the delimiter.
+    pub prefixes: Vec<String>,
+    /// The other subtrees, in base64; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prefixes_base64: Vec<String>,
+    /// The cursor of the next page; `null` on the last page.
+    pub next_cursor: Option<String>,
+}
+
+impl TreePage {
+    pub(crate) fn new(revision: Revision, items: Vec<Record>, prefixes: &[Bytes], next_cursor: Option<String>) -> Self {
+        let (prefixes, prefixes_base64) = byte_fields::split(prefixes);
+        Self { revision: revision.get(), items, prefixes, prefixes_base64, next_cursor }
+    }
+
+    /// The prefixes of all subtrees as bytes, in ascending order.
+    ///
+    /// # Errors
+    /// An entry of `prefixes_base64` is not base64.
+    pub fn prefix_bytes(&self) -> Result<Vec<Bytes>, String> {
+        byte_fields::join(&self.prefixes, &self.prefixes_base64)
+    }
+}
+
+/// One page of a key search. It can be empty although there is a next page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SearchPage {
+    /// The revision that every page of this search is read at.
+    pub revision: u64,
+    /// The matching keys, in the requested order.
+    pub items: Vec<Record>,
+    /// How many keys were examined for this page.
+    pub examined: u64,
+    /// The cursor of the next page; `null` on the last page.
+    pub next_cursor: Option<String>,
+}
+
+/// One page of the versions of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct HistoryPage {
+    /// The key.
+    #[serde(flatten, serialize_with = "KeyField::write", deserialize_with = "KeyField::read")]
+    #[schema(value_type = KeyField)]
+    pub key: Bytes,
+    /// The revision that was read.
+    pub revision: u64,
+    /// The oldest revision that can be read. The oldest version can be from before it.
+    pub compacted_revision: u64,
+    /// Newest first.
+    pub versions: Vec<KeyVersion>,
+    /// The `revision` of the next page; `null` on the last page.
+    pub next_revision: Option<u64>,
+    /// What precedes the oldest version of this page.
+    pub older: OlderVersions,
+}
+
+/// What precedes the oldest version of a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum OlderVersions {
+    /// More versions, on the next page.
+    Kept,
+    /// Nothing: the key had no earlier version.
+    None,
+    /// Versions that were compacted.
+    Compacted,
+    /// The key may have existed and been deleted in the compacted history.
+    Unknown,
+}
+
+/// The kind of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VersionKind {
+    /// The key was created or updated.
+    Put,
+    /// The key was deleted.
+    Delete,
+}
+
+/// One change of a key. A delete has only `type`, `mod_revision` and the times.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct KeyVersion {
+    /// Whether the key was put or deleted.
+    #[serde(rename = "type")]
+    pub kind: VersionKind,
+    /// The revision of the change.
+    pub mod_revision: u64,
+    /// The revision that created the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub create_revision: Option<u64>,
+    /// How many revisions have written the key since it was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// The lease that the key was attached to; 0 for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<u64>,
+    /// `lease` as a signed decimal string, which no JSON parser rounds. Absent for 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease_string: Option<String>,
+    /// The value; `None` if only keys were requested.
+    #[serde(flatten, serialize_with = "ValueField::write", deserialize_with = "ValueField::read")]
+    #[schema(value_type = ValueField)]
+    pub value: Option<Bytes>,
+    /// The length of the value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value_bytes: Option<u64>,
+    /// The earliest time that the change can have, in milliseconds since the Unix epoch; `null` if unknown.
+    pub time_min_unix_ms: Option<u64>,
+    /// The latest time that the change can have; `null` if unknown. The time is exact if the two are equal.
+    pub time_max_unix_ms: Option<u64>,
+}
+
+impl KeyVersion {
+    fn new(state::KeyVersion { revision, put, time }: state::KeyVersion) -> Self {
+        let meta = put.as_ref().map(|put| put.meta);
+        let lease = meta.map(|meta| meta.lease);
+        Self {
+            kind: if put.is_some() { VersionKind::Put } else { VersionKind::Delete },
+            mod_revision: revision.get(),
+            create_revision: meta.map(|meta| meta.create_revision.get()),
+            version: meta.map(|meta| meta.version),
+            lease: lease.map(LeaseId::get),
+            lease_string: lease.filter(|lease| *lease != LeaseId::ZERO).map(|lease| lease.signed().to_string()),
+            value_bytes: put.as_ref().map(|put| put.value_bytes),
+            value: put.and_then(|put| put.value),
+            time_min_unix_ms: time.earliest.map(WallTime::get),
+            time_max_unix_ms: time.latest.map(WallTime::get),
+        }
+    }
+}
+
+impl HistoryPage {
+    pub(crate) fn new(key: Key, revision: Revision, history: state::KeyHistory) -> Self {
+        let (older, next_revision) = match history.older {
+            state::OlderVersions::Kept(next) => (OlderVersions::Kept, Some(next.get())),
+            state::OlderVersions::None => (OlderVersions::None, None),
+            state::OlderVersions::Compacted => (OlderVersions::Compacted, None),
+            state::OlderVersions::Unknown => (OlderVersions::Unknown, None),
+        };
+        Self {
+            key: key.into_bytes(),
+            revision: revision.get(),
+            compacted_revision: history.compacted.get(),
+            versions: history.versions.into_iter().map(KeyVersion::new).collect(),
+            next_revision,
+            older,
+        }
+    }
+}
+
+/// A page of leases with their remaining times and first keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LeaseDetailsPage {
+    /// In the order of their ids.
+    pub leases: Vec<LeaseDetails>,
+    /// Whether there are more. Request them with `after` set to the last id.
+    pub more: bool,
+}
+
+/// A lease in a listing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LeaseDetails {
+    /// The lease id.
+    pub id: u64,
+    /// `id` as a signed decimal string, which no JSON parser rounds.
+    pub id_string: String,
+    /// The TTL in seconds.
+    pub ttl_seconds: u64,
+    /// The remaining time in whole seconds; `null` if the leader did not report it.
+    pub remaining_seconds: Option<u64>,
+    /// The user who granted it; `null` if authentication was disabled.
+    pub owner: Option<String>,
+    /// How many of its first 100 keys the caller is authorized to read.
+    pub key_count: u64,
+    /// Whether it has more keys than `key_count`, which is then 100.
+    pub more_keys: bool,
+    /// Up to three of its keys, as far as they are UTF-8.
+    pub keys: Vec<String>,
+    /// The others among those three, in base64; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys_base64: Vec<String>,
+}
+
+impl LeaseDetails {
+    /// The fields `keys` and `keys_base64`.
+    pub(crate) fn split_keys(keys: &[Bytes]) -> (Vec<String>, Vec<String>) {
+        byte_fields::split(keys)
+    }
+}
+
+/// One page of locks and elections. It can be empty although there is a next page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LocksPage {
+    /// The revision that this page was read at.
+    pub revision: u64,
+    /// In the order of their holders' keys.
+    pub locks: Vec<LockDetails>,
+    /// The cursor of the next page; `null` on the last page.
+    pub next_cursor: Option<String>,
+}
+
+/// A lock that is held. An election is a lock whose holder has a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LockDetails {
+    /// The name of the lock.
+    #[serde(flatten, serialize_with = "NameField::write", deserialize_with = "NameField::read")]
+    #[schema(value_type = NameField)]
+    pub name: Bytes,
+    /// The holder.
+    pub holder: LockClaim,
+    /// How many clients wait for the lock.
+    pub waiter_count: u64,
+    /// The first ten of them, in queue order.
+    pub waiters: Vec<LockClaim>,
+}
+
+/// The key of a holder or a waiter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LockClaim {
+    /// The key.
+    #[serde(flatten, serialize_with = "KeyField::write", deserialize_with = "KeyField::read")]
+    #[schema(value_type = KeyField)]
+    pub key: Bytes,
+    /// The lease of the key.
+    pub lease: u64,
+    /// `lease` as a signed decimal string, which no JSON parser rounds.
+    pub lease_string: String,
+    /// The fencing token that the client has, or will get.
+    pub fencing_token: u64,
+    /// The value; `None` if it is longer than 1 KiB.
+    #[serde(flatten, serialize_with = "ValueField::write", deserialize_with = "ValueField::read")]
+    #[schema(value_type = ValueField)]
+    pub value: Option<Bytes>,
+    /// The length of the value.
+    pub value_bytes: u64,
+    /// The TTL of the lease in seconds.
+    pub ttl_seconds: u64,
+    /// The remaining time of the lease in whole seconds; `null` if the leader did not report it.
+    pub remaining_seconds: Option<u64>,
+}

@@ -1,0 +1,254 @@
+//! JSON types for an operator's overview: own permissions, zones, the dry run of a leadership transfer, restorable
+//! windows, the leader's view of syncs, and audit search.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::byte_fields::PrefixField;
+use super::kv::any_of;
+use super::{
+    ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,
+    SyncsReply, ViewSource,
+};
+use crate::node;
+
+/// The responses of `POST /v1/cluster/leader`, for the OpenAPI document.
+pub(crate) struct AnyTransferReply;
+
+any_of!(AnyTransferReply: LeaderReply, TransferPreview);
+
+/// The responses of `GET /v1/syncs`, for the OpenAPI document.
+pub(crate) struct AnySyncsReply;
+
+any_of!(AnySyncsReply: SyncsReply, LeaderSyncsReply);
+
+/// The caller's effective permissions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PermissionsReply {
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+    /// The caller; `null` if anonymous.
+    pub user: Option<String>,
+    /// The caller's roles, including those of JWT claim mappings.
+    pub roles: Vec<String>,
+    /// Whether the caller administers the cluster. `rights` then has `admin` on all keys.
+    pub admin: bool,
+    /// The permissions of all roles on prefixes.
+    #[schema(value_type = Vec<RightFields>)]
+    pub rights: Vec<RightInfo>,
+    /// The permissions of all roles on single keys and ranges.
+    #[schema(value_type = Vec<RangeRightFields>)]
+    pub ranges: Vec<RangeRight>,
+    /// The prefixes that mirrors make read-only, as far as they overlap these permissions.
+    pub mirrored: Vec<MirroredPrefix>,
+    /// The largest value that this node accepts, in bytes.
+    pub value_bytes_max: u64,
+}
+
+/// A prefix that only a mirror writes to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MirroredPrefix {
+    /// The prefix.
+    #[serde(flatten, serialize_with = "PrefixField::write", deserialize_with = "PrefixField::read")]
+    #[schema(value_type = PrefixField)]
+    pub prefix: Bytes,
+}
+
+/// The status of the cluster, with its zones.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ClusterWithZones {
+    #[serde(flatten)]
+    pub(crate) cluster: ClusterReply,
+    /// One entry per zone, by name. Members without a zone are listed under an empty name.
+    pub(crate) zones: Vec<ZoneStatus>,
+}
+
+/// A zone (data centre), and whether the cluster survives its failure.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ZoneStatus {
+    /// The name of the zone.
+    pub zone: String,
+    /// The voters in it.
+    pub voters: u64,
+    /// The learners in it.
+    pub learners: u64,
+    /// How many of its voters are reachable.
+    pub reachable_voters: u64,
+    /// Whether the voters elsewhere are a quorum.
+    pub may_fail: bool,
+    /// Whether the reachable voters elsewhere are a quorum.
+    pub may_fail_now: bool,
+}
+
+impl ClusterReply {
+    /// One entry per zone, by name. Members without a zone are listed under an empty name.
+    #[must_use]
+    pub fn zones(&self) -> Vec<ZoneStatus> {
+        let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();
+        for member in &self.members {
+            let (zone, votes) = (zones.entry(&member.zone).or_default(), member.role == MemberRole::Voter);
+            zone.voters += u64::from(votes);
+            zone.learners += u64::from(!votes);
+            zone.reachable_voters += u64::from(votes && member.reachable);
+        }
+        let quorum = self.quorum;
+        let judged = |(name, zone): (&str, ZoneStatus)| ZoneStatus {
+            zone: name.to_owned(),
+            may_fail: quorum.voters.saturating_sub(zone.voters) >= quorum.needed,
+            may_fail_now: quorum.reachable.saturating_sub(zone.reachable_voters) >= quorum.needed,
+            ..zone
+        };
+        zones.into_iter().map(judged).collect()
+    }
+}
+
+/// The result of a dry run of a leadership transfer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TransferPreview {
+    /// Always `true`.
+    pub dry_run: bool,
+    /// The current leader.
+    pub leader: LeaderInfo,
+    /// The target of the transfer.
+    pub to: LeaderInfo,
+    /// The current term.
+    pub term: u64,
+    /// `false` if the target already is the leader.
+    pub would_move: bool,
+    /// How many log entries the target lacks.
+    pub lag_entries: u64,
+    /// Warnings about the result, one sentence each.
+    pub warnings: Vec<String>,
+}
+
+impl TransferPreview {
+    pub(crate) fn new(preview: node::TransferPreview) -> Self {
+        let node::TransferPreview { leader, target, term, lag_entries, warnings } = preview;
+        let would_move = leader.0 != target.0;
+        let (leader, to) = (leader.into(), target.into());
+        Self { dry_run: true, leader, to, term: term.get(), would_move, lag_entries, warnings }
+    }
+}
+
+/// What can be restored from an archive, and what `quorate restore` needs for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupWindowsReply {
+    /// The name of the backup target.
+    pub name: String,
+    /// The URL of the object store, for `--from`.
+    pub url: String,
+    /// The cluster id, for `--cluster`.
+    pub cluster: String,
+    /// Whether the archive has encrypted objects, which need `--identity`.
+    pub encrypted: bool,
+    /// The options of the object store that are known to hold no secret, for `--store-option`.
+    pub store_options: BTreeMap<String, String>,
+    /// The parts of the history in which every point can be restored, oldest first. There is a gap between two windows.
+    pub windows: Vec<RestoreWindow>,
+    /// The full snapshots, oldest first.
+    pub fulls: Vec<ArchivedFull>,
+    /// Whether older entries were left out. At most 1,000 windows and 1,000 snapshots are listed.
+    pub truncated: bool,
+}
+
+/// A part of the history in which every point can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RestoreWindow {
+    /// The earliest point.
+    pub from: ArchivePoint,
+    /// The last point.
+    pub to: ArchivePoint,
+}
+
+/// A point in an archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ArchivePoint {
+    /// The Raft log entry.
+    pub index: u64,
+    /// The revision after that entry; `null` if the manifests do not have it.
+    pub revision: Option<u64>,
+    /// The time in milliseconds since the Unix epoch; `null` if the manifests do not have it.
+    pub time_unix_ms: Option<u64>,
+}
+
+/// A full snapshot in an archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ArchivedFull {
+    /// The point that it restores.
+    #[serde(flatten)]
+    pub point: ArchivePoint,
+    /// Its stored size in bytes.
+    pub bytes: u64,
+}
+
+impl BackupWindowsReply {
+    pub(crate) fn new(name: &str, archive: node::ArchiveWindows) -> Self {
+        let node::ArchiveWindows { url, cluster, encrypted, store_options, windows, fulls, truncated } = archive;
+        let point =
+            |node::ArchivePoint { index, revision, time_unix_ms }| ArchivePoint { index, revision, time_unix_ms };
+        let windows =
+            windows.into_iter().map(|(from, to)| RestoreWindow { from: point(from), to: point(to) }).collect();
+        let fulls = fulls.into_iter().map(|(at, bytes)| ArchivedFull { point: point(at), bytes }).collect();
+        Self { name: name.to_owned(), url, cluster, encrypted, store_options, windows, fulls, truncated }
+    }
+}
+
+/// All syncs, with the lag that the leader reports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LeaderSyncsReply {
+    /// Sorted by name.
+    pub syncs: Vec<SyncInfo>,
+    /// `local` if no leader responded. The lag and the errors are then unknown.
+    pub view: ViewSource,
+}
+
+/// One page of an audit search. It can be empty although there is a next page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct AuditSearchPage {
+    /// The records of all members, newest first, with the fields that they are stored with.
+    #[schema(value_type = Vec<Object>)]
+    pub records: Vec<Value>,
+    /// The cursor of the next page; `null` on the last page.
+    pub next_cursor: Option<String>,
+    /// The names of the members that did not respond. Their records are missing from this page and all later ones.
+    pub silent: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::wire::{MemberInfo, QuorumInfo};
+
+    #[test]
+    fn a_zone_may_fail_now_only_if_the_reachable_voters_elsewhere_are_a_quorum() {
+        let member = |(zone, role, reachable): (&str, &str, bool)| {
+            let fields = json!({ "id": 1, "name": "n", "peer_addr": "", "client_url": "",
+                "zone": zone, "role": role, "reachable": reachable });
+            serde_json::from_value::<MemberInfo>(fields).unwrap()
+        };
+        let (up, down) = (|zone| (zone, "voter", true), |zone| (zone, "voter", false));
+        let members = [up("a"), up("a"), up("b"), down("b"), up("c"), ("d", "learner", true)].map(member).to_vec();
+        let quorum = QuorumInfo::of(&members);
+        let cluster = ClusterReply { cluster_id: 1, term: 1, leader: None, view: ViewSource::Local, members, quorum };
+        let zones = cluster.zones();
+        let judged: Vec<_> = zones.iter().map(|zone| (zone.zone.as_str(), zone.may_fail, zone.may_fail_now)).collect();
+        assert_eq!(judged, [("a", true, false), ("b", true, true), ("c", true, true), ("d", true, true)]);
+        assert_eq!((zones[1].voters, zones[1].reachable_voters, zones[3].voters, zones[3].learners), (2, 1, 0, 1));
+    }
+}

@@ -25,7 +25,6 @@ from playwright.sync_api import (  # type: ignore[import-not-found]
     sync_playwright,
 )
 
-from . import proxy
 from .lab import WAIT_SECONDS, Lab
 
 __all__ = ["DESKTOP", "PHONE", "Chromium", "Console", "Error", "Locator", "Page", "Route", "expect", "launch"]
@@ -42,10 +41,6 @@ FLAGS = [
     # Nothing leaves the machine, even if the console or Chromium tries.
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
-POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
-    "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
-)
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 VIOLATION = "policy violation: "
 REPORT_VIOLATIONS = f"""
@@ -75,26 +70,13 @@ class Chromium:
 
     def __init__(self, browser: Browser, assets: Path | None) -> None:
         self.browser, self.assets = browser, assets and assets.resolve()
-        self.proxies: dict[str, str] = {}
 
-    def origin(self, lab: Lab, node: str) -> str:
-        url = lab.urls[node]
-        if self.assets and url not in self.proxies:
-            self.proxies[url] = url
-            if lab.request("GET", "/healthz", node=node, headers={"Origin": url}).status == 403:
-                if lab.site.tls:
-                    raise Failure("this program rejects its own origin; run without --tls")
-                port = lab.site.port()
-                proxy.start(port, int(url.rpartition(":")[2]))
-                self.proxies[url] = f"http://127.0.0.1:{port}"
-        return self.proxies.get(url, url)
-
-    def serve_asset(self, route: Route) -> None:
+    def serve_asset(self, policy: str, route: Route) -> None:
         assert self.assets
         name = urllib.parse.urlsplit(route.request.url).path.removeprefix("/console/") or "index.html"
         file = (self.assets / name).resolve()
         if file.is_relative_to(self.assets) and file.is_file() and file.suffix in TYPES:
-            headers = {"Content-Type": f"{TYPES[file.suffix]}; charset=utf-8", "Content-Security-Policy": POLICY}
+            headers = {"Content-Type": f"{TYPES[file.suffix]}; charset=utf-8", "Content-Security-Policy": policy}
             route.fulfill(body=file.read_bytes(), headers=headers)
         else:
             route.fulfill(status=404)
@@ -118,7 +100,7 @@ class Console:
     """One tab in a new browser profile. `page` is Playwright's page, and `lab` the cluster."""
 
     def __init__(self, chromium: Chromium, lab: Lab, size: tuple[int, int] = DESKTOP) -> None:
-        self.chromium, self.lab, self.is_phone = chromium, lab, size == PHONE
+        self.lab, self.is_phone = lab, size == PHONE
         self.context = chromium.browser.new_context(
             viewport={"width": size[0], "height": size[1]},
             has_touch=self.is_phone,
@@ -133,7 +115,9 @@ class Console:
         self.context.set_default_timeout(WAIT_SECONDS * 1000)
         self.context.add_init_script(REPORT_VIOLATIONS)
         if chromium.assets:
-            self.context.route(re.compile(r"^https?://127\.0\.0\.1:\d+/console/"), chromium.serve_asset)
+            policy = lab.request("GET", "/console/").headers.get("Content-Security-Policy", "")
+            files = re.compile(r"^https?://127\.0\.0\.1:\d+/console/")
+            self.context.route(files, lambda route: chromium.serve_asset(policy, route))
         # For what a view needs until its screenshots are taken.
         self.cleanup = contextlib.ExitStack()
         self.origin = ""
@@ -173,7 +157,7 @@ class Console:
         """Loads the console anew at a route such as "#/keys", signed in as root or with `token`."""
         lab = lab or self.lab
         self.page.goto("about:blank")
-        self.origin = self.chromium.origin(lab, node or lab.running[0])
+        self.origin = lab.urls[node or lab.running[0]]
         token = (token or lab.token) if signed_in else None
         # Session storage belongs to an origin, so it is set from a response of the node that is not the console.
         self.page.goto(f"{self.origin}/healthz")
@@ -182,7 +166,7 @@ class Console:
             self.page.evaluate(f"(token) => sessionStorage.setItem({json.dumps(TOKEN_ITEM)}, token)", token)
         response = self.page.goto(f"{self.origin}/console/{route}")
         if response is None or not response.ok:
-            raise Failure(f"{lab.site.program} does not serve /console/; build it again, or give --assets")
+            raise Failure(f"{self.origin}/console/ got {response and response.status}")
         return self.page
 
     def clipboard(self) -> str:

@@ -109,6 +109,8 @@ def run(options: argparse.Namespace) -> None:
     with Processes(FOLDER / f"run-{options.port_base}") as processes, launch(options.chromium, options.assets) as chromium:
         lab = Lab(Site(program, processes, options.port_base, options.tls), ZONES, ["--audit", "read:secrets/,write:secrets/"])
         lab.bootstrap()
+        if "Content-Security-Policy" not in lab.request("GET", "/console/").headers:
+            raise Failure(f"{program} serves no console with a content security policy; test a build of this tree")
         lab.enable_auth()
         if options.bench:
             results = bench.run(chromium, lab, options.keys)

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::ops::Range;
+use std::path::Path;
 
 /// Has the disk begin with bytes that were just written, so that it works while the writer does, and a sync finds little left.
 pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
@@ -14,4 +15,21 @@ pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
     }
     #[cfg(not(target_os = "linux"))]
     let _ = (file, bytes);
+}
+
+/// Drops the cached pages of a file, or of the files in a directory, so that the next read comes from the disk.
+pub(crate) fn forget(path: &Path) {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().for_each(|entry| forget_file(&entry.path())),
+        Err(_) => forget_file(path),
+    }
+}
+
+fn forget_file(path: &Path) {
+    #[cfg(target_os = "linux")]
+    if let Ok(file) = File::open(path) {
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = path;
 }

@@ -9,6 +9,7 @@ mod compat;
 mod open;
 mod outage;
 mod peers;
+mod repair;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -311,7 +312,7 @@ impl RaftNode {
     }
 
     /// A snapshot that reaches this position at least.
-    async fn snapshot_of(
+    pub(crate) async fn snapshot_of(
         &self,
         wanted: Option<LogPosition>,
         deadline: Instant,

@@ -137,6 +137,15 @@ pub trait Engine: Send + Sync {
     /// [`Error`], local and fatal.
     fn size_on_disk(&self) -> Result<u64, Error>;
 
+    /// Makes the next reads come from the disk and not from memory, as far as the system allows. Other calls may wait
+    /// meanwhile.
+    ///
+    /// # Errors
+    /// [`Error`], local and fatal.
+    fn drop_caches(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Where long values go; `None` if this engine takes them only as rows.
     fn values(&self) -> Option<&dyn Values> {
         None

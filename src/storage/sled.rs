@@ -75,6 +75,7 @@ use super::stamps;
 use super::value_files::ValueFiles;
 use super::values::Values;
 use super::watchdog::Watchdog;
+use crate::host::page_cache;
 
 /// Records in a leaf at most. Part of the stored format: sled refuses a directory made with another one.
 const LEAF_FANOUT: usize = 64;
@@ -313,6 +314,20 @@ impl SledEngine {
     fn before_flush(&self) -> Result<(), Error> {
         self.stamp(stamps::begin)?;
         self.values.sync().map_err(|source| self.mark_broken(classify(&self.path, "sync the values of", source)))
+    }
+
+    /// Flushes, and checks that no leaf was truncated. The caller holds the `writer` lock.
+    fn flush_checked(&self) -> Result<::sled::FlushStats, Error> {
+        self.before_flush()?;
+        let stats = self.call("flush", flush)?;
+        let cut =
+            has_truncated_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
+        if cut {
+            return Err(
+                self.mark_broken(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display())))
+            );
+        }
+        Ok(stats)
     }
 
     /// Marks the engine as broken. Later calls report the first failure.
@@ -603,16 +618,8 @@ impl Engine for SledEngine {
 
     fn flush(&self) -> Result<(), Error> {
         let mut flushed = self.writer.lock();
-        self.before_flush()?;
-        let stats = self.call("flush", flush)?;
+        let stats = self.flush_checked()?;
         flushed.add(&stats);
-        let cut =
-            has_truncated_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
-        if cut {
-            return Err(
-                self.mark_broken(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display())))
-            );
-        }
         // A leaf that was flushed often is counted often: so the estimate is held against the size of the leaves as well.
         let limit = self.config.pinned_bytes;
         if flushed.memory_bytes(flushed.compressed_bytes) > limit
@@ -628,6 +635,18 @@ impl Engine for SledEngine {
     /// Bytes that the file system has allocated; about a hundred `stat` calls.
     fn size_on_disk(&self) -> Result<u64, Error> {
         self.bytes_below("")
+    }
+
+    /// sled can't evict the leaves that it has written, so the store is reopened.
+    fn drop_caches(&self) -> Result<(), Error> {
+        let mut flushed = self.writer.lock();
+        self.flush_checked()?;
+        self.reopen()?;
+        *flushed = FlushTotals::default();
+        drop(flushed);
+        page_cache::forget(&self.path.join("slabs"));
+        self.values.forget_pages();
+        Ok(())
     }
 
     fn values(&self) -> Option<&dyn Values> {

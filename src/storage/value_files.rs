@@ -107,6 +107,11 @@ impl ValueFiles {
         self.writing.lock().failed.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
+    /// Makes the next reads come from the disk.
+    pub(super) fn forget_pages(&self) {
+        page_cache::forget(&self.directory);
+    }
+
     fn path(&self, file: u64) -> PathBuf {
         self.directory.join(file.to_string())
     }

@@ -46,6 +46,7 @@ mod memory;
 mod metrics;
 mod origins;
 mod scan;
+mod scrub;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -68,6 +69,7 @@ pub use scan::LostEnd;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;
+pub(super) use scrub::LogScrub;
 
 use crate::encryption;
 use crate::latest_value;

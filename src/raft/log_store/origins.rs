@@ -66,6 +66,11 @@ impl Origins {
         entries.push_back((position, LogOrigin { chunk: Arc::clone(chunk), offset: offset - start + BODY_AT }));
     }
 
+    /// The offset up to which this process has fsynced the log.
+    pub(super) fn synced(&self) -> u64 {
+        self.synced.load(Ordering::Acquire)
+    }
+
     /// The log is on the disk up to there.
     pub(super) fn reach(&self, synced: u64) {
         self.synced.fetch_max(synced, Ordering::Release);

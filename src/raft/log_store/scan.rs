@@ -71,10 +71,10 @@ const VOTE: u8 = 0;
 const KEPT_EXTENSION: &str = "lost-end";
 
 /// One chunk file.
-struct Chunk {
+pub(super) struct Chunk {
     /// Its offset in the stream of all chunks, from its name.
-    start: u64,
-    path: PathBuf,
+    pub(super) start: u64,
+    pub(super) path: PathBuf,
 }
 
 /// What a chunk holds.
@@ -302,7 +302,7 @@ fn sync_and_forget(path: &Path) -> Result<File, LogError> {
 }
 
 /// The chunk files, oldest first.
-fn list(dir: &Path) -> Result<Vec<Chunk>, LogError> {
+pub(super) fn list(dir: &Path) -> Result<Vec<Chunk>, LogError> {
     let mut chunks = Vec::new();
     for entry in fs::read_dir(dir).map_err(LogError::io("list", dir))? {
         let path = entry.map_err(LogError::io("list", dir))?.path();

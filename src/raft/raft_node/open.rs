@@ -233,7 +233,8 @@ fn network(
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
     let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
-    let outgoing = Arc::new(OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone()));
+    let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
+    let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
     let pipelined = config.timers.far() && transport.has_pipes();
     let quorum = Quorum::new(config.timers.election_max);
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());

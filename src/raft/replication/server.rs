@@ -143,6 +143,10 @@ impl PeerServer {
 
     async fn propose(&self, commands: Bytes, timeout_ms: u64) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
         let _at_work = self.forwarded.token();
+        if self.state.integrity.is_fenced() {
+            // The outcomes would come from a state that can't be trusted. The sender retries with the next leader.
+            return Err(ForwardRefusal::NotLeader(None));
+        }
         let commands =
             Batch::from(commands).decode().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);

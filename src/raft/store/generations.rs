@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
@@ -58,6 +58,8 @@ pub(in crate::raft) struct Generation {
     path: PathBuf,
     number: u64,
     retired: AtomicBool,
+    /// Where its directory is moved, instead of being removed.
+    quarantine: OnceLock<PathBuf>,
     /// Whether it was found corrupt.
     corruption_marker: AtomicBool,
     /// Taken when this is dropped, and not before.
@@ -117,6 +119,7 @@ impl Generations {
             path,
             number,
             retired: AtomicBool::default(),
+            quarantine: OnceLock::new(),
             corruption_marker: AtomicBool::default(),
             engine,
             engines: self.engines.clone(),
@@ -158,10 +161,12 @@ fn remove(path: &Path, engines: &Engines) {
     if let Engines::Memory(engines) = engines {
         engines.remove(path);
     }
-    let removed = std::fs::remove_dir_all(path).and_then(|()| match std::fs::remove_file(corruption_marker(path)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    });
+    let unless_missing = |removed: io::Result<()>| match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    let removed = unless_missing(std::fs::remove_dir_all(path))
+        .and_then(|()| unless_missing(std::fs::remove_file(corruption_marker(path))));
     if let Err(error) = removed {
         tracing::warn!(path = %path.display(), %error, "can't remove an old state generation");
     }
@@ -201,6 +206,11 @@ impl Generation {
         self.retired.store(true, Ordering::Release);
     }
 
+    /// Has its directory moved to `folder` when it is retired.
+    pub(in crate::raft) fn quarantine_in(&self, folder: PathBuf) {
+        let _ = self.quarantine.set(folder);
+    }
+
     /// Marks this generation for a rebuild at the next start if the error is corruption, which would otherwise recur.
     /// Corruption that the engine itself detects is already marked.
     pub(in crate::raft) fn mark_corrupt(&self, error: &storage::Error) {
@@ -234,9 +244,12 @@ impl Drop for Generation {
         }
         // Closing flushes, and the last user may be a request. Closing an engine whose files are gone would abort the
         // process, so the files go last.
-        let engines = self.engines.clone();
+        let (engines, quarantine) = (self.engines.clone(), self.quarantine.take());
         let close = move || {
             drop(engine);
+            if let Some(Err(error)) = quarantine.map(|folder| std::fs::rename(&path, folder)) {
+                tracing::warn!(%error, "can't move the old state to the quarantine; removing it");
+            }
             remove(&path, &engines);
         };
         if matches!(self.engines, Engines::Memory(_)) {
@@ -268,6 +281,10 @@ impl Engine for Generation {
 
     fn size_on_disk(&self) -> Result<u64, storage::Error> {
         self.engine().size_on_disk()
+    }
+
+    fn drop_caches(&self) -> Result<(), storage::Error> {
+        self.engine().drop_caches().inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn values(&self) -> Option<&dyn Values> {

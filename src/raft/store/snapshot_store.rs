@@ -363,6 +363,38 @@ impl SnapshotStore {
         self.adopt_with(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
     }
 
+    /// Like [`Self::adopt_copy`], and moves all files that are not newer to the folder `quarantine`.
+    pub(in crate::raft) fn replace_with_copy(
+        &self,
+        incoming: &Path,
+        sha256: [u8; 32],
+        quarantine: &Path,
+    ) -> io::Result<()> {
+        let position = snapshot::inspect(incoming).map_err(io::Error::other)?.position;
+        // A newer one has come from the leader meanwhile, and the log may start after it.
+        let is_replaced = |file: &SnapshotHandle| file.meta().position <= position;
+        let old: Vec<_> = self.files.lock().iter().filter(|file| is_replaced(file)).cloned().collect();
+        std::fs::create_dir_all(quarantine)?;
+        // First, because the new file may take the name of an old one.
+        for file in &old {
+            let kept = quarantine.join(file_name(file.meta()));
+            if !kept.exists()
+                && let Err(error) =
+                    std::fs::hard_link(file.path(), &kept).or_else(|_| std::fs::copy(file.path(), &kept).map(drop))
+            {
+                tracing::warn!(file = %file.path().display(), %error, "can't keep a snapshot in the quarantine");
+            }
+        }
+        let new = self.adopt_copy(incoming, sha256)?;
+        for file in old.iter().filter(|file| file.path() != new.path()) {
+            match std::fs::remove_file(file.path()) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => self.files.lock().retain(|listed| listed.path() != file.path()),
+            }
+        }
+        std::fs::File::open(&self.dir)?.sync_all()
+    }
+
     fn adopt_with(
         &self,
         incoming: &Path,

@@ -6,6 +6,7 @@
 //! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,16 +19,18 @@ use parking_lot::Mutex;
 use super::checkpoint::CheckpointThread;
 use super::generations::{Generation, Generations};
 use super::membership::{decode_membership, encode_membership};
-use super::snapshot_store::{SnapshotHandle, SnapshotStore};
+use super::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 use super::startup::{StartedMachine, load_snapshot};
 use crate::clock;
 use crate::host;
 use crate::latest_value;
 use crate::raft::background;
 use crate::raft::fatal::Fatal;
+use crate::raft::integrity::Integrity;
 use crate::raft::log_store::Origins;
 use crate::raft::metrics::StateMetrics;
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::state::snapshot::WriteError;
 use crate::state::{
     Applied, Batch, Command, INLINE_COST_MAX, Level, Mirrors, Outcome, PinnedState, Quotas, StateConfig, StateMachine,
     StateReader, Targets, Users,
@@ -36,6 +39,9 @@ use crate::types::{InternalRevision, LogPosition, Revision};
 
 /// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
+
+/// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
+const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
 
 /// How far this node has applied the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -66,6 +72,7 @@ pub(in crate::raft) struct StateAccess {
     users: latest_value::Receiver<Users>,
     mirrors: latest_value::Receiver<Mirrors>,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft) integrity: Integrity,
 }
 
 impl StateAccess {
@@ -121,6 +128,7 @@ pub(in crate::raft) struct StateStore {
     users: latest_value::Sender<Users>,
     mirrors: latest_value::Sender<Mirrors>,
     snapshots: Arc<SnapshotStore>,
+    integrity: Integrity,
     metrics: StateMetrics,
     fatal: Fatal,
 }
@@ -147,6 +155,8 @@ impl StateStore {
         let (internal_revisions, internal_revisions_rx) = latest_value::channel(machine.applied().internal.turn);
         let (users, users_rx) = latest_value::channel(machine.applied().users.clone());
         let (mirrors, mirrors_rx) = latest_value::channel(machine.applied().mirrors.clone());
+        let integrity = Integrity::default();
+        integrity.note_applied(machine.applied());
         let access = StateAccess {
             reader: reader.clone(),
             applied: applied_rx,
@@ -157,6 +167,7 @@ impl StateStore {
             users: users_rx,
             mirrors: mirrors_rx,
             snapshots: snapshots.clone(),
+            integrity: integrity.clone(),
         };
         Ok((
             Self {
@@ -176,6 +187,7 @@ impl StateStore {
                 users,
                 mirrors,
                 snapshots,
+                integrity,
                 metrics,
                 fatal,
             },
@@ -246,6 +258,7 @@ impl StateStore {
                 self.fatal.check()?;
             }
             let reply = self.apply_entry(entry, &mut spent).await?;
+            self.integrity.note_applied(self.machine.lock().applied());
             count += 1;
             if let Some(responder) = responder {
                 replies.push((responder, reply));
@@ -305,16 +318,36 @@ impl StateStore {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
             load_snapshot(&home, &snapshot, &config).map_err(io::Error::other)
         });
-        let StartedMachine { machine, generation } = loaded.await??;
+        self.replace(loaded.await??, None).await
+    }
+
+    /// Opens an empty generation for a refill.
+    pub(in crate::raft) async fn open_generation(&mut self) -> io::Result<(Arc<Generation>, StateConfig)> {
+        let home = self.home.clone();
+        Ok((host::blocking(move || home.open_fresh()).await?.map_err(io::Error::other)?, self.config.clone()))
+    }
+
+    /// Replaces the state by another one at the same log position, and moves the old one to `quarantine`.
+    pub(in crate::raft) async fn swap(&mut self, started: StartedMachine, quarantine: PathBuf) -> io::Result<()> {
+        if started.machine.applied().position != self.machine.lock().applied().position {
+            return Err(io::Error::other("the new state is not at the log position of the old one"));
+        }
+        self.replace(started, Some(quarantine)).await
+    }
+
+    async fn replace(&mut self, started: StartedMachine, quarantine: Option<PathBuf>) -> io::Result<()> {
+        let StartedMachine { machine, generation } = started;
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint = checkpoints_of(&machine, &generation, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
         self.reader.store(Arc::new(machine.reader()));
+        self.integrity.note_replaced(machine.applied());
         self.notify_subscribers(machine.applied());
         self.machine = Arc::new(Mutex::new(machine));
         // The old engine closes, and its directory is removed, once its last reader drops it.
         replaced.end().await;
+        quarantine.into_iter().for_each(|folder| self.generation.quarantine_in(folder));
         self.generation.retire();
         self.generation = generation;
         Ok(())
@@ -353,7 +386,7 @@ impl StateStore {
     /// The newest snapshot that is not known to be corrupt. If the only one is corrupt, a new one is taken.
     async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
-        if newest.is_some() || !self.snapshots.any_damaged() {
+        if newest.is_some() || !self.snapshots.any_damaged() || self.integrity.is_fenced() {
             return Ok(newest);
         }
         let mut builder = self.get_snapshot_builder().await;
@@ -382,10 +415,24 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         })
     }
 
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        // Only startup forces a snapshot, and waits for it.
+        if force {
+            return Some(self.get_snapshot_builder().await);
+        }
+        if self.integrity.is_fenced() {
+            return None;
+        }
+        let (integrity, replacements) = (self.integrity.clone(), self.integrity.status().replacements);
+        let guard = SnapshotGuard { integrity, replacements, applied: self.applied.subscribe() };
+        Some(SnapshotBuilder { guard: Some(guard), ..self.get_snapshot_builder().await })
+    }
+
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.checkpoint.request();
         SnapshotBuilder {
             pinned: Some(self.machine.lock().pin()),
+            guard: None,
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),
@@ -421,9 +468,58 @@ fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
 /// Writes one snapshot of a state that was pinned between two applies.
 pub(in crate::raft) struct SnapshotBuilder {
     pinned: Option<PinnedState>,
+    /// `None` if the state machine waits for this snapshot, which therefore must not wait for a refill.
+    guard: Option<SnapshotGuard>,
     reader: Arc<ArcSwap<StateReader>>,
     snapshots: Arc<SnapshotStore>,
     metrics: StateMetrics,
+}
+
+/// Keeps a background snapshot from copying a state that is fenced, replaced or corrupt.
+struct SnapshotGuard {
+    integrity: Integrity,
+    /// The number of replacements when the state was pinned.
+    replacements: u64,
+    /// Closed when the state machine has stopped.
+    applied: latest_value::Receiver<AppliedTo>,
+}
+
+impl SnapshotGuard {
+    /// Writes the snapshot. Returns `None` once another attempt, with a newly pinned state, may succeed.
+    async fn write(
+        &mut self,
+        snapshots: Arc<SnapshotStore>,
+        pinned: PinnedState,
+    ) -> io::Result<Option<Result<SnapshotHandle, SnapshotStoreError>>> {
+        let (integrity, replacements) = (&self.integrity, self.replacements);
+        let (lock, status) = (integrity.lock_snapshots().await, integrity.status());
+        let mut pause = Duration::ZERO;
+        if status.is_fenced || status.replacements != replacements {
+            drop(pinned);
+        } else {
+            match background::run("snapshot", move || snapshots.write(&pinned)).await? {
+                // An error would stop Raft, and every restart would find the same records.
+                Err(error @ SnapshotStoreError::Write(WriteError::Mismatch(_))) => {
+                    tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
+                    integrity.note_snapshot_mismatch(replacements);
+                    pause = MISMATCH_PAUSE;
+                }
+                written => return Ok(Some(written)),
+            }
+        }
+        drop(lock);
+        let is_worth_retrying = async {
+            let _ = tokio::time::timeout(pause, integrity.wait_for(|now| now.replacements != replacements)).await;
+            integrity.wait_for(|now| !now.is_fenced).await;
+        };
+        tokio::select! {
+            biased;
+            () = is_worth_retrying => {}
+            _ = self.applied.wait_for(|_| false) => return Err(io::Error::other("the node is stopping")),
+        }
+        self.replacements = integrity.status().replacements;
+        Ok(None)
+    }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -434,18 +530,23 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let started = clock::now();
         let handle = loop {
             let snapshots = self.snapshots.clone();
-            match background::run("snapshot", move || snapshots.write(&pinned)).await? {
-                Ok(handle) => break handle,
+            let written = match &mut self.guard {
+                Some(guard) => guard.write(snapshots, pinned).await?,
+                None => Some(background::run("snapshot", move || snapshots.write(&pinned)).await?),
+            };
+            match written {
+                None => {}
+                Some(Ok(handle)) => break handle,
                 // openraft treats any error as fatal, and all nodes reach the snapshot threshold together, so a full
                 // disk must not stop them all. A pinned state can't be compacted, and compaction may be what frees
                 // space. So the next attempt uses a later state.
-                Err(error) if error.is_full() => {
+                Some(Err(error)) if error.is_full() => {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
                     tokio::time::sleep(FULL_DISK_PAUSE).await;
-                    pinned = self.reader.load().pin();
                 }
-                Err(error) => return Err(error.into()),
+                Some(Err(error)) => return Err(error.into()),
             }
+            pinned = self.reader.load().pin();
         };
         self.metrics.snapshot_seconds.observe(started.elapsed().as_secs_f64());
         tracing::info!(

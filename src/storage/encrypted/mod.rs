@@ -337,6 +337,13 @@ impl Engine for EncryptedEngine {
         self.sled.size_on_disk()
     }
 
+    fn drop_caches(&self) -> Result<(), Error> {
+        let _writer = self.writer.lock();
+        self.sled.drop_caches()?;
+        self.cache.clear();
+        Ok(())
+    }
+
     fn values(&self) -> Option<&dyn Values> {
         Some(self)
     }

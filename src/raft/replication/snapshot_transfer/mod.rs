@@ -23,6 +23,8 @@ pub(in crate::raft) use sender::send;
 
 use throttle::Throttle;
 
+use crate::raft::integrity::Integrity;
+
 /// The smallest part, in bytes: below it the calls cost more than what they carry.
 const PART_BYTES_MIN: usize = 64 * 1024;
 
@@ -35,12 +37,18 @@ pub(in crate::raft) struct OutgoingTransfers {
     throttle: Throttle,
     holds: LogHolds,
     metrics: TransferMetrics,
+    integrity: Integrity,
 }
 
 impl OutgoingTransfers {
     /// Transfers that share a bandwidth limit, retain the log that they need with `holds`, and count in `metrics`.
     pub(in crate::raft) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
-        Self { throttle: Throttle::new(bytes_per_second), holds, metrics }
+        Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity: Integrity::default() }
+    }
+
+    /// Sends nothing while this replica is fenced.
+    pub(in crate::raft) fn fenced_by(self, integrity: Integrity) -> Self {
+        Self { integrity, ..self }
     }
 }
 

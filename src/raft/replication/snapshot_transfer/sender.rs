@@ -76,7 +76,14 @@ pub(in crate::raft) async fn send(
         let _counted = ActiveTransferGuard::new(outgoing);
         transfer.run().await
     };
-    match sent.await {
+    let sent = tokio::select! {
+        biased;
+        () = outgoing.integrity.wait_for(|status| status.is_fenced) => {
+            return Err(unreachable(&std::io::Error::other("this replica is quarantined, and sends no snapshot")).into());
+        }
+        sent = sent => sent,
+    };
+    match sent {
         Ok(response) => Ok(response),
         Err(SendError::Source(error)) => {
             handle.mark_damaged(&error);

@@ -1,0 +1,147 @@
+//! What replica verification needs from Raft: the state hash at recent log positions, and a fence.
+//!
+//! A fenced member still votes and stores the log, so fencing never costs a quorum or an acknowledged write. It builds
+//! and sends no snapshot, and accepts no forwarded command. `node::verify` decides when a member is fenced.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::latest_value;
+use crate::state::Applied;
+use crate::types::{LogIndex, Revision};
+
+/// How many marks are kept: those of several seconds on a busy leader, in 768 KiB.
+const MARKS_KEPT: usize = 16_384;
+
+/// A summary of the state after one log entry. It is equal on all healthy replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct StateMark {
+    pub(crate) index: LogIndex,
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Revision,
+    pub(crate) hash: u128,
+}
+
+/// What is known about the soundness of this replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct IntegrityStatus {
+    pub(crate) is_fenced: bool,
+    /// How often the whole state was replaced since startup. A finding about an earlier state is void.
+    pub(crate) replacements: u64,
+    /// How often a snapshot of the present state failed because its records do not match the state hash.
+    pub(crate) snapshot_mismatches: u64,
+}
+
+/// See the module. Clones are the same.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Integrity(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// A copy from `status`, because every request reads it.
+    is_fenced: AtomicBool,
+    status: latest_value::Sender<IntegrityStatus>,
+    /// By rising index.
+    marks: Mutex<VecDeque<StateMark>>,
+    /// Held while a snapshot of the local state is written, and while a refill replaces the snapshots.
+    snapshots: tokio::sync::Mutex<()>,
+}
+
+impl Integrity {
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.0.is_fenced.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_fenced(&self, is_fenced: bool) {
+        self.0.status.send_modify(|status| {
+            status.is_fenced = is_fenced;
+            self.0.is_fenced.store(is_fenced, Ordering::Release);
+        });
+    }
+
+    pub(crate) fn status(&self) -> IntegrityStatus {
+        self.0.status.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> latest_value::Receiver<IntegrityStatus> {
+        self.0.status.subscribe()
+    }
+
+    /// Returns once the status satisfies a condition.
+    pub(crate) async fn wait_for(&self, wanted: impl FnMut(&IntegrityStatus) -> bool) {
+        // Can't fail: `self` holds the sender.
+        let _ = self.subscribe().wait_for(wanted).await;
+    }
+
+    /// The mark of the last applied entry.
+    pub(crate) fn newest_mark(&self) -> Option<StateMark> {
+        self.0.marks.lock().back().copied()
+    }
+
+    /// The mark of an entry; `None` if it is not applied yet, or was applied long ago.
+    pub(crate) fn mark_at(&self, index: LogIndex) -> Option<StateMark> {
+        let marks = self.0.marks.lock();
+        marks.binary_search_by_key(&index, |mark| mark.index).ok().map(|at| marks[at])
+    }
+
+    /// Records the state after an entry.
+    pub(super) fn note_applied(&self, applied: &Applied) {
+        let Some(position) = applied.position else { return };
+        let (revision, compacted, hash) = (applied.revision, applied.compacted, applied.hash);
+        let mut marks = self.0.marks.lock();
+        if marks.len() == MARKS_KEPT {
+            marks.pop_front();
+        }
+        marks.push_back(StateMark { index: position.index, revision, compacted, hash });
+    }
+
+    /// Records that this state has replaced the previous one.
+    pub(super) fn note_replaced(&self, applied: &Applied) {
+        self.0.marks.lock().clear();
+        self.note_applied(applied);
+        self.0.status.send_modify(|status| {
+            status.replacements += 1;
+            status.snapshot_mismatches = 0;
+        });
+    }
+
+    /// Records a failed snapshot of the state that was current after `replacements` replacements.
+    pub(super) fn note_snapshot_mismatch(&self, replacements: u64) {
+        self.0
+            .status
+            .send_modify(|status| status.snapshot_mismatches += u64::from(status.replacements == replacements));
+    }
+
+    pub(super) async fn lock_snapshots(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0.snapshots.lock().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{LogPosition, Term};
+
+    fn applied(index: u64, hash: u128) -> Applied {
+        let position = LogPosition { term: Term::new(1), index: LogIndex::new(index), ..LogPosition::default() };
+        Applied { position: Some(position), hash, ..Applied::default() }
+    }
+
+    #[test]
+    fn only_recent_marks_of_the_present_state_are_kept() {
+        let integrity = Integrity::default();
+        let hash_at = |index| integrity.mark_at(LogIndex::new(index)).map(|mark| mark.hash);
+        let last = MARKS_KEPT as u64;
+        (0..=last).for_each(|index| integrity.note_applied(&applied(index, index.into())));
+        assert_eq!([0, 1, last, last + 1].map(hash_at), [None, Some(1), Some(last.into()), None]);
+
+        integrity.note_replaced(&applied(last, 7));
+        assert_eq!([1, last].map(hash_at), [None, Some(7)]);
+        integrity.note_snapshot_mismatch(0);
+        assert_eq!(integrity.status().snapshot_mismatches, 0, "that snapshot was of the replaced state");
+    }
+}

@@ -1,0 +1,168 @@
+//! Repairs a running member: refills its state from another member's snapshot, and replaces corrupt files.
+//!
+//! A refill keeps the log, the vote and the member id. It loads the snapshot into a new generation of the state store,
+//! replays the local log on top, and swaps the two states between two applies, at the same log position. openraft
+//! therefore notices nothing.
+//!
+//! After a crash at any step, startup finds a state or a snapshot that the log continues. It may be the old one, so
+//! the caller must keep the member fenced across restarts until the refill has returned.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::RaftNode;
+use crate::clock::Instant;
+use crate::host;
+use crate::raft::background;
+use crate::raft::integrity::Integrity;
+use crate::raft::log_store::{LogScrub, READ_BYTES_MAX};
+use crate::raft::read::barrier::BarrierError;
+use crate::raft::store::generations::Generation;
+use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
+use crate::raft::store::startup::StartedMachine;
+use crate::raft::store::state_store::StateStore;
+use crate::raft::{AppliedTo, LogError};
+use crate::state::snapshot::{self, SnapshotReader};
+use crate::state::{self, LogContent, LogEntry, StateConfig, StateMachine};
+use crate::types::LogPosition;
+
+/// How long a refill waits for the local log to reach the snapshot.
+const CATCH_UP_TIME: Duration = Duration::from_secs(60);
+
+/// How often the new state chases the old one before applying pauses for the rest.
+const REPLAY_ROUNDS: usize = 4;
+
+impl RaftNode {
+    /// The state marks and the fence of this replica.
+    pub(crate) fn integrity(&self) -> &Integrity {
+        &self.0.state.integrity
+    }
+
+    /// The snapshot files that are not known to be corrupt.
+    pub(crate) fn snapshot_files(&self) -> Vec<SnapshotHandle> {
+        self.0.state.snapshots.all()
+    }
+
+    /// Starts a scrub of the fsynced part of the log. Blocks on the disk.
+    pub(crate) fn scrub_log(&self) -> Result<LogScrub, LogError> {
+        self.0.log.scrub()
+    }
+
+    /// Stops using a corrupt snapshot file, takes a new snapshot, and quarantines the file.
+    pub(crate) async fn replace_snapshot(
+        &self,
+        corrupt: &SnapshotHandle,
+        reason: &str,
+        deadline: Instant,
+    ) -> Result<(), BarrierError> {
+        corrupt.mark_damaged(&reason);
+        self.snapshot(deadline).await?;
+        let snapshots = Arc::clone(&self.0.state.snapshots);
+        host::blocking(move || snapshots.quarantine_corrupt()).await.map_err(|_| BarrierError::Stopping)
+    }
+
+    /// Takes a snapshot, and asks for the log before it to be purged, except for what an archive still needs.
+    pub(crate) async fn purge_log(&self, deadline: Instant) -> Result<(), BarrierError> {
+        let covered = self.snapshot(deadline).await?.meta().position;
+        let Some(index) = covered.map(|position| position.index.get()) else { return Ok(()) };
+        // openraft purges only up to the snapshot that it has been told of.
+        let wait = self.0.raft.wait(Some(deadline.saturating_duration_since(crate::clock::now())));
+        let known = wait.metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= index), "a snapshot");
+        known.await.map_err(|_| BarrierError::Lagging)?;
+        let upto = index.min(self.0.log.retained_after().unwrap_or(u64::MAX));
+        self.0.raft.trigger().purge_log(upto).await.map_err(|_| BarrierError::Stopping)
+    }
+
+    /// Where to store the snapshot for [`Self::refill`]. Startup removes a leftover file.
+    pub(crate) fn refill_path(&self) -> PathBuf {
+        self.0.state.snapshots.dir().join(format!("refill.{EXTENSION}.tmp"))
+    }
+
+    /// Replaces the state and the snapshots of this fenced member by the snapshot at [`Self::refill_path`], which must
+    /// cover everything that was applied here when it was fenced. The old ones move to the folder `quarantine`.
+    pub(crate) async fn refill(&self, sha256: [u8; 32], quarantine: &Path) -> io::Result<()> {
+        let path = self.refill_path();
+        let header = host::blocking(move || snapshot::inspect(&path)).await?.map_err(io::Error::other)?;
+        let mut applied = self.applied();
+        let caught_up = applied.wait_for(|applied: &AppliedTo| applied.position >= header.position);
+        if !matches!(tokio::time::timeout(CATCH_UP_TIME, caught_up).await, Ok(Ok(_))) {
+            return Err(io::Error::other("the local log has not reached the snapshot"));
+        }
+        let _snapshots = self.integrity().lock_snapshots().await;
+        // In the state machine's task, which opens a generation too when it installs a snapshot.
+        let opened = self.0.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
+        let (generation, config) = opened.await.map_err(io::Error::other)??;
+        let filled = self.fill(Arc::clone(&generation), config, sha256, quarantine.to_owned()).await;
+        filled.inspect_err(|_| generation.retire())
+    }
+
+    async fn fill(
+        &self,
+        generation: Arc<Generation>,
+        config: StateConfig,
+        sha256: [u8; 32],
+        quarantine: PathBuf,
+    ) -> io::Result<()> {
+        let (path, engine) = (self.refill_path(), Arc::clone(&generation));
+        let (snapshots, old_snapshots) = (Arc::clone(&self.0.state.snapshots), quarantine.join("snapshots"));
+        let load = move || {
+            let mut reader = SnapshotReader::open(&path).map_err(io::Error::other)?.without_sha256();
+            state::load(&*engine, &reader.meta().applied(), &mut reader).map_err(io::Error::other)?;
+            // Only now: the load has proven that the file can replace the others.
+            snapshots.replace_with_copy(&path, sha256, &old_snapshots)?;
+            StateMachine::open(engine, config).map_err(io::Error::other)
+        };
+        let mut machine = background::run("refill", load).await??;
+        for _ in 0..REPLAY_ROUNDS {
+            machine = self.replay(machine).await?;
+        }
+        let node = self.clone();
+        let swapped = self.0.raft.with_state_machine(move |store: &mut StateStore| {
+            Box::pin(async move {
+                let machine = node.replay(machine).await?;
+                store.swap(StartedMachine { machine, generation }, quarantine.join("state")).await
+            })
+        });
+        swapped.await.map_err(io::Error::other)?
+    }
+
+    /// Applies the log to another machine, up to the entry that this member has applied now.
+    async fn replay(&self, mut machine: StateMachine) -> io::Result<StateMachine> {
+        let Some(LogPosition { index: upto, .. }) = self.applied().borrow().position else { return Ok(machine) };
+        loop {
+            let entries = self.committed_entries(machine.applied().position, upto, READ_BYTES_MAX);
+            let entries = entries.await.map_err(io::Error::other)?;
+            if entries.is_empty() {
+                return Ok(machine);
+            }
+            machine = host::blocking(move || apply(machine, entries)).await??;
+        }
+    }
+
+    /// Asks for a snapshot without waiting for it. After a refill, that tells openraft how far the log can be purged.
+    pub(crate) async fn request_snapshot(&self) {
+        // Fails only if Raft has stopped.
+        let _ = self.0.raft.trigger().snapshot().await;
+    }
+}
+
+/// Applies entries to a machine that has no checkpoint thread yet.
+fn apply(mut machine: StateMachine, entries: Vec<LogEntry>) -> io::Result<StateMachine> {
+    for LogEntry { position, content } in entries {
+        match content {
+            LogContent::Blank => machine.apply_blank(position),
+            LogContent::Membership(membership) => machine.apply_membership(position, membership),
+            LogContent::Commands(batch) => {
+                machine.apply(position, &batch.decode().map_err(io::Error::other)?).map_err(io::Error::other)?;
+            }
+        }
+        if !machine.has_capacity() {
+            machine.publish();
+            machine.checkpointer().run().map_err(io::Error::other)?;
+        }
+    }
+    machine.publish();
+    Ok(machine)
+}

@@ -1,0 +1,183 @@
+//! Rereads all stored records, and checks them against the state hash.
+//!
+//! The state hash is computed when a record is applied, so it does not change if the stored record changes later. The
+//! stored records and those that compaction has removed must still add up to it. The index of internal records is
+//! checked here too. The index of user keys is compared between replicas (`slice`).
+//!
+//! A scrub runs in bounded steps, and bypasses the cache of newest values. Like a snapshot, it delays the compaction
+//! of the records that it has not reached.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::compaction::CompactionHold;
+use super::interval::Interval;
+use super::reader::StateReader;
+use super::record::{Change, VersionedRecord};
+use super::scan::{ChangeScan, LiveScan};
+use super::schema::Applied;
+use super::slice::{entry_hash, stored_value};
+use super::store::Store;
+use crate::storage::{Error, Order};
+use crate::types::Revision;
+
+/// A step ends with the revision that reaches this many records or bytes.
+const STEP_RECORDS: u64 = if cfg!(test) { 3 } else { 16_384 };
+const STEP_BYTES: u64 = 16 * 1024 * 1024;
+
+/// The index of internal records is not checked above this many keys, which take about 60 bytes of memory each.
+const INTERNAL_KEYS_MAX: usize = 1_000_000;
+
+/// The positions of the record spaces in [`Store::spaces`].
+const USERS: usize = 0;
+const INTERNAL: usize = 1;
+
+/// What one step of a scrub has read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ScrubStep {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+    /// Whether everything was read, and found intact.
+    pub(crate) is_last: bool,
+}
+
+impl ScrubStep {
+    fn is_full(&self) -> bool {
+        self.records >= STEP_RECORDS || self.bytes >= STEP_BYTES
+    }
+}
+
+/// Where a scrub continues. Internal records come first, because their old versions pile up while they are held.
+enum Cursor {
+    InternalRecords(Revision),
+    InternalIndex(Bytes),
+    UserRecords(Revision),
+}
+
+/// A scrub of the state at one log position.
+pub(crate) struct RecordScrub {
+    store: Arc<Store>,
+    applied: Arc<Applied>,
+    hold: CompactionHold,
+    cursor: Cursor,
+    /// The sum of the hashes of the removed records, and of those read so far.
+    hash: u128,
+    /// The hash of each live internal record, by the hash of its key; `None` once there are too many.
+    internal: Option<BTreeMap<u128, u128>>,
+}
+
+impl StateReader {
+    /// Starts a scrub of the published state. May wait for the checkpointer.
+    pub(crate) fn scrub(&self) -> RecordScrub {
+        let store = Arc::clone(&self.store);
+        // Before the state is read, so that compaction can't pass it.
+        let (hold, [users, internal]) = CompactionHold::begin(&store);
+        RecordScrub {
+            applied: self.applied(),
+            store,
+            hold,
+            cursor: Cursor::InternalRecords(Revision::ZERO),
+            hash: users.hash.wrapping_add(internal.hash),
+            internal: Some(BTreeMap::new()),
+        }
+    }
+
+    /// Makes the next reads of the engine come from the disk. Reads wait meanwhile.
+    pub(crate) fn drop_engine_caches(&self) -> Result<(), Error> {
+        self.store.engine.drop_caches()
+    }
+}
+
+impl RecordScrub {
+    /// The revisions that were read, and all revisions, both counted from the compacted one.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        let oldest = self.applied.compacted.get();
+        let reached = if let Cursor::UserRecords(next) = self.cursor { next.get() } else { 0 };
+        let total = self.applied.revision.get().saturating_sub(oldest);
+        (reached.saturating_sub(oldest).min(total), total)
+    }
+
+    /// Reads on. Blocks on the disk. Do not call it after the last step, or after an error.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] if the stored state is corrupt; or the local disk failed.
+    pub(crate) fn step(&mut self) -> Result<ScrubStep, Error> {
+        let mut step = ScrubStep::default();
+        match &self.cursor {
+            Cursor::InternalRecords(from) => {
+                let next = self.read_records(INTERNAL, *from, &mut step)?;
+                self.cursor = next.map_or(Cursor::InternalIndex(Bytes::new()), Cursor::InternalRecords);
+            }
+            Cursor::InternalIndex(start) => match self.read_internal_index(start.clone(), &mut step)? {
+                Some(next) => self.cursor = Cursor::InternalIndex(next),
+                None => {
+                    self.hold.pass(INTERNAL, Revision::new(u64::MAX));
+                    self.cursor = Cursor::UserRecords(Revision::ZERO);
+                }
+            },
+            Cursor::UserRecords(from) => match self.read_records(USERS, *from, &mut step)? {
+                Some(next) => {
+                    self.hold.pass(USERS, next);
+                    self.cursor = Cursor::UserRecords(next);
+                }
+                None if self.hash == self.applied.hash => step.is_last = true,
+                None => return Err(Error::Damaged("the stored records do not add up to the state hash".into())),
+            },
+        }
+        Ok(step)
+    }
+
+    /// Reads whole revisions of one space. Returns the next revision, if there is one.
+    fn read_records(&mut self, space: usize, from: Revision, step: &mut ScrubStep) -> Result<Option<Revision>, Error> {
+        let store = Arc::clone(&self.store);
+        let to = if space == USERS { self.applied.revision } else { self.applied.internal.revision() };
+        let mut last = from;
+        for record in ChangeScan::new(store.spaces()[space], from, to) {
+            let record = record?;
+            if step.is_full() && record.revision > last {
+                return Ok(Some(record.revision));
+            }
+            last = record.revision;
+            self.hash = self.hash.wrapping_add(record.hash());
+            step.records += 1;
+            step.bytes += record.payload_len() as u64;
+            if space == INTERNAL {
+                self.note_internal(&record);
+            }
+        }
+        Ok(None)
+    }
+
+    fn note_internal(&mut self, record: &VersionedRecord) {
+        let Some(live) = &mut self.internal else { return };
+        let key = record.key.as_bytes();
+        match (&record.change, record.meta()) {
+            (Change::Put { value, .. }, Some(meta)) => live.insert(xxh3_128(key), entry_hash(key, meta, value)),
+            _ => live.remove(&xxh3_128(key)),
+        };
+        self.internal.take_if(|live| live.len() > INTERNAL_KEYS_MAX);
+    }
+
+    /// Checks that the index leads to the newest version of each internal record. Returns the next key, if there is one.
+    fn read_internal_index(&mut self, start: Bytes, step: &mut ScrubStep) -> Result<Option<Bytes>, Error> {
+        let Some(expected) = &mut self.internal else { return Ok(None) };
+        let corrupt = || Error::Damaged("the index of internal records does not match the records".into());
+        let (space, at) = (&self.store.internal, self.applied.internal.revision());
+        let mut scan = LiveScan::over(space, Interval { start, end: None }, at, Order::Ascending, usize::MAX);
+        while let Some((key, live)) = scan.next()? {
+            if step.is_full() {
+                return Ok(Some(key));
+            }
+            let value = stored_value(space, &key, &live)?;
+            if expected.remove(&xxh3_128(&key)) != Some(entry_hash(&key, live.meta, &value)) {
+                return Err(corrupt());
+            }
+            step.records += 1;
+            step.bytes += (key.len() + value.len()) as u64;
+        }
+        if expected.is_empty() { Ok(None) } else { Err(corrupt()) }
+    }
+}

@@ -86,7 +86,7 @@ pub use crate::{
     encryption::{KeyError, KeySource},
     node::{
         AdvertisedAddress, AdvertisedLocation, ArchiveConfig, FirstMembers, History, Join, MemberPolicy, NodeConfig,
-        Origin, StartError,
+        Origin, StartError, VerifyConfig,
     },
     raft::{RaftConfig, Timers},
     state::{Grant, Permission},
@@ -291,6 +291,11 @@ impl Server {
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
         host::spawn(&server.clients, crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, stop_clients));
         Ok(server)
+    }
+
+    /// Replaces the default settings of replica verification. Call it once, before [`Self::start`].
+    pub fn configure_verification(&self, config: VerifyConfig) {
+        self.node.configure_verification(config);
     }
 
     /// Bootstraps or joins the cluster if necessary, and replays the log. A bootstrap waits for all initial members.

@@ -44,6 +44,7 @@ mod routes;
 mod syncs;
 mod txn;
 mod users;
+mod verify;
 mod watch;
 
 #[cfg(test)]

@@ -77,6 +77,8 @@ use crate::wire;
         syncs::put_sync,
         syncs::delete_sync,
         syncs::order_sync,
+        super::verify::get_verify,
+        super::verify::post_verify,
         audit::get_audit,
         audit_search::search_audit,
         users::get_auth,

@@ -12,6 +12,7 @@ use super::call::Call;
 use super::context::Api;
 use super::metrics::ApiMetrics;
 use super::problem::{Failure, HttpError};
+use super::verify::{get_verify, post_verify};
 use super::{
     audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
     openapi, ops, quotas, syncs, txn, users, watch,
@@ -189,6 +190,10 @@ endpoints! {
     SyncOrder "/v1/syncs/{name}/{order}" {
         POST => syncs::order_sync(api, call).await,
     }
+    Verify "/v1/verify" {
+        GET => get_verify(api, call).await,
+        POST => post_verify(api, call, body).await,
+    }
     Audit "/v1/audit" {
         GET => audit::get_audit(api, call).await,
     }
@@ -291,6 +296,7 @@ impl Route {
             | Self::Syncs
             | Self::Sync
             | Self::SyncOrder
+            | Self::Verify
             | Self::AuthEnable
             | Self::AuthDisable
             | Self::Users

@@ -47,6 +47,7 @@ mod status;
 mod sync;
 mod tls;
 mod txn;
+mod verify;
 mod warnings;
 mod watch;
 mod workload;
@@ -123,6 +124,7 @@ enum Command {
     #[command(subcommand)]
     Audit(audit::AuditCommand),
     Alarms(alarms::Alarms),
+    Verify(verify::Verify),
     Recover(recover::Recover),
     #[command(subcommand)]
     Bench(bench::BenchCommand),
@@ -195,6 +197,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Sync(command) => client_command(async { command.run(global).await }),
         Command::Restore(restore) => client_command(async { restore.run(global).await }),
         Command::Alarms(alarms) => client_command(async { alarms.run(global).await }),
+        Command::Verify(verify) => client_command(async { verify.run(global).await }),
         Command::Recover(recover) => client_command(async { recover.run(global).await }),
         Command::Bench(command) => command.run(global),
         Command::Workload(command) => client_command(async { command.run(global).await }),

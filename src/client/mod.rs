@@ -23,6 +23,7 @@ mod syncs;
 #[cfg(test)]
 mod tests;
 mod users;
+mod verify;
 mod watch;
 
 use std::path::PathBuf;

@@ -12,6 +12,7 @@ pub mod paths;
 mod settings;
 mod sync;
 mod values;
+mod verify;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -30,12 +31,13 @@ pub use values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
     InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
 };
+pub use verify::Interval;
 
 use self::advertised::Advertised;
 use self::error::invalid;
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
-use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT};
+use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::Audit;
 use crate::tls::TlsFiles;
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
@@ -205,6 +207,8 @@ pub struct ServeConfig {
     pub tuning: Tuning,
     /// Off-site copies.
     pub archive: ArchiveConfig,
+    /// Replica verification.
+    pub verify: VerifyConfig,
     /// Which older versions are kept.
     pub history: History,
     /// Syncs that it declares to the cluster.
@@ -270,6 +274,7 @@ impl ServeConfig {
             log_format: settings.log_format.unwrap_or_default(),
             tuning: tuning(&settings, rtt)?,
             archive: archive::archive(&settings)?,
+            verify: verify::resolve(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),
             sync_files: settings.sync_files.clone(),

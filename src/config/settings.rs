@@ -16,6 +16,7 @@ use super::values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat,
     Name, Rate, Size, Span,
 };
+use super::verify::Interval;
 use crate::codec::text;
 use crate::types::redact_urls;
 use crate::types::units::Quantity;
@@ -213,6 +214,32 @@ pub struct Settings {
     /// RUST_LOG sets the log level, as in RUST_LOG=quorate=debug
     #[arg(long, env = "QUORATE_LOG_FORMAT", hide_env_values = true, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
+    /// How often this node compares its state hash with the other members', or 'off' [default: 2s]
+    #[arg(long, env = "QUORATE_VERIFY_INTERVAL", hide_env_values = true, value_name = "DURATION|off")]
+    #[arg(help_heading = "Replica verification")]
+    pub verify_interval: Option<Interval>,
+
+    /// Pause between two scrubs, which reread this node's state, snapshots and log from the disk, or 'off' [default: 6h]
+    ///
+    /// The first scrub starts 5 to 10 minutes after the node, or sooner with a shorter pause
+    #[arg(long, env = "QUORATE_SCRUB_INTERVAL", hide_env_values = true, value_name = "DURATION|off")]
+    #[arg(help_heading = "Replica verification")]
+    pub scrub_interval: Option<Interval>,
+
+    /// Throughput limit of a scrub [default: 8MiB/s]
+    ///
+    /// A scrub also rests so that it takes about 2 % of one core. 'quorate verify' ignores both limits, unless it is
+    /// given --throttled
+    #[arg(long, env = "QUORATE_SCRUB_LIMIT", hide_env_values = true, value_name = "SIZE/s")]
+    #[arg(help_heading = "Replica verification")]
+    pub scrub_limit: Option<Rate>,
+
+    /// If a majority outvotes this node's replica, quarantine it and refill it from a healthy member; otherwise only
+    /// raise an alarm [default: true]
+    #[arg(long, env = "QUORATE_VERIFY_REPAIR", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Replica verification")]
+    pub verify_repair: Option<bool>,
+
     /// Maximum size of a value [default: 4MiB]
     ///
     /// At most 8MiB minus 4KiB. Use the same value on every node

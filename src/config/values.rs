@@ -99,6 +99,7 @@ impl fmt::Display for Span {
 }
 
 from_file_as_string!(Span, "a duration like \"80ms\"");
+from_file_as_string!(super::Interval, "a duration like \"6h\", or \"off\"");
 
 /// How much history is kept, written as an age, a size, a number of revisions, or `all`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::tasks::Tasks;
+use super::verify::QUARANTINED;
 use crate::clock::Instant;
 use crate::raft::{Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;
@@ -65,6 +66,17 @@ impl Context {
 
     /// Raft if this node can serve requests, or else the reason why it can't.
     pub(super) fn raft(&self) -> Result<&RaftNode, String> {
+        let raft = self.member_raft()?;
+        self.check_not_quarantined().map(|()| raft)
+    }
+
+    /// Fails while this replica must serve nothing from its state.
+    pub(super) fn check_not_quarantined(&self) -> Result<(), String> {
+        if self.started().is_some_and(|raft| raft.integrity().is_fenced()) { Err(QUARANTINED.into()) } else { Ok(()) }
+    }
+
+    /// Like [`Self::raft`], for work that does not use the state, and so continues during a quarantine.
+    pub(super) fn member_raft(&self) -> Result<&RaftNode, String> {
         if let Some(why) = self.removal.get() {
             return Err(why.clone());
         }
@@ -80,6 +92,12 @@ impl Context {
     /// A part that is created at startup, if this node can serve requests, or else the reason why it can't.
     pub(super) fn running<'a, T>(&self, part: &'a OnceLock<T>) -> Result<&'a T, String> {
         self.raft()?;
+        self.member_part(part)
+    }
+
+    /// Like [`Self::running`], for work that continues during a quarantine.
+    pub(super) fn member_part<'a, T>(&self, part: &'a OnceLock<T>) -> Result<&'a T, String> {
+        self.member_raft()?;
         part.get().ok_or_else(|| "it is starting".into())
     }
 

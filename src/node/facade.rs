@@ -2,6 +2,7 @@
 
 mod backups;
 pub(super) mod syncs;
+mod verify;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -412,11 +413,13 @@ impl Node {
 
     /// Fails unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
     pub(crate) fn check_permissions_current(&self) -> Result<(), ReadError> {
+        self.check_not_quarantined()?;
         self.0.auth.check_permissions_current()
     }
 
     /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.
     pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.check_not_quarantined()?;
         self.0.auth.confirm_permissions(deadline).await
     }
 

@@ -24,6 +24,7 @@ mod peer_rpc;
 mod request;
 mod status;
 mod tasks;
+mod verify;
 
 use std::sync::{Arc, OnceLock};
 
@@ -71,6 +72,11 @@ pub use mirrors::SourceStatus;
 pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
+pub(crate) use verify::ScrubSpeed;
+pub use verify::{
+    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyConfig,
+    VerifyPhase, VerifyProgress,
+};
 
 // The names of earlier releases.
 #[doc(hidden)]
@@ -125,11 +131,13 @@ struct Inner {
     sync_checker: OnceLock<facade::syncs::SyncChecker>,
     alarms: alarms::Board,
     audit: OnceLock<AuditLog>,
+    verify_config: OnceLock<VerifyConfig>,
     // These need Raft, so `start` creates them.
     membership: OnceLock<membership::Membership>,
     archiving: OnceLock<archiving::Archiving>,
     leases: OnceLock<LeaseManager>,
     changes: OnceLock<changes::Changes>,
+    verifier: OnceLock<Arc<verify::Verifier>>,
 }
 
 impl Node {
@@ -158,10 +166,12 @@ impl Node {
             sync_checker: OnceLock::new(),
             alarms: alarms::Board::default(),
             audit: OnceLock::new(),
+            verify_config: OnceLock::new(),
             membership: OnceLock::new(),
             archiving: OnceLock::new(),
             leases: OnceLock::new(),
             changes: OnceLock::new(),
+            verifier: OnceLock::new(),
             context,
             datadir,
             prober,

@@ -3,6 +3,7 @@
 //! Raft messages begin with their format version, which stays below 128. The other types are [`BOOTSTRAP`], [`GROUP`]
 //! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`] and [`ECHO`].
 //! [`QUERY`] asks for data that only one member has.
+//! [`VERIFY`] is for replica verification.
 //!
 //! Bootstrap messages and probes are answered as soon as the node is open. Raft messages that arrive before Raft runs
 //! get no response, so the sender retries. With peer certificates, a caller that is not a member can change nothing
@@ -22,6 +23,7 @@ use super::kv::leases::{LEASE, LeaseManager};
 use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
 use super::membership::{self, MEMBERSHIP, Membership};
 use super::peer_query::{PeerQueries, QUERY};
+use super::verify::{VERIFY, Verifier};
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
 /// The handlers that exist once Raft runs.
@@ -41,6 +43,7 @@ pub(super) struct PeerRouter {
     compactions: Arc<ManualCompaction>,
     /// Set once Raft runs.
     pub(super) queries: OnceLock<PeerQueries>,
+    verifier: OnceLock<Arc<Verifier>>,
 }
 
 impl PeerRouter {
@@ -49,7 +52,19 @@ impl PeerRouter {
         free_space: FreeSpace,
         compactions: Arc<ManualCompaction>,
     ) -> Self {
-        Self { bootstrap, free_space, raft: OnceLock::new(), queries: OnceLock::new(), compactions }
+        Self {
+            bootstrap,
+            free_space,
+            raft: OnceLock::new(),
+            queries: OnceLock::new(),
+            compactions,
+            verifier: OnceLock::new(),
+        }
+    }
+
+    /// Enables the handler of replica verification. It answers once [`Self::open`] was called too.
+    pub(super) fn set_verifier(&self, verifier: Arc<Verifier>) {
+        let _ = self.verifier.set(verifier);
     }
 
     /// Enables the handlers that need Raft.
@@ -73,7 +88,8 @@ impl PeerHandler for PeerRouter {
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
-        let is_for_members = matches!(request.first(), Some(&(TRANSFER | QUERY | LEASE | ARCHIVE | COMPACTED)));
+        let is_for_members =
+            matches!(request.first(), Some(&(TRANSFER | QUERY | LEASE | ARCHIVE | VERIFY | COMPACTED)));
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
@@ -100,6 +116,7 @@ impl PeerRouter {
                 let caller = caller.map(str::to_owned);
                 Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
             }
+            (Some(&VERIFY), Some(_)) => Box::pin(async move { self.verifier.get()?.handle(&request).await }),
             (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
             (Some(&QUERY), Some(_)) => Box::pin(async move { self.queries.get()?.handle(&request).await }),
             (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),

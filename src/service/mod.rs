@@ -29,6 +29,7 @@ mod sessions;
 mod setup;
 mod syncs;
 mod users;
+mod verify;
 mod watch;
 mod write_limit;
 

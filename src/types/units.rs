@@ -23,8 +23,9 @@ impl Quantity {
     pub(crate) fn of_setting(key: &str) -> Option<Self> {
         match key {
             "rtt" | "remove_silent_after" | "write_time_target" => Some(Self::Duration),
+            "verify_interval" | "scrub_interval" => Some(Self::Duration),
             "flush_interval" | "merge_interval" | "window" | "object_lock" => Some(Self::Duration),
-            "catchup_limit" | "bandwidth" => Some(Self::Rate),
+            "catchup_limit" | "scrub_limit" | "bandwidth" => Some(Self::Rate),
             "history" => Some(Self::Retention),
             _ => (key.ends_with("_bytes") || key.ends_with("_bytes_max")).then_some(Self::Size),
         }

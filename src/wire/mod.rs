@@ -28,6 +28,7 @@ mod syncs;
 mod txn;
 mod txn_reply;
 mod users;
+mod verify;
 mod watch;
 
 pub use backups::{
@@ -78,6 +79,10 @@ pub use txn_reply::{
 pub use users::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RightFields, RightInfo, RightName, RoleInfo,
     RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+};
+pub use verify::{
+    DifferenceInfo, DifferingRangeInfo, ReplicaInfo, ReplicaState, ScrubInfo, ScrubResult, VerifyProgressInfo,
+    VerifyReply,
 };
 pub use watch::{WatchEvent, WatchMessage};
 

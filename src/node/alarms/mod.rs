@@ -67,6 +67,8 @@ pub(super) enum AlarmSource {
     Backups,
     /// `certificates`.
     Certificates,
+    /// `verify`.
+    Verification,
 }
 
 /// The alarms of one watcher, by name and subject.

@@ -306,11 +306,15 @@ impl Archiving {
         self.adopt();
         let purged = self.0.raft.log_starts_after();
         let applied = self.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
-        let targets = self
+        let mut targets: Vec<_> = self
             .list()
             .iter()
             .map(|target| target.peer_status(self.log_archived_until(target), purged, applied))
             .collect();
+        if self.0.raft.integrity().is_fenced() {
+            // A quarantined replica must not be chosen to archive.
+            targets.iter_mut().for_each(|target: &mut PeerTargetStatus| target.healthy = false);
+        }
         let (wanted, alarms) = (*self.0.wanted.lock(), self.0.board.all());
         PeerStatus { leads: self.0.raft.leads(), applied, wanted, targets, alarms }
     }

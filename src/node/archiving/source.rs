@@ -17,9 +17,20 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// This node.
 pub(super) struct RaftSource(pub(super) RaftNode);
 
+impl RaftSource {
+    fn check_not_quarantined(&self) -> Result<(), SourceError> {
+        if self.0.integrity().is_fenced() {
+            Err(SourceError::Failed("this replica is quarantined".into()))
+        } else {
+            Ok(())
+        }
+    }
+}
+
 impl LogSource for RaftSource {
     fn reached(&self) -> Option<AppliedState> {
         let applied = *self.0.applied().borrow();
+        self.check_not_quarantined().ok()?;
         let position = applied.position?;
         Some(AppliedState { position, state: StateMark { revision: applied.revision, hash: applied.hash } })
     }
@@ -38,6 +49,7 @@ impl LogSource for RaftSource {
         upto: LogIndex,
         bytes_max: u64,
     ) -> Result<Vec<LogEntry>, SourceError> {
+        self.check_not_quarantined()?;
         self.0.committed_entries(after, upto, bytes_max).await.map_err(|error| match error {
             CommittedError::Gone { purged } => SourceError::Gone { purged },
             other => SourceError::Failed(other.to_string()),
@@ -45,7 +57,9 @@ impl LogSource for RaftSource {
     }
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
+        self.check_not_quarantined()?;
         let made = self.0.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
+        self.check_not_quarantined()?;
         let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
         Ok(SourceSnapshot { path: held.path().to_owned(), meta: held.meta().clone(), held: Box::new(held) })
     }

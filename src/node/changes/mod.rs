@@ -13,6 +13,7 @@ mod set;
 mod watchers;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -28,9 +29,10 @@ pub(crate) use self::set::{SetUpdate, WatchSet};
 use self::watchers::{Wakeup, WatcherIndex};
 use super::request::ReadError;
 use super::tasks::Tasks;
+use super::verify::QUARANTINED;
 use crate::host;
 use crate::latest_value;
-use crate::raft::{AppliedTo, RaftNode};
+use crate::raft::{AppliedTo, IntegrityStatus, RaftNode};
 use crate::state::{Change, Record, StateReader, VersionedRecord, ViewError};
 use crate::types::{Revision, Selector};
 
@@ -148,6 +150,8 @@ struct Inner {
     reader: Box<dyn Fn() -> Arc<StateReader> + Send + Sync>,
     applied: latest_value::Receiver<AppliedTo>,
     dispatch: Mutex<Dispatch>,
+    /// Counts the times that everything read so far was discarded.
+    resets: AtomicU64,
     /// Somebody has begun to follow.
     began: Notify,
     /// [`Dispatch::to`] has advanced.
@@ -234,6 +238,8 @@ impl ChangeBatch {
 /// A position in the history of some keys, from which their changes are read.
 pub struct Watcher {
     changes: Changes,
+    /// [`Inner::resets`] when it began.
+    resets: u64,
     wanted: WatchSpec,
     mark: Arc<Wakeup>,
     /// Up to here it was given all.
@@ -262,7 +268,25 @@ impl Changes {
         let source = raft.clone();
         let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone());
         tasks.spawn_until_stopped(changes.clone().notify());
+        tasks.spawn_until_stopped(changes.clone().reset_in_quarantine(raft.integrity().subscribe()));
         changes
+    }
+
+    /// Ends all watches and empties the caches when the replica is quarantined, and again when its state is replaced.
+    async fn reset_in_quarantine(self, mut integrity: latest_value::Receiver<IntegrityStatus>) {
+        let mut before = integrity.borrow_and_update().clone();
+        while integrity.changed().await.is_ok() {
+            let now = integrity.borrow_and_update().clone();
+            if now.is_fenced || (before.is_fenced && now.replacements != before.replacements) {
+                let mut dispatch = self.0.dispatch.lock();
+                self.0.resets.fetch_add(1, Ordering::AcqRel);
+                (dispatch.newest, dispatch.older) = Default::default();
+                // The new state may be at a lower revision.
+                dispatch.to = (self.0.reader)().applied().revision;
+                dispatch.watchers.reset();
+            }
+            before = now;
+        }
     }
 
     fn new(
@@ -275,6 +299,7 @@ impl Changes {
             reader: Box::new(reader),
             applied,
             dispatch,
+            resets: AtomicU64::new(0),
             began,
             dispatched: Notify::new(),
             reading,
@@ -301,9 +326,9 @@ impl Changes {
         if wanted.previous {
             dispatch.wanting_previous.add(&wanted.selector, mark.clone());
         }
-        let (delivered, until) = (wanted.behind, dispatch.to);
+        let (delivered, until, resets) = (wanted.behind, dispatch.to, self.0.resets.load(Ordering::Acquire));
         drop(dispatch);
-        Watcher { changes: self.clone(), wanted, mark, delivered, until, compacted, reading: None }
+        Watcher { changes: self.clone(), resets, wanted, mark, delivered, until, compacted, reading: None }
     }
 
     /// Reads what is new, and tells those whom it is for, again and again.
@@ -430,6 +455,7 @@ impl Watcher {
             return Err(WatchError::Compacted { oldest });
         }
         loop {
+            self.check_state()?;
             if self.delivered >= self.until {
                 let first = self.mark.take().await;
                 // Nothing before it is for this one. What comes meanwhile sets the mark again.
@@ -442,6 +468,12 @@ impl Watcher {
                 return Ok(found);
             }
         }
+    }
+
+    /// Fails if the replica was quarantined after the watch began: its position may mean something else by now.
+    fn check_state(&self) -> Result<(), ReadError> {
+        let is_current = self.changes.0.resets.load(Ordering::Acquire) == self.resets;
+        if is_current { Ok(()) } else { Err(ReadError::NotReady(QUARANTINED.into())) }
     }
 
     /// Reads on from its position, at most up to `until`. Cancel-safe.
@@ -459,7 +491,7 @@ impl Watcher {
 
     /// The revision up to which all changes were delivered to this watcher.
     pub fn delivered(&mut self) -> Revision {
-        if self.delivered >= self.until && self.compacted.is_none() {
+        if self.delivered >= self.until && self.compacted.is_none() && self.check_state().is_ok() {
             // In this order: whatever it was told of up to there has set the mark.
             let dispatch = self.changes.0.dispatch.lock().to;
             if !self.mark.is_set() {

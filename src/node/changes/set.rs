@@ -202,6 +202,7 @@ impl Watcher {
 
     /// The next changes up to `limit`: several batches from memory, or one from the disk. Cancel-safe.
     async fn read_turn(&mut self, limit: Revision) -> Result<Vec<ChangeBatch>, WatchError> {
+        self.check_state()?;
         if let Some(oldest) = self.compacted {
             return Err(WatchError::Compacted { oldest });
         }

@@ -187,6 +187,15 @@ impl WatcherIndex {
         }
     }
 
+    /// Wakes all watchers, and forgets which revisions they were notified of.
+    pub(super) fn reset(&mut self) {
+        let groups = self.keys.values_mut().chain(self.prefixes.values_mut());
+        for group in groups.chain(self.ranges.iter_mut().map(|(_, group)| group)) {
+            group.dispatch = Revision::ZERO;
+            group.marks.iter().for_each(|mark| mark.set(Revision::new(1)));
+        }
+    }
+
     /// Has all look for themselves from a revision on.
     pub(super) fn notify_all(&mut self, revision: Revision) {
         let groups = self.keys.values_mut().chain(self.prefixes.values_mut());

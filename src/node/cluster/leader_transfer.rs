@@ -216,7 +216,7 @@ fn move_error(error: LeaderTransferError) -> TransferError {
 impl Transfers {
     /// Fails with the reason if this node can't serve requests.
     pub(in crate::node) fn of(context: &Context) -> Result<Self, String> {
-        let raft = context.raft()?.clone();
+        let raft = context.member_raft()?.clone();
         let identity = context.local.identity().ok_or("it has no identity")?;
         Ok(Self { cluster: identity.cluster, raft, transport: context.transport.clone(), timers: context.timers })
     }

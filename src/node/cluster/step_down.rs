@@ -59,7 +59,7 @@ impl Transfers {
             return;
         }
         let Some(target) = self.choose_target(&others).await else {
-            tracing::warn!("no other voter is reachable and caught up; stopping without a leadership transfer");
+            tracing::warn!("no other voter is reachable and caught up; leadership was not transferred");
             return;
         };
         match self.raft.transfer_leadership(target, deadline).await {
@@ -85,6 +85,12 @@ impl Transfers {
         let me = self.raft.id();
         let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
         self.choose_target(&others).await
+    }
+
+    /// Whether a member answers. A quarantined one does not, and must not be made the leader.
+    pub(in crate::node) async fn answers(&self, id: NodeId) -> bool {
+        let Some(member) = self.raft.roster().members.remove(&id) else { return false };
+        view::ask(&*self.transport, self.cluster, self.timers, id, &member.peer_addr).await.is_some()
     }
 
     /// Asks the voters how far they are, and chooses.

@@ -92,10 +92,12 @@ impl ViewHandler {
         Self { cluster, raft, transport, silence }
     }
 
-    /// `None` for what is no question to this member.
+    /// `None` for what is no question to this member. A quarantined member does not answer either, so that no leader,
+    /// of whatever release, transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let asked: ViewRequest = decode(message)?;
-        let meant = asked == ViewRequest { cluster: self.cluster, to: self.raft.id() };
+        let meant =
+            asked == ViewRequest { cluster: self.cluster, to: self.raft.id() } && !self.raft.integrity().is_fenced();
         meant.then(|| encode(&local_report(&self.raft, &*self.transport, self.silence)))
     }
 }
@@ -141,7 +143,7 @@ impl ClusterView {
 
     /// The leader's view of the cluster, or this node's own if no leader responds.
     pub(in crate::node) async fn status(&self) -> Result<ClusterStatus, String> {
-        let raft = self.context.raft()?;
+        let raft = self.context.member_raft()?;
         let asked_at = clock::now();
         let mut last = self.last.lock().await;
         // One that began earlier may have passed a member before the change that the caller has seen acknowledged.

@@ -49,7 +49,8 @@ impl Node {
     /// # Errors
     /// [`BackupError::NotReady`].
     pub async fn alarms(&self) -> Result<(Vec<(NodeId, Alarm)>, Vec<NodeId>), BackupError> {
-        Ok(self.archiving().map_err(BackupError::NotReady)?.cluster_alarms(&self.0.alarms).await)
+        let archiving = self.0.context.member_part(&self.0.archiving).map_err(BackupError::NotReady)?;
+        Ok(archiving.cluster_alarms(&self.0.alarms).await)
     }
 
     /// Whether this node's rule requires a transaction to be archived before it is acknowledged.

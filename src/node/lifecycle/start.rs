@@ -27,6 +27,7 @@ use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::{Join, MemberPolicy, Membership};
 use crate::node::mirrors::MirrorCollector;
 use crate::node::peer_query::PeerQueries;
+use crate::node::verify::Verifier;
 use crate::raft::{OpenError, RaftConfig, RaftNode};
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
@@ -179,6 +180,7 @@ impl Node {
             }
             opened => opened?,
         };
+        self.open_verifier(config, &identity, &raft, metrics);
         // Set before anything can fail, so that stopping the node stops Raft.
         let raft = context.set_raft(raft);
         let initialized = raft.is_initialized().await?;
@@ -205,6 +207,16 @@ impl Node {
         self.spawn_tasks(config, &identity, raft, &running, metrics);
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
+    }
+
+    /// Creates the verifier. It fences a quarantined replica, so it comes before Raft is available to anything else.
+    fn open_verifier(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode, metrics: &Metrics) {
+        let parts = &*self.0;
+        let (transport, timers) = (parts.context.transport.clone(), config.raft.timers);
+        let transfers = Transfers { cluster: identity.cluster, raft: raft.clone(), transport, timers };
+        let settings = parts.verify_config.get().copied().unwrap_or_default();
+        let verifier = parts.verifier.get_or_init(|| Verifier::open(settings, config, transfers, metrics));
+        parts.peer_router.set_verifier(verifier.clone());
     }
 
     /// Creates the parts that need Raft, and enables their peer RPCs.
@@ -256,6 +268,7 @@ impl Node {
         parts.quotas.spawn_counting(submitter.clone(), raft);
         running.leases.spawn_expiry(tasks, submitter.clone());
         parts.changes.get_or_init(|| Changes::start(tasks, raft));
+        parts.verifier.get().iter().for_each(|verifier| verifier.spawn(tasks, parts.alarms.clone()));
         let monitor = Monitor {
             raft: raft.clone(),
             prober: parts.prober.clone(),

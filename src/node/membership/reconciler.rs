@@ -128,7 +128,7 @@ impl Membership {
         }
         let Ok(_turn) = self.turn.try_lock() else { return };
         *moved = Some(clock::now());
-        if self.raft().leader() != Leader::Me {
+        if !(urgent || self.transfers.answers(wanted).await) || self.raft().leader() != Leader::Me {
             return;
         }
         tracing::info!(to = wanted.get(), urgent, "transferring leadership to a preferred voter");

@@ -126,7 +126,7 @@ impl MirrorManager {
     }
 
     pub(in crate::node) fn leads(&self) -> bool {
-        self.context.started().is_some_and(crate::raft::RaftNode::leads)
+        self.context.raft().is_ok_and(crate::raft::RaftNode::leads)
     }
 
     pub(in crate::node) fn client_urls(&self) -> Vec<String> {

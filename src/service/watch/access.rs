@@ -86,6 +86,7 @@ impl Service {
     /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is older than the
     /// last check, and a cluster that loses its quorum is when the download is needed most.
     pub(crate) fn check_download(&self, caller: &Caller) -> Result<(), ServiceError> {
+        self.node.check_not_quarantined()?;
         Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
     }
 

@@ -1,0 +1,37 @@
+//! The methods of [`Node`] for replica verification. Each forwards to `verify`.
+
+use crate::clock::Instant;
+use crate::node::{Node, ReadError, ReplicaStatus, ScrubSpeed, VerifyConfig};
+use crate::types::NodeId;
+
+/// Replica verification.
+impl Node {
+    /// Replaces the default settings of verification. Call it once, before [`Self::start`].
+    pub fn configure_verification(&self, config: VerifyConfig) {
+        let _ = self.0.verify_config.set(config);
+    }
+
+    /// The verification status of this replica; `None` while the node starts.
+    #[must_use]
+    pub fn local_verification(&self) -> Option<ReplicaStatus> {
+        self.0.verifier.get().map(|verifier| verifier.status())
+    }
+
+    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not answer.
+    pub(crate) async fn verify_replicas(
+        &self,
+        start: Option<ScrubSpeed>,
+    ) -> Result<Vec<(NodeId, Option<ReplicaStatus>)>, ReadError> {
+        Ok(self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?.cluster_status(start).await)
+    }
+
+    /// Fails while this replica is quarantined. Cheap.
+    pub(crate) fn check_not_quarantined(&self) -> Result<(), ReadError> {
+        self.0.context.check_not_quarantined().map_err(ReadError::NotReady)
+    }
+
+    /// As [`Self::confirm_permissions`], for a request that a quarantined node serves too.
+    pub(crate) async fn confirm_permissions_in_quarantine(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.0.auth.confirm_permissions(deadline).await
+    }
+}

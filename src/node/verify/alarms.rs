@@ -1,0 +1,70 @@
+//! The alarms of replica verification.
+//!
+//! Their details name keys, so only administrators see them (`service::monitoring`). Their subjects are visible to every
+//! user and in the metrics, and never name a key.
+
+use super::{DifferenceReport, DifferingRange, Verifier};
+use crate::node::alarms::cause::{Cause, Causes};
+
+/// The most key ranges in an alarm. `quorate verify --status` shows all.
+const RANGES_SHOWN: usize = 3;
+
+fn describe(report: &DifferenceReport) -> String {
+    let DifferenceReport { reason, ranges, .. } = report;
+    let shown = ranges.iter().take(RANGES_SHOWN);
+    let shown: Vec<_> = shown.map(|range| DifferingRange::describe(&range.first, &range.last, range.keys)).collect();
+    match ranges.len() {
+        0 => reason.clone(),
+        1..=RANGES_SHOWN => format!("{reason}; differing: {}", shown.join(", ")),
+        all => format!("{reason}; differing: {} and {} more ranges", shown.join(", "), all - RANGES_SHOWN),
+    }
+}
+
+impl Verifier {
+    pub(super) fn alarm_causes(&self) -> Causes {
+        let state = self.state();
+        let about = |name, report: &DifferenceReport, outcome: &str, action| {
+            let detail = format!("{}; {outcome}", describe(report));
+            (self.name.clone(), Cause { name, since: Some(report.detected_at), detail, action })
+        };
+        let mismatch_action =
+            "run 'quorate verify', and bring back any member that is down; see docs/runbooks.md#replicas-differ";
+        let mut causes = Causes::new();
+        match &state.report {
+            Some(report) if self.is_fenced() => {
+                let outcome = match &state.repair_error {
+                    None => "this member serves nothing while it is refilled".to_owned(),
+                    Some(error) => format!("this member serves nothing, and can't be refilled: {error}"),
+                };
+                let action =
+                    "follow the repair with 'quorate verify --status'; see docs/runbooks.md#a-replica-is-quarantined";
+                causes.push(about("replica_quarantined", report, &outcome, action));
+            }
+            Some(report) if state.finding.is_some() => {
+                let outcome = match self.config.repairs {
+                    true => "this member keeps serving, because no healthy majority has outvoted it",
+                    false => "this member keeps serving, because of --verify-repair=false",
+                };
+                causes.push(about("replica_mismatch", report, outcome, mismatch_action));
+            }
+            _ if !state.differing.is_empty() => {
+                let names = self.names(&state.differing).join(", ");
+                let detail = format!("the state hash of {names} differs from that of this member");
+                let cause = Cause { name: "replica_mismatch", since: None, detail, action: mismatch_action };
+                causes.push((self.name.clone(), cause));
+            }
+            _ => {}
+        }
+        if let Some(report) = &state.repaired {
+            let action =
+                "check this machine's disk and memory, then remove the folder 'diverged' in its data directory";
+            causes.push(about("replica_repaired", report, "this member was refilled from a healthy one", action));
+        }
+        for (subject, what) in &state.corrupt_files {
+            let action = "check this machine's disk, then run 'quorate verify'; see docs/runbooks.md#the-scrub-found-a-corrupt-file";
+            let cause = Cause { name: "scrub_corrupt_file", since: None, detail: what.clone(), action };
+            causes.push(((*subject).to_owned(), cause));
+        }
+        causes
+    }
+}

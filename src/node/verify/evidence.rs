@@ -1,0 +1,182 @@
+//! The files of a quarantine in the data directory.
+//!
+//! ```text
+//! quarantined.json               exists while the replica must not serve: cluster, member and report
+//! diverged/<unix ms>/state/      the state store and the snapshots that the newest repair has replaced
+//! diverged/<unix ms>/snapshots/
+//! diverged/<unix ms>/report.json the report, once the repair is complete
+//! ```
+//!
+//! Reports name keys, so they are encrypted in an encrypted directory. An unreadable marker counts as a quarantine. The
+//! marker of another member or cluster is void, because the data has been replaced since.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::DifferenceReport;
+use crate::clock;
+use crate::encryption::DataFile;
+use crate::types::{ClusterId, NodeId};
+
+const MARKER: &str = "quarantined.json";
+const FOLDERS: &str = "diverged";
+const REPORT: &str = "report.json";
+
+/// How many earlier reports are kept.
+const REPORTS_KEPT: usize = 8;
+
+/// The longest file that is read, in bytes.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+#[derive(Serialize, Deserialize)]
+struct Marker {
+    cluster: ClusterId,
+    member: NodeId,
+    report: DifferenceReport,
+}
+
+/// The quarantine files of one member. All methods block on the disk.
+#[derive(Clone)]
+pub(super) struct Evidence {
+    data_dir: PathBuf,
+    cluster: ClusterId,
+    member: NodeId,
+}
+
+impl Evidence {
+    pub(super) fn new(data_dir: PathBuf, cluster: ClusterId, member: NodeId) -> Self {
+        Self { data_dir, cluster, member }
+    }
+
+    /// The report of the quarantine, if this member is quarantined.
+    pub(super) fn read_marker(&self) -> Option<DifferenceReport> {
+        let path = self.data_dir.join(MARKER);
+        match read::<Marker>(&path) {
+            Ok(marker) if (marker.cluster, marker.member) == (self.cluster, self.member) => Some(marker.report),
+            Ok(_) => {
+                // If this fails, the marker is ignored again at the next start.
+                let _ = fs::remove_file(&path);
+                None
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                let reason = format!("it was quarantined before its restart, and {MARKER} can't be read: {error}");
+                Some(DifferenceReport { detected_at: clock::wall(), reason, ..DifferenceReport::default() })
+            }
+        }
+    }
+
+    pub(super) fn write_marker(&self, report: &DifferenceReport) -> io::Result<()> {
+        write(&self.data_dir, MARKER, &Marker { cluster: self.cluster, member: self.member, report: report.clone() })
+    }
+
+    /// The folder for the data that a report is about. Does not touch the disk.
+    pub(super) fn folder(&self, report: &DifferenceReport) -> PathBuf {
+        self.data_dir.join(FOLDERS).join(report.detected_at.get().to_string())
+    }
+
+    /// Oldest first.
+    fn folders(&self) -> Vec<PathBuf> {
+        let root = self.data_dir.join(FOLDERS);
+        let entries = fs::read_dir(&root).into_iter().flatten().flatten();
+        let mut times: Vec<u64> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        times.sort_unstable();
+        times.into_iter().map(|time| root.join(time.to_string())).collect()
+    }
+
+    /// The reports of completed repairs, oldest first.
+    pub(super) fn repairs(&self) -> Vec<DifferenceReport> {
+        self.folders().iter().filter_map(|folder| read(&folder.join(REPORT)).ok()).collect()
+    }
+
+    /// Creates the folder for a repair. Removes the data of earlier repairs, because the refill needs the disk space.
+    pub(super) fn prepare_folder(&self, report: &DifferenceReport) -> io::Result<PathBuf> {
+        let folder = self.folder(report);
+        for (age, earlier) in self.folders().into_iter().rev().filter(|earlier| *earlier != folder).enumerate() {
+            let parts =
+                if age < REPORTS_KEPT { vec![earlier.join("state"), earlier.join("snapshots")] } else { vec![earlier] };
+            parts.iter().filter(|part| part.exists()).try_for_each(fs::remove_dir_all)?;
+        }
+        fs::create_dir_all(&folder)?;
+        Ok(folder)
+    }
+
+    /// Keeps the report of a completed repair, and removes the marker.
+    pub(super) fn finish(&self, report: &DifferenceReport) -> io::Result<()> {
+        let folder = self.folder(report);
+        fs::create_dir_all(&folder)?;
+        write(&folder, REPORT, report)?;
+        match fs::remove_file(self.data_dir.join(MARKER)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => File::open(&self.data_dir)?.sync_all(),
+        }
+    }
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    DataFile::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+/// Replaces a file atomically and durably.
+fn write(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
+    let temporary = folder.join(format!("{name}.tmp"));
+    let mut file = DataFile::create(&temporary)?;
+    file.write_all(&serde_json::to_vec_pretty(value)?)?;
+    file.sync_all()?;
+    fs::rename(&temporary, folder.join(name))?;
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::WallTime;
+
+    fn evidence(dir: &Path, member: u64) -> Evidence {
+        Evidence::new(dir.to_owned(), ClusterId::new(7), NodeId::new(member))
+    }
+
+    fn report(at: u64) -> DifferenceReport {
+        DifferenceReport { detected_at: WallTime::new(at), reason: "a reason".into(), ..DifferenceReport::default() }
+    }
+
+    #[test]
+    fn a_marker_holds_for_its_member_until_the_repair_is_finished() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = evidence(dir.path(), 1);
+        assert_eq!(files.read_marker(), None);
+        files.write_marker(&report(5)).unwrap();
+        assert_eq!(files.read_marker(), Some(report(5)));
+        files.finish(&report(5)).unwrap();
+        assert_eq!((files.read_marker(), files.repairs()), (None, vec![report(5)]));
+
+        files.write_marker(&report(6)).unwrap();
+        assert_eq!(evidence(dir.path(), 2).read_marker(), None, "the node has rejoined under another id");
+    }
+
+    #[test]
+    fn an_unreadable_marker_is_a_quarantine() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(MARKER), "{").unwrap();
+        assert!(evidence(dir.path(), 1).read_marker().unwrap().reason.contains("can't be read"));
+    }
+
+    #[test]
+    fn only_the_newest_repair_keeps_its_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = evidence(dir.path(), 1);
+        for at in 1..=12 {
+            fs::create_dir(files.prepare_folder(&report(at)).unwrap().join("state")).unwrap();
+            files.finish(&report(at)).unwrap();
+        }
+        assert_eq!(files.repairs(), (4..=12).map(report).collect::<Vec<_>>());
+        let with_data: Vec<_> = files.folders().into_iter().filter(|folder| folder.join("state").exists()).collect();
+        assert_eq!(with_data, [files.folder(&report(12))]);
+    }
+}

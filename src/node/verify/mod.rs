@@ -1,0 +1,306 @@
+//! Live replica verification: finds a replica that differs from the others, and repairs it (ADR 21).
+//!
+//! - `compare` compares the state hash with the other members' at equal log positions, and judges this replica.
+//! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
+//! - `slices` narrows a difference down to key ranges.
+//! - `repair` refills a quarantined replica from a healthy member, and `evidence` keeps the quarantine across restarts.
+//!
+//! A member only ever quarantines itself, and only if a majority of the voters, at least two members, agree with each
+//! other and are healthy (`verdict`). Otherwise it raises an alarm and keeps serving. A quarantined member keeps its
+//! log and its vote.
+
+mod alarms;
+mod compare;
+mod evidence;
+mod handler;
+mod messages;
+mod metrics;
+mod repair;
+mod scrub;
+mod slices;
+mod status;
+mod verdict;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use self::evidence::Evidence;
+use self::handler::Donor;
+pub(super) use self::messages::VERIFY;
+use self::messages::{Request, Response};
+use self::metrics::VerifyMetrics;
+pub use self::status::{
+    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
+    VerifyProgress,
+};
+use self::verdict::Finding;
+use super::alarms::Board;
+use super::cluster::leader_transfer::Transfers;
+use super::lifecycle::start::NodeConfig;
+use super::tasks::Tasks;
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::raft::RaftNode;
+use crate::telemetry::Metrics;
+use crate::types::{LogIndex, NodeId};
+
+/// Why a quarantined member serves no requests.
+pub(super) const QUARANTINED: &str =
+    "its replica differs from the others, and is quarantined until it is repaired; try another node";
+
+/// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
+const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
+
+/// A difference in the keys that no majority has decided is scrubbed again after this time at the latest.
+const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_secs(600);
+
+/// The settings of replica verification. A scrub on request runs whatever they are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifyConfig {
+    /// How often the state hash is compared with the other members; `None` for never.
+    pub compare_interval: Option<Duration>,
+    /// The pause between two scrubs; `None` for no regular scrubs.
+    pub scrub_interval: Option<Duration>,
+    /// How fast a regular scrub reads at most, in bytes per second.
+    pub scrub_bytes_per_second: u64,
+    /// Whether a replica that stands alone quarantines and repairs itself. Otherwise it only raises an alarm.
+    pub repairs: bool,
+}
+
+impl Default for VerifyConfig {
+    fn default() -> Self {
+        Self {
+            compare_interval: Some(Duration::from_secs(2)),
+            scrub_interval: Some(Duration::from_secs(6 * 3_600)),
+            scrub_bytes_per_second: 8 * 1024 * 1024,
+            repairs: true,
+        }
+    }
+}
+
+/// How fast a scrub reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+pub(crate) enum ScrubSpeed {
+    Throttled,
+    Full,
+}
+
+/// What the tasks of verification know.
+#[derive(Default)]
+struct State {
+    /// Why this replica is in doubt.
+    finding: Option<Finding>,
+    /// The members whose state hash differed at the last comparison with each.
+    differing: BTreeSet<NodeId>,
+    /// The newest difference.
+    report: Option<DifferenceReport>,
+    /// Whether the report still lacks its key ranges.
+    needs_narrowing: bool,
+    /// A requested scrub that has not started, and one that has not finished.
+    requested: Option<ScrubSpeed>,
+    pending: Option<ScrubSpeed>,
+    /// Counts the comparisons, answered or not.
+    rounds: u64,
+    wants_comparison: bool,
+    compared_index: Option<LogIndex>,
+    progress: Option<VerifyProgress>,
+    last_scrub: Option<ScrubSummary>,
+    /// What the last scrub of the log or the snapshots has found, by alarm subject.
+    corrupt_files: std::collections::BTreeMap<&'static str, String>,
+    /// Why the last attempt at a repair failed.
+    repair_error: Option<String>,
+    /// The last repair, while its quarantined data exists.
+    repaired: Option<DifferenceReport>,
+}
+
+/// Replica verification of one member.
+pub(super) struct Verifier {
+    config: VerifyConfig,
+    name: String,
+    raft: RaftNode,
+    /// The cluster, the transport and the timers, and a way to give up leadership.
+    transfers: Transfers,
+    evidence: Evidence,
+    donor: Donor,
+    metrics: VerifyMetrics,
+    state: Mutex<State>,
+    /// Held while the quarantine marker is written or removed.
+    marker: tokio::sync::Mutex<()>,
+    wake_comparison: Notify,
+    wake_worker: Notify,
+}
+
+impl Verifier {
+    /// Fences the replica if it was quarantined before the restart. Call it before anything is served.
+    pub(super) fn open(config: VerifyConfig, node: &NodeConfig, transfers: Transfers, metrics: &Metrics) -> Arc<Self> {
+        let raft = transfers.raft.clone();
+        let evidence = Evidence::new(PathBuf::from(&node.data_dir), transfers.cluster, raft.id());
+        let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
+        if quarantined.is_some() {
+            tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
+            raft.integrity().set_fenced(true);
+        }
+        let state = State {
+            needs_narrowing: quarantined.as_ref().is_some_and(|report| report.ranges.is_empty()),
+            report: quarantined.or_else(|| repaired.clone()),
+            repaired,
+            ..State::default()
+        };
+        let metrics = metrics.register(VerifyMetrics::register);
+        metrics.quarantined.set(raft.integrity().is_fenced().into());
+        Arc::new(Self {
+            config,
+            name: node.member.name.clone(),
+            raft,
+            transfers,
+            evidence,
+            donor: Donor::new(node.raft.catchup_bytes_per_second),
+            metrics,
+            state: Mutex::new(state),
+            marker: tokio::sync::Mutex::default(),
+            wake_comparison: Notify::new(),
+            wake_worker: Notify::new(),
+        })
+    }
+
+    /// Compares, scrubs and repairs until the node stops.
+    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board) {
+        tasks.spawn_until_stopped(Arc::clone(self).compare_regularly(board));
+        tasks.spawn_until_stopped(Arc::clone(self).work());
+        tasks.spawn_until_stopped(Arc::clone(self).yield_leadership());
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.raft.integrity().is_fenced()
+    }
+
+    /// The other members.
+    fn others(&self) -> Vec<NodeId> {
+        self.raft.roster().members.into_keys().filter(|id| *id != self.raft.id()).collect()
+    }
+
+    fn names(&self, ids: &BTreeSet<NodeId>) -> Vec<String> {
+        let members = self.raft.roster().members;
+        ids.iter().map(|id| members.get(id).map_or_else(|| id.to_string(), |member| member.name.clone())).collect()
+    }
+
+    fn set_progress(&self, phase: VerifyPhase, done: u64, total: u64) {
+        self.state().progress = Some(VerifyProgress { phase, done, total });
+    }
+
+    /// The status of this replica.
+    pub(super) fn status(&self) -> ReplicaStatus {
+        let state = self.state();
+        ReplicaStatus {
+            state: match &state.finding {
+                _ if self.is_fenced() => ReplicaState::Quarantined,
+                Some(_) => ReplicaState::Mismatch,
+                None => ReplicaState::Ok,
+            },
+            is_pending: state.pending.is_some(),
+            compared_index: state.compared_index,
+            progress: state.progress,
+            last_scrub: state.last_scrub.clone(),
+            report: state.report.clone(),
+        }
+    }
+
+    /// Starts a scrub, unless a requested one that is at least as fast is in progress.
+    fn request_scrub(&self, speed: ScrubSpeed) {
+        let mut state = self.state();
+        if state.pending < Some(speed) && !self.is_fenced() {
+            (state.requested, state.pending) = (Some(speed), Some(speed));
+            self.wake_worker.notify_one();
+        }
+    }
+
+    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not answer.
+    pub(super) async fn cluster_status(&self, start: Option<ScrubSpeed>) -> Vec<(NodeId, Option<ReplicaStatus>)> {
+        let asked = self.others().into_iter().map(|id| async move {
+            match self.ask(id, Request::Status { start }).await {
+                Some(Response::Status(status)) => (id, Some(*status)),
+                _ => (id, None),
+            }
+        });
+        start.into_iter().for_each(|speed| self.request_scrub(speed));
+        let mut all = join_all(asked).await;
+        all.push((self.raft.id(), Some(self.status())));
+        all.sort_by_key(|(id, _)| *id);
+        all
+    }
+
+    /// Does the long jobs one at a time: narrowing first, then a repair, then scrubs.
+    async fn work(self: Arc<Self>) {
+        let spread = |pause: Duration| pause + pause * (host::random() % 1_000) as u32 / 1_000;
+        let mut due = self.config.scrub_interval.map(|pause| clock::now() + spread(pause.min(FIRST_SCRUB_AFTER)));
+        loop {
+            if self.state().needs_narrowing {
+                Box::pin(self.narrow()).await;
+            }
+            let requested = {
+                let mut state = self.state();
+                let requested = state.requested.take().filter(|_| !self.is_fenced());
+                (state.pending, state.progress) = (requested, None);
+                requested
+            };
+            if self.is_fenced() {
+                Box::pin(self.repair()).await;
+                continue;
+            }
+            let job = async {
+                if requested.is_none() {
+                    sleep_until(due).await;
+                }
+                Box::pin(self.scrub(requested.unwrap_or(ScrubSpeed::Throttled))).await;
+            };
+            tokio::select! {
+                biased;
+                () = job => due = self.next_scrub(),
+                () = self.urgent_work() => {}
+            }
+        }
+    }
+
+    fn next_scrub(&self) -> Option<Instant> {
+        let is_undecided = self.state().finding.as_ref().is_some_and(Finding::is_about_keys);
+        let pause = self.config.scrub_interval?;
+        Some(clock::now() + if is_undecided { pause.min(UNDECIDED_SCRUB_AFTER) } else { pause })
+    }
+
+    /// Returns once there is a job that interrupts a scrub.
+    async fn urgent_work(&self) {
+        let is_urgent = |state: &State| state.requested.is_some() || state.needs_narrowing || self.is_fenced();
+        while !is_urgent(&self.state()) {
+            self.wake_worker.notified().await;
+        }
+    }
+
+    /// Transfers the leadership whenever this member has it while it is quarantined. It may be elected again: its log can
+    /// be the only one that a quorum accepts.
+    async fn yield_leadership(self: Arc<Self>) {
+        loop {
+            self.raft.integrity().wait_for(|status| status.is_fenced).await;
+            let mut changes = self.raft.changes();
+            Box::pin(self.transfers.step_down()).await;
+            let _ = tokio::time::timeout(self.transfers.timers.election_max, changes.changed()).await;
+        }
+    }
+}
+
+async fn sleep_until(due: Option<Instant>) {
+    match due {
+        Some(due) => tokio::time::sleep_until(due).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,153 @@
+//! Refills a quarantined replica: fetches a snapshot from a healthy member, and has `raft` swap it in.
+//!
+//! The marker on the disk is written before anything changes, and removed last. A restart in between therefore starts
+//! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays quarantined.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use super::messages::{Request, Response};
+use super::{DifferenceReport, Verifier, VerifyPhase};
+use crate::clock;
+use crate::encryption::DataFile;
+use crate::host;
+use crate::types::NodeId;
+
+/// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
+const REPAIRS_MAX: usize = 3;
+const REPAIRS_WINDOW_MS: u64 = 24 * 3_600 * 1_000;
+
+/// The first and the longest pause after a failed attempt.
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+
+/// A part of a snapshot is requested this often before the attempt fails.
+const PART_TRIES: usize = 3;
+
+impl Verifier {
+    /// Returns once the replica is repaired and serves again.
+    pub(super) async fn repair(&self) {
+        let mut pause = RETRY_PAUSES.0;
+        for attempt in 0.. {
+            let Err(error) = self.try_repair(attempt).await else { return };
+            let error = error.to_string();
+            if self.state().repair_error.replace(error.clone()).as_ref() != Some(&error) {
+                tracing::error!(error, "can't refill this replica; retrying");
+            }
+            self.state().progress = None;
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_PAUSES.1);
+        }
+    }
+
+    /// Writes the report to the quarantine marker, unless the replica was repaired meanwhile.
+    pub(super) async fn save_marker(&self) -> io::Result<DifferenceReport> {
+        let _marker = self.marker.lock().await;
+        let (evidence, report) = (self.evidence.clone(), self.state().report.clone().unwrap_or_default());
+        if !self.is_fenced() {
+            return Ok(report);
+        }
+        host::blocking(move || evidence.write_marker(&report).map(|()| report)).await?
+    }
+
+    async fn try_repair(&self, attempt: usize) -> io::Result<()> {
+        let report = self.save_marker().await?;
+        let (evidence, prepared) = (self.evidence.clone(), report.clone());
+        let folder = host::blocking(move || {
+            let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
+            let is_recent = |repair: &&DifferenceReport| {
+                repair.detected_at != prepared.detected_at && repair.repaired_at.is_some_and(|at| at.get() > since)
+            };
+            if evidence.repairs().iter().filter(is_recent).count() >= REPAIRS_MAX {
+                return Err(io::Error::other(format!(
+                    "it was repaired {REPAIRS_MAX} times in 24 hours; replace the machine, or remove the folder \
+                     'diverged' in its data directory to allow another repair"
+                )));
+            }
+            evidence.prepare_folder(&prepared)
+        });
+        let folder = folder.await??;
+        let sources = self.sources(&report);
+        let source =
+            *sources.get(attempt % sources.len().max(1)).ok_or_else(|| io::Error::other("it is the only voter"))?;
+        let name = self.names(&[source].into()).concat();
+        let refill = async { self.raft.refill(self.fetch(source).await?, &folder).await };
+        if let Err(error) = Box::pin(refill).await {
+            let path = self.raft.refill_path();
+            // Only to free the space.
+            let _ = host::blocking(move || std::fs::remove_file(path)).await;
+            return Err(io::Error::other(format!("the refill from {name} failed: {error}")));
+        }
+        self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;
+        tracing::warn!(source = name, quarantine = %folder.display(), "this replica was refilled, and serves again");
+        self.raft.request_snapshot().await;
+        Ok(())
+    }
+
+    /// The witnesses; or the other voters, if no witness is a member any more.
+    fn sources(&self, report: &DifferenceReport) -> Vec<NodeId> {
+        let (others, voters) = (self.others(), self.raft.roster().voters);
+        let witnesses: Vec<_> = report.witnesses.iter().map(|one| one.0).filter(|id| others.contains(id)).collect();
+        if witnesses.is_empty() { others.into_iter().filter(|id| voters.contains(id)).collect() } else { witnesses }
+    }
+
+    /// Downloads a snapshot that covers everything applied here, so that no local snapshot is needed any more, and the
+    /// entries that led to the difference are not replayed. Returns its SHA-256.
+    async fn fetch(&self, source: NodeId) -> io::Result<[u8; 32]> {
+        let failure = |response: Option<Response>| {
+            io::Error::other(match response {
+                Some(Response::Failed(reason)) => reason,
+                Some(Response::Quarantined) => "it is quarantined too".to_owned(),
+                Some(Response::Unavailable) => "it has no recent snapshot yet".to_owned(),
+                _ => "it does not answer".to_owned(),
+            })
+        };
+        self.set_progress(VerifyPhase::Refilling, 0, 0);
+        let position = self.raft.applied().borrow().position;
+        let (sha256, file_bytes) = match self.ask_patiently(source, Request::Offer(position)).await {
+            Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),
+            other => return Err(failure(other)),
+        };
+        let path = self.raft.refill_path();
+        let mut file = host::blocking(move || DataFile::create(&path)).await??;
+        let (mut offset, mut tries) = (0, 0);
+        while offset < file_bytes {
+            match self.ask(source, Request::Part { sha256, offset }).await {
+                Some(Response::Part(bytes)) if !bytes.is_empty() => {
+                    (offset, tries) = (offset + bytes.len() as u64, 0);
+                    // Each part is synced, because one large fsync would delay those of the log.
+                    let write = move || file.write_all(&bytes).and_then(|()| file.sync_all()).map(|()| file);
+                    file = host::blocking(write).await??;
+                    self.set_progress(VerifyPhase::Refilling, offset, file_bytes);
+                }
+                None if tries + 1 < PART_TRIES => tries += 1,
+                other => return Err(failure(other)),
+            }
+        }
+        Ok(sha256)
+    }
+
+    /// Ends the quarantine.
+    async fn finish(&self, report: DifferenceReport) -> io::Result<()> {
+        let _marker = self.marker.lock().await;
+        let (evidence, kept) = (self.evidence.clone(), report.clone());
+        host::blocking(move || evidence.finish(&kept)).await??;
+        let mut state = self.state();
+        (state.finding, state.repair_error, state.progress, state.needs_narrowing) = (None, None, None, false);
+        (state.report, state.repaired) = (Some(report.clone()), Some(report));
+        state.differing.clear();
+        self.metrics.repairs.inc();
+        self.metrics.quarantined.set(0);
+        self.raft.integrity().set_fenced(false);
+        self.wake_comparison.notify_one();
+        Ok(())
+    }
+
+    /// Clears the alarm about the last repair once an operator has removed its data.
+    pub(super) async fn forget_removed_evidence(&self) {
+        let Some(folder) = self.state().repaired.as_ref().map(|report| self.evidence.folder(report)) else { return };
+        let checked = folder.clone();
+        if matches!(host::blocking(move || checked.try_exists()).await, Ok(Ok(false))) {
+            self.state().repaired.take_if(|report| self.evidence.folder(report) == folder);
+        }
+    }
+}

@@ -1,0 +1,392 @@
+//! The scrub: rereads the state store, the snapshot files and the log from the disk, and compares the index of keys.
+//!
+//! A throttled scrub keeps to a byte rate, and rests [`REST_FACTOR`] times as long as it works. A corrupt snapshot or
+//! log chunk fails its own checksum, so it needs no vote. It is replaced by a new snapshot of the state, which the
+//! same scrub has just verified.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::messages::{Request, Response};
+use super::slices::{RETRIES, retry_pause};
+use super::verdict::{self, FindingKind};
+use super::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics};
+use crate::clock;
+use crate::host::{self, page_cache};
+use crate::raft::SnapshotHandle;
+use crate::rate_limit::ByteRateLimiter;
+use crate::state::snapshot::{SnapshotError, SnapshotReader};
+use crate::state::{Slice, SliceContents};
+use crate::storage;
+use crate::types::NodeId;
+
+/// A throttled scrub rests this many times as long as it works, so that it takes 2 % of one core.
+const REST_FACTOR: u32 = 49;
+
+/// The longest rest. On an overloaded machine, a step mostly waits and does not work.
+const REST_MAX: Duration = Duration::from_secs(10);
+
+/// Once compaction has waited this long for a scrub, the records are read at full speed.
+const HOLD_THROTTLED_MAX: Duration = Duration::from_secs(300);
+
+/// Once compaction has waited this long, the records are left unchecked.
+const HOLD_MAX: Duration = Duration::from_secs(1_800);
+
+/// A step through a snapshot ends after this many bytes of the file or records.
+const SNAPSHOT_STEP: (u64, usize) = (4 * 1024 * 1024, 16_384);
+
+/// How long the snapshot may take that replaces a corrupt file.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// How often a scrub checks whether its comparison of the state hash is done.
+const COMPARISON_POLL: Duration = Duration::from_millis(20);
+
+/// The subjects of the alarm `scrub_corrupt_file`.
+const SNAPSHOTS: &str = "snapshots";
+const LOG: &str = "log";
+
+/// Why a part of a scrub did not pass.
+enum Fault {
+    Incomplete(String),
+    Corrupt(String),
+}
+
+/// A disk that fails a read has lost that data.
+fn is_unreadable(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EIO)
+}
+
+impl From<storage::Error> for Fault {
+    fn from(error: storage::Error) -> Self {
+        match &error {
+            storage::Error::Damaged(_) => Self::Corrupt(error.to_string()),
+            storage::Error::Io { source, .. } if is_unreadable(source) => Self::Corrupt(error.to_string()),
+            _ => Self::Incomplete(format!("the state can't be read: {error}")),
+        }
+    }
+}
+
+impl From<SnapshotError> for Fault {
+    fn from(error: SnapshotError) -> Self {
+        let is_lost = |source: &io::Error| is_unreadable(source) || source.kind() == io::ErrorKind::NotFound;
+        if error.is_damage() || matches!(&error, SnapshotError::Io { source, .. } if is_lost(source)) {
+            Self::Corrupt(error.to_string())
+        } else {
+            Self::Incomplete(format!("a snapshot can't be read: {error}"))
+        }
+    }
+}
+
+impl From<crate::raft::LogError> for Fault {
+    fn from(error: crate::raft::LogError) -> Self {
+        match error {
+            crate::raft::LogError::Damaged { file, offset, reason } => {
+                Self::Corrupt(format!("{} is corrupt at byte {offset}: {reason}", file.display()))
+            }
+            error => Self::Incomplete(error.to_string()),
+        }
+    }
+}
+
+/// One scrub in progress.
+struct Scrub<'a> {
+    verifier: &'a Verifier,
+    is_throttled: bool,
+    limiter: ByteRateLimiter,
+    /// The state that it checks, by the number of replacements before it.
+    replacements: u64,
+    /// The time worked since the last rest.
+    worked: Duration,
+    records: u64,
+    bytes: u64,
+}
+
+impl Verifier {
+    /// Runs one scrub, and records its result. Cancel-safe.
+    pub(super) async fn scrub(&self, speed: ScrubSpeed) {
+        let started = clock::now();
+        let rounds = {
+            let mut state = self.state();
+            state.wants_comparison = true;
+            state.rounds
+        };
+        self.wake_comparison.notify_one();
+        let mut scrub = Scrub {
+            verifier: self,
+            is_throttled: speed == ScrubSpeed::Throttled,
+            limiter: ByteRateLimiter::new(Some(self.config.scrub_bytes_per_second)),
+            replacements: self.raft.integrity().status().replacements,
+            worked: Duration::ZERO,
+            records: 0,
+            bytes: 0,
+        };
+        let result = scrub.run().await;
+        while !matches!(result, ScrubResult::Corrupt(_)) && self.state().rounds == rounds {
+            tokio::time::sleep(COMPARISON_POLL).await;
+        }
+        let Scrub { records, bytes, .. } = scrub;
+        let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(records, bytes, duration_ms, ?result, "scrub finished");
+        self.metrics.scrubs.inc();
+        metrics::stamp(&self.metrics.last_scrub);
+        self.state().last_scrub =
+            Some(ScrubSummary { finished_at: clock::wall(), duration_ms, records, bytes, result });
+    }
+}
+
+impl Scrub<'_> {
+    async fn run(&mut self) -> ScrubResult {
+        let result_of = |checked: Result<(), Fault>| match checked {
+            Ok(()) => ScrubResult::Ok,
+            Err(Fault::Incomplete(why)) => ScrubResult::Incomplete(why),
+            Err(Fault::Corrupt(what)) => ScrubResult::Corrupt(what),
+        };
+        let (verifier, replacements) = (self.verifier, self.replacements);
+        let records = result_of(Box::pin(self.check_records()).await);
+        if let ScrubResult::Corrupt(what) = &records {
+            verifier.doubt(FindingKind::Corrupt, replacements, what.clone());
+            return records;
+        }
+        let keys = result_of(Box::pin(self.compare_keys()).await);
+        if matches!(keys, ScrubResult::Corrupt(_)) {
+            return keys;
+        }
+        verifier.state().finding.take_if(|finding| match finding.kind {
+            FindingKind::Corrupt => records == ScrubResult::Ok,
+            FindingKind::Keys(_) => keys == ScrubResult::Ok,
+            FindingKind::Hash => false,
+        });
+        let snapshots = result_of(Box::pin(self.check_snapshots()).await);
+        self.note_files(SNAPSHOTS, &snapshots);
+        let log = result_of(Box::pin(self.check_log()).await);
+        self.note_files(LOG, &log);
+        records.max(keys).max(snapshots).max(log)
+    }
+
+    /// Raises or clears the alarm about one kind of files.
+    fn note_files(&self, subject: &'static str, result: &ScrubResult) {
+        let corrupt_files = &mut self.verifier.state().corrupt_files;
+        match result {
+            ScrubResult::Ok => drop(corrupt_files.remove(subject)),
+            ScrubResult::Incomplete(_) => {}
+            ScrubResult::Corrupt(what) => {
+                self.verifier.metrics.differences.inc();
+                corrupt_files.insert(subject, what.clone());
+            }
+        }
+    }
+
+    /// Runs a step on a blocking thread, and counts its time.
+    async fn work<T, E>(&mut self, step: impl FnOnce() -> Result<T, E> + Send + 'static) -> Result<T, Fault>
+    where
+        T: Send + 'static,
+        E: Into<Fault> + Send + 'static,
+    {
+        let timed = host::blocking(move || {
+            let started = clock::now();
+            (step(), started.elapsed())
+        });
+        let (result, took) = timed.await.map_err(|error| Fault::Incomplete(error.to_string()))?;
+        self.worked += took;
+        result.map_err(Into::into)
+    }
+
+    /// Counts the bytes of a step, and rests if the scrub is throttled.
+    async fn rest(&mut self, bytes: u64, is_throttled: bool) {
+        self.bytes += bytes;
+        self.verifier.metrics.scrub_bytes.inc_by(bytes);
+        let worked = std::mem::take(&mut self.worked);
+        if is_throttled {
+            self.limiter.turn(bytes).await;
+            tokio::time::sleep((worked * REST_FACTOR).min(REST_MAX)).await;
+        }
+    }
+
+    async fn check_records(&mut self) -> Result<(), Fault> {
+        let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
+        verifier.set_progress(VerifyPhase::Records, 0, 0);
+        let source = reader.clone();
+        let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub())).await?;
+        // Reopening the engine mostly waits for the disk.
+        self.worked = Duration::ZERO;
+        let mut held = Duration::ZERO;
+        loop {
+            let started = clock::now();
+            let step;
+            (step, scrub) = self.work(move || scrub.step().map(|step| (step, scrub))).await?;
+            self.records += step.records;
+            if step.is_last {
+                drop(scrub);
+                self.rest(step.bytes, self.is_throttled).await;
+                return Ok(());
+            }
+            let (done, total) = scrub.progress();
+            verifier.set_progress(VerifyPhase::Records, done, total);
+            self.rest(step.bytes, self.is_throttled && held < HOLD_THROTTLED_MAX).await;
+            if reader.is_compacting() {
+                held += started.elapsed();
+            }
+            if held > HOLD_MAX {
+                return Err(Fault::Incomplete("compaction had waited too long for the scrub of the records".into()));
+            }
+            if verifier.raft.integrity().status().replacements != self.replacements {
+                return Err(Fault::Incomplete("the state was replaced by a snapshot during the scrub".into()));
+            }
+        }
+    }
+
+    /// Compares all keys and their metadata with the other members, each slice at the newest revision.
+    async fn compare_keys(&mut self) -> Result<(), Fault> {
+        let verifier = self.verifier;
+        let (mut members, mut skipped) = (BTreeSet::from_iter(verifier.others()), BTreeSet::new());
+        let (mut start, mut keys) = (Some(Bytes::new()), 0);
+        while let Some(from) = start.filter(|_| !members.is_empty()) {
+            verifier.set_progress(VerifyPhase::Keys, keys, 0);
+            let (mine, answers) = self.compare_slice(from, &members).await?;
+            let (answered, silent) = members.iter().partition(|id| answers.iter().any(|(other, _)| other == *id));
+            members = answered;
+            skipped.extend::<BTreeSet<NodeId>>(silent);
+            for odd in self.judge_slice(&mine, answers)? {
+                // It must find the difference itself, because no member quarantines another.
+                tracing::warn!(member = odd.get(), "a member's keys differ from the majority's; asking it to scrub");
+                verifier.ask(odd, Request::Status { start: Some(ScrubSpeed::Full) }).await;
+                members.remove(&odd);
+            }
+            // Each other member makes this one read the same slice.
+            self.worked *= u32::try_from(members.len() + 1).unwrap_or(1);
+            self.rest(mine.bytes, self.is_throttled).await;
+            keys += mine.entries.len() as u64;
+            start = if let Slice::Keys { end, .. } = mine.covered { end } else { None };
+        }
+        if skipped.is_empty() {
+            return Ok(());
+        }
+        Err(Fault::Incomplete(format!("the keys were not compared with {}", verifier.names(&skipped).join(", "))))
+    }
+
+    /// Reads the next slice of keys, and returns it with the digests of the members that have answered.
+    async fn compare_slice(
+        &mut self,
+        start: Bytes,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(SliceContents, Vec<(NodeId, u128)>), Fault> {
+        let verifier = self.verifier;
+        for _ in 0..RETRIES {
+            let reader = verifier.raft.reader();
+            let slice = Slice::Keys { at: reader.applied().revision, start: start.clone(), end: None, values: false };
+            let read = self.work(move || reader.read_slice(&slice)).await.inspect_err(|fault| {
+                if let Fault::Corrupt(what) = fault {
+                    verifier.doubt(FindingKind::Corrupt, self.replacements, what.clone());
+                }
+            });
+            let Ok(mine) = read? else {
+                retry_pause().await;
+                continue;
+            };
+            let covered = &mine.covered;
+            let asked = members.iter().copied().map(|id| async move {
+                match verifier.ask_patiently(id, Request::Digest(covered.clone())).await {
+                    Some(Response::Digest(digest)) => Some((id, digest)),
+                    _ => None,
+                }
+            });
+            let answers: Vec<_> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+            // A compaction may have overtaken the slice at the others.
+            let is_compacted =
+                matches!(mine.covered, Slice::Keys { at, .. } if at < verifier.raft.reader().applied().compacted);
+            if answers.len() == members.len() || !is_compacted {
+                return Ok((mine, answers));
+            }
+        }
+        Err(Fault::Incomplete("compactions kept overtaking the comparison of keys".into()))
+    }
+
+    /// Returns the members that differ from a majority with this one. Fails if this one differs, and has no majority.
+    fn judge_slice(&self, mine: &SliceContents, answers: Vec<(NodeId, u128)>) -> Result<Vec<NodeId>, Fault> {
+        let raft = &self.verifier.raft;
+        let mut groups = verdict::groups(answers);
+        let mut supporters = groups.remove(&mine.digest()).unwrap_or_default();
+        supporters.insert(raft.id());
+        if groups.is_empty() || verdict::is_majority(&raft.roster(), &supporters) {
+            return Ok(groups.into_values().flatten().collect());
+        }
+        let opposed = groups.into_values().max_by_key(BTreeSet::len).unwrap_or_default();
+        let reason = format!("the index of keys differs from that of {}", self.verifier.names(&opposed).join(", "));
+        self.verifier.doubt(FindingKind::Keys(opposed), self.replacements, reason.clone());
+        Err(Fault::Corrupt(reason))
+    }
+
+    async fn check_snapshots(&mut self) -> Result<(), Fault> {
+        let raft = &self.verifier.raft;
+        let files = raft.snapshot_files();
+        let (mut done, total) = (0, files.iter().map(SnapshotHandle::file_bytes).sum());
+        let mut result = Ok(());
+        for file in files {
+            match self.check_snapshot(&file, (done, total)).await {
+                Err(Fault::Corrupt(what)) => {
+                    let outcome = match raft.replace_snapshot(&file, &what, clock::now() + SNAPSHOT_TIMEOUT).await {
+                        Ok(()) => "it was replaced by a new snapshot".to_owned(),
+                        Err(error) => format!("no new snapshot could be taken: {error}"),
+                    };
+                    result = Err(Fault::Corrupt(format!("{}: {what}; {outcome}", file.path().display())));
+                }
+                checked => result = result.and(checked),
+            }
+            done += file.file_bytes();
+        }
+        result
+    }
+
+    async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
+        let path = file.path().to_owned();
+        let open = move || {
+            page_cache::forget(&path);
+            SnapshotReader::open(&path).map(|reader| Box::new(reader.without_sha256()))
+        };
+        let mut reader = self.work(open).await?;
+        while reader.summary().is_none() {
+            let before = reader.bytes_read();
+            self.verifier.set_progress(VerifyPhase::Snapshots, done + before, total);
+            let step = move || {
+                for _ in 0..SNAPSHOT_STEP.1 {
+                    if reader.next().transpose()?.is_none() || reader.bytes_read() - before >= SNAPSHOT_STEP.0 {
+                        break;
+                    }
+                }
+                Ok::<_, SnapshotError>(reader)
+            };
+            reader = self.work(step).await?;
+            self.rest(reader.bytes_read() - before, self.is_throttled).await;
+        }
+        Ok(())
+    }
+
+    async fn check_log(&mut self) -> Result<(), Fault> {
+        let what = match self.read_log().await {
+            Err(Fault::Corrupt(what)) => what,
+            checked => return checked,
+        };
+        let outcome = match self.verifier.raft.purge_log(clock::now() + SNAPSHOT_TIMEOUT).await {
+            Ok(()) => "a new snapshot was taken, so that the log before it can be purged".to_owned(),
+            Err(error) => format!("no new snapshot could be taken: {error}"),
+        };
+        Err(Fault::Corrupt(format!("{what}; {outcome}")))
+    }
+
+    async fn read_log(&mut self) -> Result<(), Fault> {
+        let raft = self.verifier.raft.clone();
+        let mut scrub = self.work(move || raft.scrub_log()).await?;
+        let (mut done, total) = (0, scrub.total_bytes());
+        loop {
+            self.verifier.set_progress(VerifyPhase::Log, done, total);
+            let read;
+            (read, scrub) = self.work(move || scrub.step().map(|read| (read, scrub))).await?;
+            let Some(bytes) = read else { return Ok(()) };
+            done += bytes;
+            self.rest(bytes, self.is_throttled).await;
+        }
+    }
+}

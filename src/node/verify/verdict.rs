@@ -1,0 +1,134 @@
+//! Decides whether a replica stands alone. Pure functions of what the members have answered.
+//!
+//! A group of members counts only if it has two members or more, and a majority of the voters. The voters that agree
+//! with one replica therefore can't outvote each other, and of two replicas neither is ever outvoted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::raft::{Roster, StateMark};
+use crate::types::NodeId;
+
+/// Why this replica is in doubt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Finding {
+    pub(super) kind: FindingKind,
+    /// The state that it is about, by the number of replacements before it.
+    pub(super) replacements: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FindingKind {
+    /// Its state hash differs from another member's, and no majority shares it.
+    Hash,
+    /// Its keys differ from those of these members, which agree with each other. No majority shares its keys.
+    Keys(BTreeSet<NodeId>),
+    /// Its stored records are unreadable, or do not match its own state hash.
+    Corrupt,
+}
+
+impl Finding {
+    pub(super) fn is_about_keys(&self) -> bool {
+        matches!(self.kind, FindingKind::Keys(_))
+    }
+
+    /// Whether the state hash may hide the fault, so that the replica must not be a witness or refill another.
+    pub(super) fn is_hidden(&self) -> bool {
+        self.kind != FindingKind::Hash
+    }
+}
+
+/// Whether a group of members that agree decides what is right.
+pub(super) fn is_majority(roster: &Roster, group: &BTreeSet<NodeId>) -> bool {
+    let has_most_of = |voters: &BTreeSet<NodeId>| 2 * voters.intersection(group).count() > voters.len();
+    group.len() >= 2 && has_most_of(&roster.voters) && roster.leaving_voters.iter().all(has_most_of)
+}
+
+/// The members that gave each answer.
+pub(super) fn groups<T: Ord>(answers: impl IntoIterator<Item = (NodeId, T)>) -> BTreeMap<T, BTreeSet<NodeId>> {
+    let mut groups: BTreeMap<T, BTreeSet<NodeId>> = BTreeMap::new();
+    for (id, answer) in answers {
+        groups.entry(answer).or_default().insert(id);
+    }
+    groups
+}
+
+/// The members that outvote a replica with this finding and mark. `healthy` has the marks of the other members at the same
+/// log position, except those of members that are in doubt themselves.
+pub(super) fn witnesses(
+    roster: &Roster,
+    finding: &FindingKind,
+    mine: StateMark,
+    healthy: impl IntoIterator<Item = (NodeId, StateMark)>,
+) -> Option<BTreeSet<NodeId>> {
+    groups(healthy).into_iter().find_map(|(theirs, mut group)| {
+        match finding {
+            _ if theirs != mine => {}
+            FindingKind::Hash => return None,
+            FindingKind::Keys(opposed) => group.retain(|id| opposed.contains(id)),
+            FindingKind::Corrupt => {}
+        }
+        is_majority(roster, &group).then_some(group)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{LogIndex, Revision};
+
+    fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId::new).collect()
+    }
+
+    fn roster(voters: &[u64]) -> Roster {
+        Roster { position: None, committed: true, members: BTreeMap::new(), voters: ids(voters), leaving_voters: None }
+    }
+
+    /// The verdict on member 1, whose hash is 0.
+    fn verdict(roster: &Roster, finding: &FindingKind, others: &[(u64, u128)]) -> Option<BTreeSet<NodeId>> {
+        let mark =
+            |hash| StateMark { index: LogIndex::ZERO, revision: Revision::ZERO, compacted: Revision::ZERO, hash };
+        witnesses(roster, finding, mark(0), others.iter().map(|(id, hash)| (NodeId::new(*id), mark(*hash))))
+    }
+
+    #[test]
+    fn a_different_hash_is_outvoted_only_by_an_agreeing_majority() {
+        let (three, five, hash) = (roster(&[1, 2, 3]), roster(&[1, 2, 3, 4, 5]), FindingKind::Hash);
+        assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 8)]), None, "all three differ");
+        assert_eq!(verdict(&three, &hash, &[(2, 7)]), None, "one is down or in doubt");
+        assert_eq!(verdict(&three, &hash, &[(2, 0), (3, 0)]), None, "they agree with it");
+        assert_eq!(verdict(&five, &hash, &[(2, 7), (3, 7)]), None);
+        assert_eq!(verdict(&five, &hash, &[(2, 7), (3, 7), (4, 0), (5, 7)]), Some(ids(&[2, 3, 5])));
+    }
+
+    #[test]
+    fn one_member_never_outvotes_another() {
+        for finding in [FindingKind::Hash, FindingKind::Corrupt, FindingKind::Keys(ids(&[2]))] {
+            assert_eq!(verdict(&roster(&[1, 2]), &finding, &[(2, 7)]), None);
+            assert_eq!(verdict(&roster(&[2]), &finding, &[(2, 7)]), None, "not even a learner");
+        }
+    }
+
+    #[test]
+    fn learners_do_not_make_a_majority_but_can_be_outvoted() {
+        assert_eq!(verdict(&roster(&[1, 2]), &FindingKind::Hash, &[(2, 7), (8, 7), (9, 7)]), None);
+        assert_eq!(verdict(&roster(&[2, 3]), &FindingKind::Hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
+    }
+
+    #[test]
+    fn a_joint_membership_needs_both_majorities() {
+        let joint = Roster { leaving_voters: Some(ids(&[1, 2, 4])), ..roster(&[1, 2, 3]) };
+        assert_eq!(verdict(&joint, &FindingKind::Hash, &[(2, 7), (3, 7)]), None);
+        assert!(verdict(&joint, &FindingKind::Hash, &[(2, 7), (3, 7), (4, 7)]).is_some());
+    }
+
+    #[test]
+    fn a_fault_below_the_hash_needs_healthy_witnesses_too() {
+        let three = roster(&[1, 2, 3]);
+        assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0)]), None);
+        assert_eq!(verdict(&three, &FindingKind::Keys(ids(&[2, 3])), &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&three, &FindingKind::Keys(ids(&[2])), &[(2, 0), (3, 0)]), None, "3 was not compared");
+    }
+}

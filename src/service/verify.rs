@@ -1,0 +1,26 @@
+//! Replica verification, for administrators: its reports name keys.
+//!
+//! A quarantined node serves these requests too, so that an operator can follow its repair.
+
+use super::{Request, Service, ServiceError};
+use crate::node::{ReplicaStatus, ScrubSpeed};
+use crate::types::NodeId;
+
+impl Service {
+    /// The members with their names and their status, after starting a scrub on each if a speed is given.
+    pub(crate) async fn verify_replicas(
+        &self,
+        request: Request<Option<ScrubSpeed>>,
+    ) -> Result<Vec<(NodeId, String, Option<ReplicaStatus>)>, ServiceError> {
+        let Request { caller, deadline, operation: start } = request;
+        self.node.confirm_permissions_in_quarantine(deadline).await?;
+        self.check_admin(&caller)?;
+        if start.is_some() {
+            self.check_setup_secret(&caller)?;
+        }
+        let members = self.node.verify_replicas(start).await?;
+        // The permission may have been revoked while the members were asked.
+        self.check_admin(&caller)?;
+        Ok(members.into_iter().map(|(id, status)| (id, self.node.member(id).name, status)).collect())
+    }
+}

@@ -1,0 +1,208 @@
+//! The JSON response of `/v1/verify`: the status of replica verification on every member.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::node::{self, DifferenceReport, ReplicaStatus, ScrubSummary, VerifyPhase};
+use crate::types::NodeId;
+
+/// The verification status of all members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VerifyReply {
+    /// The members, by id.
+    pub members: Vec<ReplicaInfo>,
+}
+
+/// The verification status of one member's replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ReplicaInfo {
+    /// The member's id.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Whether its replica can be trusted.
+    pub state: ReplicaState,
+    /// Whether a requested scrub has not finished.
+    pub pending: bool,
+    /// The last log index at which another member had the same state hash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compared_index: Option<u64>,
+    /// The job in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<VerifyProgressInfo>,
+    /// The last scrub since the member started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_scrub: Option<ScrubInfo>,
+    /// The newest difference that the member has found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<DifferenceInfo>,
+}
+
+/// Whether a replica can be trusted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ReplicaState {
+    /// Nothing speaks against it.
+    Ok,
+    /// It is corrupt or differs from others, but is not quarantined. It still serves.
+    Mismatch,
+    /// It serves nothing until it is refilled.
+    Quarantined,
+    /// The member did not answer, or runs a version without verification.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// How far a scrub or a repair has come.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VerifyProgressInfo {
+    /// `records`, `keys`, `snapshots`, `log`, `narrowing` or `refilling`.
+    pub phase: String,
+    /// The revisions, keys or bytes that are done in this phase.
+    pub done: u64,
+    /// Their total; 0 if unknown.
+    pub total: u64,
+}
+
+/// A finished scrub.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ScrubInfo {
+    /// When it finished, by the member's clock.
+    pub finished_unix_ms: u64,
+    /// How long it took.
+    pub duration_ms: u64,
+    /// The records that it read from the state store.
+    pub records: u64,
+    /// The bytes that it read.
+    pub bytes: u64,
+    /// Its result.
+    pub result: ScrubResult,
+    /// What it found, or what it left unchecked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+}
+
+/// The result of a scrub.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ScrubResult {
+    /// Everything is intact.
+    Ok,
+    /// It found a difference or a corrupt file.
+    Corrupt,
+    /// It found nothing, but left a part unchecked.
+    #[default]
+    #[serde(other)]
+    Incomplete,
+}
+
+/// A difference between replicas, or between a replica's records and its state hash.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DifferenceInfo {
+    /// When it was found, by the member's clock.
+    pub detected_unix_ms: u64,
+    /// The member's last applied entry at that time.
+    pub log_index: u64,
+    /// The revision at that entry.
+    pub revision: u64,
+    /// What was found.
+    pub reason: String,
+    /// The names of the majority that outvoted the replica; empty without one.
+    pub witnesses: Vec<String>,
+    /// At most 16 ranges with the keys that differ.
+    pub ranges: Vec<DifferingRangeInfo>,
+    /// Whether all readable data was searched, so that no key outside the ranges differs.
+    pub ranges_complete: bool,
+    /// When the replica was refilled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repaired_unix_ms: Option<u64>,
+}
+
+/// A range that contains differing keys. Keys are escaped ASCII text, and are truncated to 200 bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DifferingRangeInfo {
+    /// The first differing key.
+    pub first: String,
+    /// The last differing key.
+    pub last: String,
+    /// How many keys in the range differ.
+    pub keys: u64,
+}
+
+impl VerifyReply {
+    /// The response for members with their names and their status, if they have answered.
+    pub(crate) fn of(members: Vec<(NodeId, String, Option<ReplicaStatus>)>) -> Self {
+        let info = |(id, name, status): (NodeId, String, Option<ReplicaStatus>)| ReplicaInfo {
+            id: id.get(),
+            name,
+            ..status.map(ReplicaInfo::of).unwrap_or_default()
+        };
+        Self { members: members.into_iter().map(info).collect() }
+    }
+}
+
+impl ReplicaInfo {
+    fn of(status: ReplicaStatus) -> Self {
+        let phase = |phase| match phase {
+            VerifyPhase::Records => "records",
+            VerifyPhase::Keys => "keys",
+            VerifyPhase::Snapshots => "snapshots",
+            VerifyPhase::Log => "log",
+            VerifyPhase::Narrowing => "narrowing",
+            VerifyPhase::Refilling => "refilling",
+        };
+        Self {
+            state: match status.state {
+                node::ReplicaState::Ok => ReplicaState::Ok,
+                node::ReplicaState::Mismatch => ReplicaState::Mismatch,
+                node::ReplicaState::Quarantined => ReplicaState::Quarantined,
+            },
+            pending: status.is_pending,
+            compared_index: status.compared_index.map(|index| index.get()),
+            progress: status.progress.map(|progress| VerifyProgressInfo {
+                phase: phase(progress.phase).to_owned(),
+                done: progress.done,
+                total: progress.total,
+            }),
+            last_scrub: status.last_scrub.map(ScrubInfo::of),
+            report: status.report.map(DifferenceInfo::of),
+            ..Self::default()
+        }
+    }
+}
+
+impl ScrubInfo {
+    fn of(ScrubSummary { finished_at, duration_ms, records, bytes, result }: ScrubSummary) -> Self {
+        let (result, detail) = match result {
+            node::ScrubResult::Ok => (ScrubResult::Ok, None),
+            node::ScrubResult::Incomplete(why) => (ScrubResult::Incomplete, Some(why)),
+            node::ScrubResult::Corrupt(what) => (ScrubResult::Corrupt, Some(what)),
+        };
+        Self { finished_unix_ms: finished_at.get(), duration_ms, records, bytes, result, detail }
+    }
+}
+
+impl DifferenceInfo {
+    fn of(report: DifferenceReport) -> Self {
+        let range = |node::DifferingRange { first, last, keys }| DifferingRangeInfo { first, last, keys };
+        Self {
+            detected_unix_ms: report.detected_at.get(),
+            log_index: report.log_index.get(),
+            revision: report.revision.get(),
+            reason: report.reason,
+            witnesses: report.witnesses.into_iter().map(|(_, name)| name).collect(),
+            ranges: report.ranges.into_iter().map(range).collect(),
+            ranges_complete: report.are_ranges_complete,
+            repaired_unix_ms: report.repaired_at.map(|at| at.get()),
+        }
+    }
+}

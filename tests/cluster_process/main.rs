@@ -54,6 +54,7 @@ mod syncs;
 mod targets;
 mod tls;
 mod trace;
+mod verification;
 mod zones;
 
 /// Modules whose tests check a time limit, or run five members under load.

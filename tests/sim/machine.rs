@@ -24,7 +24,7 @@ use quorate::backup::target::Stores;
 use quorate::backup::verify::Level;
 use quorate::clock::Instant;
 use quorate::host::SimulatedHost;
-use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin};
+use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
 use quorate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
 use quorate::state::{self, StateConfig, StateMachine};
 use quorate::storage::{FaultPoint, MemoryEngines};
@@ -154,6 +154,14 @@ fn place_for_backups(archiving: &Archiving) -> TargetSettings {
     }
 }
 
+/// Comparisons and scrubs so often that they meet every fault.
+fn verification() -> VerifyConfig {
+    let mut config = VerifyConfig::default();
+    config.compare_interval = Some(Duration::from_millis(200));
+    config.scrub_interval = Some(Duration::from_millis(600));
+    config
+}
+
 /// One machine.
 pub(crate) struct Machine {
     pub(crate) place: MachineIndex,
@@ -272,6 +280,7 @@ impl Machine {
         let _host = self.host.enter();
         let inside = runtime.enter();
         let node = Node::open(&config, outbox.transport(self.place)).map_err(|error| error.to_string())?;
+        node.configure_verification(verification());
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
         let (told, outside) = (Arc::clone(&started), self.outside.clone());
         runtime.spawn(async move {

@@ -24,7 +24,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT};
+use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT, VerifyEvents};
 use machine::{DiskBehaviour, Settings};
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
@@ -176,6 +176,26 @@ fn history_is_given_up_while_members_crash() {
     let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
     let Events { compactions, refused, compacted, installations, .. } = report.came_about;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
+}
+
+/// The invariant holds in every run. This one shows that it is put to the test.
+#[test]
+fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshots() {
+    let rounds = (0..7).flat_map(|round| {
+        let (at, place) = (1_500 + 1_000 * round, round as usize % 3);
+        let fault = match round % 3 {
+            0 => Fault::PowerCut { place, kept: 500, back_after: 200 },
+            1 => Fault::Partition { side: vec![LEADER], steps: 400 },
+            _ => Fault::Pause { place, steps: 300 },
+        };
+        [(at, Fault::Compact { place, kept: 1 }), (at + 40, Fault::Snapshot { place }), (at + 100, fault)]
+    });
+    let report = run_through(&staged(9_000, rounds.chain([(5_000, Fault::Join { place: 3 })])));
+    let Events { verified: VerifyEvents { comparisons, scrubs }, compactions, .. } = report.came_about;
+    assert!(
+        comparisons >= 20 && scrubs >= 8 && compactions >= 3,
+        "{comparisons} comparisons, {scrubs} scrubs: {report}"
+    );
 }
 
 /// Until the clients begin, snapshots, the archive and the member that joins hold a revision that has no record.

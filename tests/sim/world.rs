@@ -12,7 +12,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::node::{NodeStatus, Role, WriteError};
+use quorate::node::{Node, NodeStatus, Role, WriteError};
 use quorate::state::{StateMachine, Work};
 use quorate::types::{NodeId, Revision};
 use rand::Rng;
@@ -542,6 +542,9 @@ impl World {
             return Ok(());
         }
         self.checks.status(place, &status)?;
+        if let Some(replica) = self.machines[place].node().and_then(Node::local_verification) {
+            self.checks.verification(&self.machines[place], &status, &replica)?;
+        }
         self.checks.quotas(place, &status, &quotas)
     }
 

@@ -12,6 +12,7 @@ mod election;
 mod history;
 mod leases;
 mod log_matching;
+mod no_false_alarm;
 mod order;
 mod permissions;
 mod quotas;
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use quorate::node::{NodeStatus, Wanted, WriteError};
+use quorate::node::{NodeStatus, ReplicaStatus, Wanted, WriteError};
 use quorate::raft::types::{Entry, Membership, Vote};
 use quorate::raft::{LogRecord, MemoryLog};
 use quorate::state::{Level, Mirrors, Quotas, Removed, StateMachine};
@@ -43,6 +44,8 @@ use self::election::Election;
 use self::history::History;
 use self::leases::Leases;
 use self::log_matching::LogMatching;
+use self::no_false_alarm::NoFalseAlarm;
+pub(crate) use self::no_false_alarm::VerifyEvents;
 use self::order::Order;
 use self::permissions::Permissions;
 use self::reads::Reads;
@@ -142,6 +145,7 @@ pub(crate) struct Events {
     /// Writes that were answered once a disk without which there is no majority had lost them.
     pub(crate) outlived: u64,
     pub(crate) access: AccessEvents,
+    pub(crate) verified: VerifyEvents,
     /// Events that the feed delivered, and the revision of its source that the mirror reached.
     pub(crate) delivered: u64,
     pub(crate) mirrored: u64,
@@ -162,6 +166,7 @@ pub(crate) struct Checks {
     reads: Reads,
     history: History,
     leases: Leases,
+    no_false_alarm: NoFalseAlarm,
     order: Order,
     votes: Votes,
     access: Access,
@@ -186,6 +191,7 @@ impl Checks {
             reads: Reads::default(),
             history: History::default(),
             leases: Leases::default(),
+            no_false_alarm: NoFalseAlarm::default(),
             order: Order::new(machines),
             votes: Votes::new(machines),
             access: Access::default(),
@@ -228,6 +234,7 @@ impl Checks {
             repeated: self.reference.repeated(),
             leases: self.leases.ended(),
             access: self.access.events,
+            verified: self.no_false_alarm.events,
             delivered: self.syncs.delivered,
             mirrored: self.syncs.mirrored,
             level: self.level(),
@@ -374,6 +381,16 @@ impl Checks {
         }
         self.order.check(place, status, &self.logs[place])?;
         state_hash::check(place, status, &self.reference)
+    }
+
+    /// What replica verification reports on a machine.
+    pub(crate) fn verification(
+        &mut self,
+        machine: &Machine,
+        status: &NodeStatus,
+        replica: &ReplicaStatus,
+    ) -> Result<(), Violation> {
+        self.no_false_alarm.check(machine.place, replica, &status.alarms, machine.is_damaged)
     }
 
     /// What a client was told.

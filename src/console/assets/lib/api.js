@@ -103,6 +103,7 @@ async function send(method, path, options, deadline) {
   const response = await fetch(urlOf(path, options.query ?? {}), {
     method,
     headers: {
+      // The node then sends no Basic challenge, for which the browser would open its own password box.
       "X-Requested-With": "quorate-console",
       "Quorate-Timeout": `${options.timeoutMs ?? TIMEOUT_MS}ms`,
       ...credentials ? { Authorization: credentials } : {},
@@ -110,8 +111,6 @@ async function send(method, path, options, deadline) {
       ...options.headers,
     },
     body: options.json === undefined ? /** @type {BodyInit} */ (options.body) : JSON.stringify(options.json),
-    // Over TLS, "omit" would also withhold the client certificate.
-    credentials: location.protocol === "https:" ? "same-origin" : "omit",
     cache: "no-store",
     redirect: "error",
     signal: options.signal ? AbortSignal.any([options.signal, deadline]) : deadline,

@@ -59,6 +59,7 @@ use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -325,6 +326,12 @@ impl Server {
     /// always allowed.
     pub fn allow_console_origin(&self, url: &BaseUrl) {
         self.api.allow_origin(url.as_str());
+    }
+
+    /// Logs key, lease and transaction requests that take at least this long, with where the time went. The default is
+    /// 500 ms, and zero disables the log.
+    pub fn set_slow_request_threshold(&self, threshold: Duration) {
+        self.api.shared_service().set_slow_request_threshold(threshold);
     }
 
     /// The node, for direct access without authentication. Its interface is internal.

@@ -20,6 +20,7 @@ use tracing_subscriber::{Layer as _, fmt as lines};
 
 mod process;
 mod prometheus_text;
+pub(crate) mod stages;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 

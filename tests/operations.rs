@@ -21,6 +21,9 @@ const METRICS: &str = include_str!("../docs/monitoring.md");
 const SELDOM: &[&str] = &[
     "quorate_encryption_key_available",
     "quorate_raft_purged_index",
+    "quorate_baseline_fsync_seconds",
+    "quorate_forecast_fsync_timeout_seconds",
+    "quorate_forecast_disk_full_seconds",
     "quorate_backup_exposure_seconds",
     "quorate_certificate_expires_timestamp_seconds",
 ];

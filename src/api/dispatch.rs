@@ -21,9 +21,10 @@ use super::path::KEY_PREFIX;
 use super::problem::{Failure, HttpError};
 use super::routes::Route;
 use super::{audit, credentials, guard, request_log};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::service::{Credentials, OverloadReason, ServiceError};
+use crate::telemetry::stages::{self, Stage};
 
 /// The HTTP front end as the listener sees it.
 #[derive(Clone)]
@@ -107,13 +108,24 @@ pub fn router(api: Api) -> Router {
 
 impl Api {
     /// Answers a request to an endpoint, or to none, that came from this address.
-    async fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> Response {
+    fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> impl Future<Output = Response> {
         let started = clock::now();
+        stages::scope(Stage::Admission, started, self.answer_timed(route, request, client, started))
+    }
+
+    async fn answer_timed(
+        &self,
+        route: Option<Route>,
+        request: Request,
+        client: Option<IpAddr>,
+        started: Instant,
+    ) -> Response {
         let metrics = self.metrics();
         let _in_flight = GaugeGuard::new(metrics.in_flight.clone());
         let (head, body) = request.into_parts();
         let is_write = !matches!(head.method, Method::GET | Method::HEAD);
         let kind = route.map(|route| route.kind(&head.method));
+        let timer = route.and_then(|route| request_log::start_timer(self.service(), route, &head, client, started));
         let mut call = Call::new(head);
         let (caller, audit_event) = self.service().begin(kind, client, || audit::request(&call, client));
         call.caller = caller;
@@ -124,13 +136,16 @@ impl Api {
             Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
         });
         call.permit = None;
-        let finished = call.finish(self, result);
+        let mut finished = call.finish(self, result);
         if let Some(pending) = audit::end(self, audit_event, &finished, client) {
             Box::pin(pending.finish()).await;
         }
         let took = clock::now().saturating_duration_since(started);
         if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
             metrics.refused(*what);
+        }
+        if let Some(timer) = timer {
+            request_log::finish_timer(timer, &mut finished, took);
         }
         metrics.answered(route.map(|route| route as usize), finished.method(), finished.response.status(), took);
         request_log::log(self.log_throttle(), route, finished, took)

@@ -41,6 +41,7 @@ mod quotas;
 mod raw_response;
 mod request_log;
 mod routes;
+mod series;
 mod syncs;
 mod txn;
 mod users;

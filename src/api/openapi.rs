@@ -12,7 +12,7 @@ use super::call::{Call, JSON};
 use super::problem::Failure;
 use super::{
     audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
-    ops, quotas, syncs, txn, users, watch,
+    ops, quotas, series, syncs, txn, users, watch,
 };
 use crate::wire;
 
@@ -57,6 +57,7 @@ use crate::wire;
         quotas::delete_quota,
         cluster::get_status,
         cluster::get_cluster,
+        series::get_series,
         cluster::post_leader,
         cluster::post_level,
         members::post_member,

@@ -1,14 +1,45 @@
-//! Logs requests: server errors as warnings, everything else at debug level.
+//! Logs requests: server errors as warnings, everything else at debug level. Also starts the timer for slow requests.
 //!
 //! Warnings are throttled, because a cluster without a quorum fails every request of every client.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::response::Response;
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Method};
 
 use super::call::CompletedRequest;
 use super::routes::Route;
-use crate::service::EventThrottle;
+use crate::clock::Instant;
+use crate::node::Protocol;
+use crate::service::{EventThrottle, RequestKind, RequestTimer, Service, TimedRequest, TraceParent};
+
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// Starts to time a request for data, unless it is meant to wait: for changes, a lock or an election.
+pub(super) fn start_timer<'a>(
+    service: &'a Service,
+    route: Route,
+    head: &Parts,
+    client: Option<IpAddr>,
+    started: Instant,
+) -> Option<RequestTimer<'a>> {
+    let is_waiting = matches!(route, Route::Watch | Route::Lock | Route::Election) && head.method != Method::DELETE;
+    if is_waiting || route.kind(&head.method) != RequestKind::Data {
+        return None;
+    }
+    let method = ["GET", "PUT", "POST", "DELETE", "HEAD"].into_iter().find(|known| *known == head.method.as_str())?;
+    let traceparent = TraceParent::parse(head.headers.get_all(TRACEPARENT).iter().map(HeaderValue::as_bytes));
+    let (protocol, route) = (Protocol::Http, Some(route.template()));
+    Some(service.time_request(TimedRequest { protocol, method, route, client, traceparent, started }))
+}
+
+/// Records a timed request that got a response.
+pub(super) fn finish_timer(timer: RequestTimer<'_>, finished: &mut CompletedRequest, took: Duration) {
+    let status = finished.response.status().as_u16();
+    timer.finish(took, (&status, status), || finished.call.request_id().to_str().ok().map(str::to_owned));
+}
 
 /// Logs a request and returns its response.
 pub(super) fn log(

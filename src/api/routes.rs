@@ -15,7 +15,7 @@ use super::problem::{Failure, HttpError};
 use super::verify::{get_verify, post_verify};
 use super::{
     audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
-    openapi, ops, quotas, syncs, txn, users, watch,
+    openapi, ops, quotas, series, syncs, txn, users, watch,
 };
 use crate::service::RequestKind;
 
@@ -148,6 +148,9 @@ endpoints! {
     Cluster "/v1/cluster" {
         GET | HEAD => cluster::get_cluster(api, call).await,
     }
+    Series "/v1/cluster/series" {
+        GET | HEAD => series::get_series(api, call).await,
+    }
     Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
     }
@@ -263,7 +266,7 @@ impl Route {
         match self {
             Self::Healthz | Self::Readyz | Self::OpenApi => RequestKind::Probe,
             Self::SignIn => RequestKind::SignIn,
-            Self::Status | Self::Cluster | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
+            Self::Status | Self::Cluster | Self::Series | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
             Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key

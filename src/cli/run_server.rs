@@ -70,12 +70,14 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
         let extras = ServerOptions { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let console_origins = config.console_origins.clone();
         let verify = config.verify;
+        let slow_request_threshold = config.slow_request_threshold;
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
         let peers = config.peer_addr.clone();
         let server = Server::open_with(extras, config).await.map_err(|error| failure(&error))?;
         console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
         server.configure_verification(verify);
+        server.set_slow_request_threshold(slow_request_threshold);
         let clients = server.client_addr();
         tracing::info!(version = VERSION, name, data_dir = %data_dir.display(), clients, peers, "starting");
         run_server(&server, (here, history, data_dir), signals, || {}, &stop).await

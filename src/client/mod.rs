@@ -18,6 +18,7 @@ mod legacy;
 mod old_names;
 mod options;
 mod quotas;
+mod series;
 mod snapshot;
 mod syncs;
 #[cfg(test)]

@@ -39,6 +39,7 @@ use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::Audit;
+use crate::service::{SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
 use crate::tls::TlsFiles;
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 
@@ -203,6 +204,8 @@ pub struct ServeConfig {
     pub audit: Audit,
     /// How it logs.
     pub log_format: LogFormat,
+    /// Requests that take this long are logged; zero disables that.
+    pub slow_request_threshold: Duration,
     /// Memory and disk.
     pub tuning: Tuning,
     /// Off-site copies.
@@ -278,6 +281,7 @@ impl ServeConfig {
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),
             sync_files: settings.sync_files.clone(),
+            slow_request_threshold: slow_request_threshold(&settings, rtt)?,
             remove_silent_after: remove_silent_after(&settings, rtt)?,
             remove_silent_floor: checked!(settings.remove_silent_floor, VOTERS_MIN_DEFAULT, 1, MEMBERS_MAX, between)?,
             rejoins: settings.rejoin.unwrap_or(true),
@@ -376,6 +380,11 @@ fn remove_silent_after(settings: &Settings, rtt: Duration) -> Result<Option<Dura
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
     let least = Span(REMOVE_SILENT_AFTER_MIN.max(rtt * 1_000));
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
+}
+
+fn slow_request_threshold(settings: &Settings, rtt: Duration) -> Result<Duration, ConfigError> {
+    let default = Span(SLOW_REQUEST_DEFAULT + WRITE_ROUND_TRIPS * rtt);
+    Ok(checked!(settings.slow_request_threshold, default, Span(Duration::ZERO), Span(TIMEOUT_MAX), between)?.0)
 }
 
 /// Applies the defaults and bounds of the tuning settings.

@@ -214,6 +214,11 @@ pub struct Settings {
     /// RUST_LOG sets the log level, as in RUST_LOG=quorate=debug
     #[arg(long, env = "QUORATE_LOG_FORMAT", hide_env_values = true, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
+    /// Log requests that take at least this long, with where the time went [default: 500ms and four round trips]
+    ///
+    /// 0s disables the log. Watches, lock waits and admin requests are never logged as slow
+    #[arg(long, env = "QUORATE_SLOW_REQUEST_THRESHOLD", hide_env_values = true, value_name = "DURATION")]
+    pub slow_request_threshold: Option<Span>,
     /// How often this node compares its state hash with the other members', or 'off' [default: 2s]
     #[arg(long, env = "QUORATE_VERIFY_INTERVAL", hide_env_values = true, value_name = "DURATION|off")]
     #[arg(help_heading = "Replica verification")]

@@ -205,6 +205,7 @@ fn contradictions_are_refused_with_a_way_out() {
         ("runtime_threads = 0", "it must be 1 to 256"),
         ("connections_max = 0", "it must be 1 to 1000000"),
         ("in_flight_bytes_max = '1MiB'", "it must be at least 16MiB"),
+        ("slow_request_threshold = '2m'", "it must be 0s to 1m"),
         ("write_time_target = '1ms'", "it must be 100ms to 1m"),
     ];
     for (settings, expected) in cases {

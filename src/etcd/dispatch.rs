@@ -24,13 +24,17 @@ use tonic::Code;
 use super::call::Call;
 use super::error::Error;
 use super::methods::{Handler, Messages, Method};
-use super::metrics::Metrics;
+use super::metrics::{Metrics, code_name};
 use super::outcome::{CallRecord, OpenStream, PANICKED};
 use super::reader::{MessageReader, Protocol};
 use super::{gateway, grpc, json, metadata};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
-use crate::service::{Caller, Credentials, EventThrottle, OverloadReason, RequestKind, Service};
+use crate::node;
+use crate::service::{
+    Caller, Credentials, EventThrottle, OverloadReason, RequestKind, RequestTimer, Service, TimedRequest,
+};
+use crate::telemetry::stages::{self, Stage};
 
 /// etcd's default for `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 1536 * 1024;
@@ -155,14 +159,55 @@ impl FrontEnd {
     }
 
     /// Runs a call.
-    pub(super) async fn call(
+    pub(super) fn call(
         &self,
         method: &'static Method,
         protocol: Protocol,
         request: Request,
         ip: IpAddr,
-    ) -> Result<Reply, Error> {
+    ) -> impl Future<Output = Result<Reply, Error>> {
         let started = clock::now();
+        stages::scope(Stage::Admission, started, async move {
+            let timer = self.start_timer(method, &request, ip, started);
+            let result = self.run(method, protocol, request, ip, started).await;
+            if let Some(timer) = timer {
+                let (code, http_status) = result
+                    .as_ref()
+                    .map_or_else(|error| (error.code, error.http_status().as_u16()), |_| (Code::Ok, 200));
+                timer.finish(started.elapsed(), (&code_name(code), http_status), || None);
+            }
+            result
+        })
+    }
+
+    /// Starts to time a call for data, unless it is a stream or waits for other clients.
+    fn start_timer(
+        &self,
+        method: &Method,
+        request: &Request,
+        ip: IpAddr,
+        started: Instant,
+    ) -> Option<RequestTimer<'_>> {
+        (method.kind == RequestKind::Data && !method.can_stay_open()).then(|| {
+            self.service().time_request(TimedRequest {
+                protocol: node::Protocol::Grpc,
+                method: method.name(),
+                route: None,
+                client: Some(ip),
+                traceparent: metadata::traceparent(request.headers()),
+                started,
+            })
+        })
+    }
+
+    async fn run(
+        &self,
+        method: &'static Method,
+        protocol: Protocol,
+        request: Request,
+        ip: IpAddr,
+        started: Instant,
+    ) -> Result<Reply, Error> {
         let (options, reader) =
             self.open(method.kind, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
         let (mut record, caller) = CallRecord::begin(self, method, ip, &options.credentials, started);

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::Code;
 
 use super::error::Error;
 use super::reader::Protocol;
-use crate::service::Credentials;
+use crate::service::{Credentials, TraceParent};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// gRPC allows 11,000 years. A longer timeout than this counts as this one, so that adding it to a time cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
@@ -33,6 +34,11 @@ pub(super) fn token(head: &Parts, protocol: Protocol) -> Option<Credentials> {
     let is_bare = |value: &&HeaderValue| !value.as_bytes().contains(&b' ');
     let token = item!(head, protocol, "token").or_else(|| head.headers.get(AUTHORIZATION).filter(is_bare))?;
     (!token.is_empty()).then(|| Credentials::Token(String::from_utf8_lossy(token.as_bytes()).into_owned()))
+}
+
+/// The caller's trace context. Tracing libraries send it without the gateway's prefix.
+pub(super) fn traceparent(headers: &HeaderMap) -> Option<TraceParent> {
+    TraceParent::parse(headers.get_all(TRACEPARENT).iter().map(HeaderValue::as_bytes))
 }
 
 /// Whether the client wants an error from a member without a leader (`WithRequireLeader`).

@@ -2,6 +2,7 @@
 
 mod backups;
 pub(super) mod syncs;
+mod trends;
 mod verify;
 
 use std::path::PathBuf;

@@ -24,6 +24,7 @@ mod peer_rpc;
 mod request;
 mod status;
 mod tasks;
+mod trends;
 mod verify;
 
 use std::sync::{Arc, OnceLock};
@@ -72,6 +73,10 @@ pub use mirrors::SourceStatus;
 pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
+pub(crate) use trends::STEP as SERIES_STEP;
+pub(crate) use trends::exchange::{ClusterSeries, MemberResponse};
+pub(crate) use trends::requests::{Protocol, RequestClass};
+pub(crate) use trends::series::{POINTS_MAX as SERIES_POINTS_MAX, Sample};
 pub(crate) use verify::ScrubSpeed;
 pub use verify::{
     DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyConfig,
@@ -102,6 +107,8 @@ use self::kv::submit::Submitter;
 use self::kv::write::Writer;
 use self::lifecycle::bootstrap::LocalIdentity;
 use self::peer_rpc::PeerRouter;
+use self::trends::Trends;
+use self::trends::exchange::SeriesExchange;
 use crate::audit::AuditLog;
 use crate::state::Principal;
 use crate::transport::Transport;
@@ -123,6 +130,8 @@ struct Inner {
     prober: Arc<Prober>,
     level: Arc<FormatLevel>,
     view: ClusterView,
+    trends: Arc<Trends>,
+    series: Arc<SeriesExchange>,
     writer: Writer,
     compactor: Arc<Compactor>,
     quotas: Arc<QuotaManager>,
@@ -155,8 +164,15 @@ impl Node {
         let compactions = Arc::new(ManualCompaction::default());
         let space = SpaceCheck::new(datadir.free_space().clone(), prober.clone());
         let submitter = Submitter::new(context.clone());
+        let trends = Arc::new(Trends::default());
+        let series = Arc::new(SeriesExchange::new(context.clone(), prober.clone(), trends.clone()));
         let parts = Inner {
-            peer_router: Arc::new(PeerRouter::new(local, datadir.free_space().clone(), compactions.clone())),
+            peer_router: Arc::new(PeerRouter::new(
+                local,
+                datadir.free_space().clone(),
+                compactions.clone(),
+                series.clone(),
+            )),
             view: ClusterView::new(context.clone()),
             writer: Writer::new(context.clone(), level.clone(), space),
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
@@ -175,6 +191,8 @@ impl Node {
             context,
             datadir,
             prober,
+            trends,
+            series,
             level,
         };
         Self(Arc::new(parts), submitter)

@@ -1,7 +1,7 @@
 //! Routes peer RPCs to their handlers by the first byte of the message.
 //!
 //! Raft messages begin with their format version, which stays below 128. The other types are [`BOOTSTRAP`], [`GROUP`]
-//! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`] and [`ECHO`].
+//! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`], [`SERIES`] and [`ECHO`].
 //! [`QUERY`] asks for data that only one member has.
 //! [`VERIFY`] is for replica verification.
 //!
@@ -23,6 +23,7 @@ use super::kv::leases::{LEASE, LeaseManager};
 use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
 use super::membership::{self, MEMBERSHIP, Membership};
 use super::peer_query::{PeerQueries, QUERY};
+use super::trends::exchange::{SERIES, SeriesExchange};
 use super::verify::{VERIFY, Verifier};
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
@@ -41,6 +42,7 @@ pub(super) struct PeerRouter {
     free_space: FreeSpace,
     raft: OnceLock<Running>,
     compactions: Arc<ManualCompaction>,
+    series: Arc<SeriesExchange>,
     /// Set once Raft runs.
     pub(super) queries: OnceLock<PeerQueries>,
     verifier: OnceLock<Arc<Verifier>>,
@@ -51,6 +53,7 @@ impl PeerRouter {
         bootstrap: Arc<LocalIdentity>,
         free_space: FreeSpace,
         compactions: Arc<ManualCompaction>,
+        series: Arc<SeriesExchange>,
     ) -> Self {
         Self {
             bootstrap,
@@ -58,6 +61,7 @@ impl PeerRouter {
             raft: OnceLock::new(),
             queries: OnceLock::new(),
             compactions,
+            series,
             verifier: OnceLock::new(),
         }
     }
@@ -89,7 +93,7 @@ impl PeerHandler for PeerRouter {
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
         let is_for_members =
-            matches!(request.first(), Some(&(TRANSFER | QUERY | LEASE | ARCHIVE | VERIFY | COMPACTED)));
+            matches!(request.first(), Some(&(TRANSFER | QUERY | SERIES | LEASE | ARCHIVE | VERIFY | COMPACTED)));
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
@@ -109,6 +113,7 @@ impl PeerRouter {
             }
             (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.free_space.is_short()))),
             (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
+            (Some(&SERIES), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
             (Some(&TRANSFER), Some(running)) => {
                 Box::pin(async move { running.membership.transfers.handle(&request).await })
             }

@@ -296,6 +296,11 @@ impl RaftNode {
         self.0.log.syncs()
     }
 
+    /// Bytes of the entries appended to the log since startup.
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.0.log.metrics().appended_bytes.get()
+    }
+
     /// Bytes of the snapshot files on disk.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {

@@ -25,6 +25,7 @@ mod monitoring;
 mod queries;
 mod read_only;
 mod request;
+mod request_timer;
 mod sessions;
 mod setup;
 mod syncs;
@@ -54,6 +55,7 @@ pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use queries::Access;
 pub(crate) use request::{Freshness, Request, Write};
+pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
 pub(crate) use users::{CreateToken, EnableAuth, NewPassword, Permissions, SetUser, SignIn};
@@ -66,6 +68,7 @@ use crate::host;
 use crate::node::{BackupError, Consistency, MemberError, Node, ReadError, ReadView, TransferError, WriteError};
 use crate::rate_limit::KeyedRateLimiter;
 use crate::state::{Denial, KeySpan, Level, Permission, RequestId, TxnReply};
+use crate::telemetry::stages::{self, Stage};
 
 /// Why the service did not give what was asked for.
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +116,7 @@ pub(crate) struct Service {
     jwts: OnceLock<JwtKeys>,
     /// Limits the log lines about rejected JWTs.
     jwt_log_throttle: EventThrottle,
+    slow_requests: request_timer::SlowRequestLog,
     setup: OnceLock<SetupSecret>,
     /// How often each client may ask, if that is bounded.
     rates: OnceLock<KeyedRateLimiter<Client>>,
@@ -130,6 +134,7 @@ impl Service {
             auditor: OnceLock::new(),
             jwts: OnceLock::new(),
             jwt_log_throttle: EventThrottle::default(),
+            slow_requests: request_timer::SlowRequestLog::default(),
             setup: OnceLock::new(),
             rates: OnceLock::new(),
         }
@@ -181,6 +186,7 @@ impl Service {
         if name.is_none() && txn.is_read_only() {
             return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
+        stages::enter(Stage::Queue);
         let backlog = || self.node.apply_backlog_percent();
         let work = match caller.queues_writes {
             true => self.admission.writes.begin_by(bytes, backlog, deadline).await?,
@@ -191,8 +197,12 @@ impl Service {
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
             work.end();
         }
+        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_))) {
+            stages::enter(Stage::Respond);
+        }
         let reply = outcome?;
         if offsite {
+            stages::enter(Stage::Offsite);
             Box::pin(self.node.await_offsite(&reply, deadline)).await?;
         }
         Ok(reply)
@@ -213,12 +223,14 @@ impl Service {
         request: Request<Freshness>,
         wanted: Option<(&[Permission], KeySpan<'_>)>,
     ) -> Result<ReadView, ServiceError> {
+        stages::enter(Stage::ReadBarrier);
         let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
         match request.operation {
             Freshness { consistency: Consistency::Linearizable, .. } => {}
             Freshness { local_only: true, .. } => self.node.check_permissions_current()?,
             Freshness { .. } => self.node.confirm_permissions(request.deadline).await?,
         }
+        stages::enter(Stage::Read);
         match wanted {
             Some((rights, keys)) => self.check(&request.caller, rights, keys)?,
             None => self.check_known(&request.caller)?,

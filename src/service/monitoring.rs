@@ -5,12 +5,13 @@
 //! hashes or URLs have their details shown to administrators only.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{Caller, Service, ServiceError};
 use crate::clock::Instant;
-use crate::node::{Alarm, ClusterStatus, NodeStatus, ReadError};
+use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId, Revision};
 
@@ -153,6 +154,13 @@ impl Service {
         Ok(cluster)
     }
 
+    /// The last hour of all members. It has only numbers about whole nodes, which every user may see.
+    pub(crate) async fn cluster_series(&self, caller: &Caller) -> Result<Arc<ClusterSeries>, ServiceError> {
+        let series = self.node.cluster_series().await.map_err(ReadError::NotReady)?;
+        self.check_known(caller)?;
+        Ok(series)
+    }
+
     /// The alarms of all members, and the names of the members that did not answer.
     pub(crate) async fn alarms(&self, caller: &Caller) -> Result<(Vec<RaisedAlarm>, Vec<String>), ServiceError> {
         let (alarms, silent) = self.node.alarms().await?;
@@ -212,6 +220,7 @@ mod tests {
             "quorate_quota_used_bytes{prefix=\"own/\"} 1.0\n",
             "quorate_quota_used_bytes{prefix=\"own/\\\"} secret\"} 2.0\n",
             "quorate_alarm{name=\"quota_full\",subject=\"own/\"} 1.0\n",
+            "quorate_forecast_quota_full_seconds{prefix=\"secret/a\"} 60.0\n",
             "quorate_alarm{name=\"quota_full\",subject=\"secret/a\"} 1.0\n",
             "quorate_alarm{name=\"quota_full\",subject=\"secret/b\"} 1.0\n",
             "quorate_alarm{name=\"disk_low\",subject=\"data\"} 1.0\n",

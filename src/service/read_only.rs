@@ -7,6 +7,7 @@ use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
 use crate::state::{INLINE_COST_MAX, Rejection, Txn, TxnReply};
+use crate::telemetry::stages::{self, Stage};
 
 impl Service {
     /// Runs a transaction that [is read-only](Txn::is_read_only).
@@ -16,7 +17,9 @@ impl Service {
         txn: Txn,
         deadline: Instant,
     ) -> Result<TxnReply, ServiceError> {
+        stages::enter(Stage::ReadBarrier);
         let reader = self.node.reader_for(&txn, deadline).await?;
+        stages::enter(Stage::Read);
         let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
         let read = move || settle(reader.read_txn(&txn, &principal, now));
         if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
@@ -29,7 +32,9 @@ impl Service {
         txn: &Txn,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
+        stages::enter(Stage::ReadBarrier);
         let reader = self.node.reader_for(txn, deadline).await?;
+        stages::enter(Stage::Read);
         let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
         self.scan(Some(deadline), move || settle(reader.check_history_reads(&txn, &principal, now))).await
     }

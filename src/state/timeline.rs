@@ -79,6 +79,11 @@ impl Timeline {
         }
     }
 
+    /// The bytes written since the oldest sample, which is an estimate of the history that is not compacted.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        self.samples.first().map_or(0, |oldest| self.written.saturating_sub(oldest.written))
+    }
+
     /// The latest revision known to have existed at `time`; `None` if no sample is that old. `newest` is the current
     /// revision.
     #[must_use]
@@ -167,6 +172,14 @@ mod tests {
             [earliest, latest].map(|at| at.map_or(0, |at| at.get() / 1_000))
         };
         assert_eq!([1, 2, 3, 4, 5, 6].map(seconds), [[0, 10], [0, 10], [10, 80], [80, 80], [80, 95], [95, 95]]);
+    }
+
+    #[test]
+    fn compaction_reduces_the_bytes_that_are_kept() {
+        let mut timeline = written(100);
+        assert_eq!(timeline.kept_bytes(), 990);
+        timeline.forget_before(Revision::new(90));
+        assert_eq!(timeline.kept_bytes(), 100);
     }
 
     #[test]

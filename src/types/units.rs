@@ -22,7 +22,7 @@ impl Quantity {
     /// The quantity of a key in the configuration file or in the definition of a backup target.
     pub(crate) fn of_setting(key: &str) -> Option<Self> {
         match key {
-            "rtt" | "remove_silent_after" | "write_time_target" => Some(Self::Duration),
+            "rtt" | "remove_silent_after" | "write_time_target" | "slow_request_threshold" => Some(Self::Duration),
             "verify_interval" | "scrub_interval" => Some(Self::Duration),
             "flush_interval" | "merge_interval" | "window" | "object_lock" => Some(Self::Duration),
             "catchup_limit" | "scrub_limit" | "bandwidth" => Some(Self::Rate),

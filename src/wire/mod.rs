@@ -22,6 +22,7 @@ mod problem;
 mod quotas;
 mod roles;
 mod selector;
+mod series;
 pub(crate) mod size;
 pub(crate) mod spelling;
 mod syncs;
@@ -70,6 +71,7 @@ pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
 pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RoleRights};
 pub use selector::Selector;
+pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub use txn::TxnRequest;
 pub use txn_reply::{

@@ -66,6 +66,7 @@ async fn every_endpoint_asks_who_is_there_and_what_they_may() {
     let for_users = [
         "/v1/status",
         "/v1/cluster",
+        "/v1/cluster/series",
         "/v1/alarms",
         "/metrics",
         "/v1/auth",

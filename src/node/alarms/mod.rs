@@ -67,6 +67,8 @@ pub(super) enum AlarmSource {
     Backups,
     /// `certificates`.
     Certificates,
+    /// `trends`.
+    Trends,
     /// `verify`.
     Verification,
 }

@@ -259,7 +259,7 @@ impl QuotaAlarms {
 }
 
 /// What a quota is called in figures and alarms.
-fn label(prefix: &[u8]) -> String {
+pub(in crate::node) fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
 }
 

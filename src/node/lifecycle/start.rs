@@ -27,6 +27,7 @@ use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::{Join, MemberPolicy, Membership};
 use crate::node::mirrors::MirrorCollector;
 use crate::node::peer_query::PeerQueries;
+use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::raft::{OpenError, RaftConfig, RaftNode};
 use crate::telemetry::Metrics;
@@ -278,6 +279,15 @@ impl Node {
             path: data_dir.clone(),
         };
         tasks.spawn_until_stopped(monitor.run());
+        let sampled = SamplerParts {
+            context: context.clone(),
+            raft: raft.clone(),
+            prober: parts.prober.clone(),
+            trends: parts.trends.clone(),
+            board: parts.alarms.clone(),
+            data_dir: data_dir.clone(),
+        };
+        Sampler::new(sampled).spawn(metrics);
         let audit = parts.audit.get().cloned();
         let checks = AlarmChecks {
             context: context.clone(),

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::end_mark::EndMark;
 use super::metrics::LogMetrics;
 use super::origins::Origins;
+use super::progress::LogProgress;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::types::TypeConfig;
@@ -28,6 +29,7 @@ pub(super) struct FlushContext {
     /// `None` for a log in memory, or where the mark can't be written.
     pub(super) mark: Option<EndMark>,
     pub(super) origins: Arc<Origins>,
+    pub(super) progress: Arc<LogProgress>,
 }
 
 impl FlushContext {
@@ -60,18 +62,26 @@ pub(super) struct FlushCallback {
     started: Instant,
     /// The offset up to which the log is on disk if the callback succeeds; 0 if unknown.
     end: u64,
+    /// The last of the appended entries.
+    last_index: Option<u64>,
     context: Arc<FlushContext>,
 }
 
 impl FlushCallback {
     pub(super) fn new(waiter: Waiter, context: Arc<FlushContext>) -> Self {
-        Self { waiter: Some(waiter), started: clock::now(), end: 0, context }
+        Self { waiter: Some(waiter), started: clock::now(), end: 0, last_index: None, context }
     }
 
     /// For a sync of everything up to `end`.
     pub(super) fn synced_up_to(mut self, end: u64) -> Self {
         self.end = end;
         self
+    }
+
+    /// For entries that are appended up to this index.
+    pub(super) fn appended_up_to(&mut self, index: u64) {
+        self.context.progress.appended.reach(index);
+        self.last_index = Some(index);
     }
 
     /// Reports that the write was rejected before it reached the writer.
@@ -98,6 +108,9 @@ impl FlushCallback {
                     let waited = clock::now().saturating_duration_since(self.started);
                     self.context.metrics.flush_seconds.observe(waited.as_secs_f64());
                     self.context.metrics.flush_time.note(waited);
+                    if let Some(index) = self.last_index {
+                        self.context.progress.flushed.reach(index);
+                    }
                 }
                 flushed.io_completed(result);
             }

@@ -45,6 +45,7 @@ mod journal;
 mod memory;
 mod metrics;
 mod origins;
+mod progress;
 mod scan;
 mod scrub;
 mod storage;
@@ -69,6 +70,7 @@ pub use scan::LostEnd;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;
+pub(super) use progress::LogProgress;
 pub(super) use scrub::LogScrub;
 
 use crate::encryption;
@@ -308,8 +310,8 @@ impl LogStore {
             LogMedium::Memory(_) => None,
         };
         let origins = Arc::new(Origins::new(dir));
-        let context =
-            FlushContext { metrics: LogMetrics::default(), fatal: latest_value::Sender::new(None), mark, origins };
+        let (metrics, fatal) = (LogMetrics::default(), latest_value::Sender::new(None));
+        let context = FlushContext { metrics, fatal, mark, origins, progress: Arc::default() };
         let inner = Inner {
             dir: dir.to_owned(),
             created: !exists,
@@ -338,6 +340,11 @@ impl LogStore {
     /// The locations of entries in the log's files. It does not keep the log open.
     pub(super) fn origins(&self) -> Arc<Origins> {
         Arc::clone(&self.inner.context.origins)
+    }
+
+    /// When recent entries were appended, flushed and committed. It does not keep the log open.
+    pub(super) fn progress(&self) -> Arc<LogProgress> {
+        Arc::clone(&self.inner.context.progress)
     }
 
     /// The metrics.

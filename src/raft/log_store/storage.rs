@@ -84,6 +84,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(committed) = committed.map(LogPosition::from) else { return Ok(()) };
+        self.inner.context.progress.committed.reach(committed.index.get());
         self.inner
             .write_mark(RECORD_OVERHEAD_BYTES, move |wal| {
                 let marks = wal.log.marks();
@@ -106,7 +107,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         // Created before anything can fail, so that the callback is always called.
-        let flush_callback = self.inner.flush_callback(Waiter::Entries(callback));
+        let mut flush_callback = self.inner.flush_callback(Waiter::Entries(callback));
         let records: io::Result<Vec<_>> = entries
             .into_iter()
             .map(|entry| {
@@ -122,6 +123,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 return Err(error);
             }
         };
+        if let Some((last, _)) = records.last() {
+            flush_callback.appended_up_to(last.index.get());
+        }
         let count = records.len() as u64;
         let bytes: u64 = records.iter().map(|(_position, payload)| payload.len() as u64).sum();
         self.metrics().appended_entries.inc_by(count);

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -27,13 +28,14 @@ use self::sizes::{payload_bytes, reply_weight};
 use super::config::Timers;
 use super::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
-use super::log_store::FlushTime;
+use super::log_store::{LogProgress, LogStore};
 use super::metrics::ProposerMetrics;
 use super::replication::network::Peers;
 use super::store::state_store::StateStore;
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
 use crate::state::{Command, Outcome};
+use crate::telemetry::stages::{self, Stage, StageTimes};
 use crate::types::NodeId;
 
 pub(super) mod clocks;
@@ -73,7 +75,37 @@ pub enum ProposeError {
 /// The stage of a group of commands. The proposer moves it from queued to proposed, or the waiting caller from queued
 /// to abandoned. Whichever comes first decides which outcome the caller may get.
 #[derive(Debug, Default)]
-struct ProposalStage(AtomicU8);
+struct ProposalStage(AtomicU8, Mutex<RoundProgress>);
+
+/// How far the round of a group has come. The slow-request log reports it, also for a caller that stops waiting.
+#[derive(Debug, Clone, Copy, Default)]
+enum RoundProgress {
+    #[default]
+    Queued,
+    /// Proposed to the local log at this time.
+    Proposed(Instant),
+    /// Sent to the leader at this time.
+    Forwarded(Instant),
+    Ended(StageTimes),
+}
+
+/// When it is dropped, reports the times of a group's round to the stopwatch of the current request.
+struct RoundReport<'a> {
+    stage: &'a ProposalStage,
+    log: &'a LogProgress,
+}
+
+impl Drop for RoundReport<'_> {
+    fn drop(&mut self) {
+        let progress = *self.stage.1.lock();
+        stages::reassign(|| match progress {
+            RoundProgress::Queued => StageTimes::default(),
+            RoundProgress::Proposed(at) => self.log.stage_times(None, at, clock::now()),
+            RoundProgress::Forwarded(at) => StageTimes::default().with(Stage::Forwarding, at.elapsed()),
+            RoundProgress::Ended(times) => times,
+        });
+    }
+}
 
 const QUEUED: u8 = 0;
 const PROPOSED: u8 = 1;
@@ -94,6 +126,7 @@ impl ProposalStage {
 
     /// What was proposed surely never took effect, so it may be proposed again.
     fn requeue(&self) {
+        *self.1.lock() = RoundProgress::Queued;
         self.0.store(QUEUED, Ordering::Release);
     }
 }
@@ -139,6 +172,7 @@ pub(super) struct Proposer {
     queued: Arc<AtomicUsize>,
     waiting_bytes: Arc<AtomicUsize>,
     leadership: Leadership,
+    log: Arc<LogProgress>,
 }
 
 impl Proposer {
@@ -147,17 +181,18 @@ impl Proposer {
         raft: openraft::Raft<TypeConfig, StateStore>,
         peers: Peers,
         leadership: Leadership,
-        pace: (Timers, FlushTime),
+        (timers, log): (Timers, &LogStore),
         metrics: ProposerMetrics,
         shutdown: CancellationToken,
     ) -> (Self, ProposerLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
-        let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers: pace.0 };
-        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics };
+        let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
+        let (pace, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
+        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics, log: log.clone() };
         let queue_end = Queue::new(waiting, queued.clone());
         let driver = ProposerLoop::new(sender, leadership.clone(), pace, queue_end, shutdown);
-        (Self { queue, queued, waiting_bytes: Arc::default(), leadership }, driver)
+        (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log }, driver)
     }
 
     /// Proposes commands and waits for their outcomes, one each, no longer than to `deadline`.
@@ -190,6 +225,7 @@ impl Proposer {
                 mpsc::error::TrySendError::Closed(_) => ProposeError::Stopping,
             }
         })?;
+        let _report = RoundReport { stage: &stage, log: &self.log };
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(Ok(result)) => result,
             // Dropped unproposed: because its time was over, if it is.

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use openraft::error::{ClientWriteError, RaftError};
 
-use super::{ProposalGroup, ProposeError};
+use super::{ProposalGroup, ProposeError, RoundProgress};
 use crate::clock;
 use crate::raft::leader_probe::LeaderProbe;
+use crate::raft::log_store::LogProgress;
 use crate::raft::metrics::ProposerMetrics;
-use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
+use crate::raft::replication::messages::{ForwardRefusal, LeaderTimes, Request, Response};
 use crate::raft::replication::network::{Peers, unexpected};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::TypeConfig;
 use crate::state::{Batch, Command, Outcome};
+use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::{Member, NodeId};
 
 /// What a forwarding node keeps of its callers' time for the way back, as a part of what is left ...
@@ -31,6 +33,7 @@ pub(super) struct RoundSender {
     pub(super) peers: Peers,
     pub(super) probe: Arc<LeaderProbe>,
     pub(super) metrics: ProposerMetrics,
+    pub(super) log: Arc<LogProgress>,
 }
 
 impl RoundSender {
@@ -48,6 +51,7 @@ impl RoundSender {
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
+        set_progress(&groups, RoundProgress::Proposed(started));
         // Without a quorum the response may never come. After the last deadline no caller waits for it.
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
         let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
@@ -60,9 +64,12 @@ impl RoundSender {
             }
         };
         let Ok(result) = result else { return Vec::new() };
-        self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
+        let ended = clock::now();
+        self.metrics.round_seconds.observe((ended - started).as_secs_f64());
         match result {
             Ok(response) => {
+                let times = self.log.stage_times(Some(response.log_id.index), started, ended);
+                set_progress(&groups, RoundProgress::Ended(times));
                 answer(groups, response.data.0.into_iter().map(Some));
                 Vec::new()
             }
@@ -92,10 +99,14 @@ impl RoundSender {
         let request = Request::Forward { commands: batch.as_bytes().clone(), timeout_ms };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
+        set_progress(&groups, RoundProgress::Forwarded(started));
         let unresponsive = Box::pin(self.probe.unresponsive(leader, &member.peer_addr));
         let result = self.peers.forward(leader, &member, &request, timeout, unresponsive).await;
-        self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
-        let unknown = match result {
+        let took = started.elapsed();
+        self.metrics.round_seconds.observe(took.as_secs_f64());
+        let at_leader = result.as_ref().ok().and_then(|(_, times)| *times);
+        set_progress(&groups, RoundProgress::Ended(forwarded_times(took, at_leader)));
+        let unknown = match result.map(|(response, _)| response) {
             Ok(Response::Forward(Ok(outcomes))) if outcomes.len() == commands.len() => {
                 answer(groups, outcomes);
                 return Vec::new();
@@ -117,6 +128,16 @@ impl RoundSender {
         refuse(groups, |_| true, &ProposeError::Unknown(unknown));
         Vec::new()
     }
+}
+
+fn set_progress(groups: &[ProposalGroup], progress: RoundProgress) {
+    groups.iter().for_each(|group| *group.stage.1.lock() = progress);
+}
+
+/// Divides the time of a call to the leader. An older leader reports no times, so all of it counts as forwarding.
+fn forwarded_times(took: Duration, at_leader: Option<LeaderTimes>) -> StageTimes {
+    let times = at_leader.map(StageTimes::from).unwrap_or_default();
+    times.with(Stage::Forwarding, took.saturating_sub(times.total()))
 }
 
 /// Has the groups tried again: they surely were not proposed.

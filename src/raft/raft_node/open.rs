@@ -118,7 +118,7 @@ impl RaftNode {
 
         let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
         let leadership = Leadership::new(me, raft.server_metrics());
-        let (timing, stats) = ((timers, log.metrics().flush_time.clone()), metrics.register(ProposerMetrics::register));
+        let (timing, stats) = ((timers, &log), metrics.register(ProposerMetrics::register));
         let (proposer, proposer_loop) =
             Proposer::new(raft.clone(), peers.clone(), leadership.clone(), timing, stats, shutdown.clone());
         let source =

@@ -7,6 +7,8 @@
 //! A message from another cluster, for another node, or in another format is rejected with a specific error and has no
 //! effect.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use serde::de::DeserializeOwned;
@@ -15,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::shared;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::state::Outcome;
+use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::{ClusterId, LogIndex, NodeId};
 
 /// The message format, the only one that is read and written.
@@ -187,6 +190,29 @@ pub(in crate::raft) enum ForwardRefusal {
     Unknown(String),
 }
 
+/// The microseconds that forwarded commands spent in each of [`Self::STAGES`] that they reached on the leader.
+///
+/// It follows the bytes of a [`Response::Forward`]. Older members ignore such bytes, and send none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) struct LeaderTimes([Option<u32>; 4]);
+
+impl LeaderTimes {
+    const STAGES: [Stage; 4] = [Stage::Queue, Stage::Fsync, Stage::Replication, Stage::Apply];
+}
+
+impl From<StageTimes> for LeaderTimes {
+    fn from(times: StageTimes) -> Self {
+        Self(Self::STAGES.map(|stage| u32::try_from(times.get(stage)?.as_micros()).ok()))
+    }
+}
+
+impl From<LeaderTimes> for StageTimes {
+    fn from(LeaderTimes(micros): LeaderTimes) -> Self {
+        let reached = LeaderTimes::STAGES.into_iter().zip(micros).filter_map(|(stage, micros)| Some((stage, micros?)));
+        reached.fold(Self::default(), |times, (stage, micros)| times.with(stage, Duration::from_micros(micros.into())))
+    }
+}
+
 /// Why bytes are no message for this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::raft) enum MessageError {
@@ -254,6 +280,17 @@ pub(in crate::raft) fn encode_response(response: &Response) -> Result<Bytes, Mes
     encode(response, 0)
 }
 
+/// Encodes the response to forwarded commands, followed by the leader's times.
+pub(in crate::raft) fn encode_timed_response(response: &Response, times: LeaderTimes) -> Result<Bytes, MessageError> {
+    encode(&(response, times), 0)
+}
+
+/// Decodes a response, and the leader's times if they follow it.
+pub(in crate::raft) fn decode_timed_response(bytes: &[u8]) -> Result<(Response, Option<LeaderTimes>), MessageError> {
+    let (response, rest) = decode_start(bytes)?;
+    Ok((response, postcard::from_bytes(rest).ok()))
+}
+
 /// Decodes a request and checks that it is meant for this node of this cluster.
 ///
 /// # Errors
@@ -304,6 +341,11 @@ fn encode<T: Serialize>(value: &T, expected_bytes: usize) -> Result<Bytes, Messa
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
+    Ok(decode_start(bytes)?.0)
+}
+
+/// Decodes a message, and returns the bytes after it.
+fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), MessageError> {
     let malformed = |what: &str| MessageError::Malformed(what.into());
     match bytes.first() {
         Some(&MESSAGE_VERSION) => {}
@@ -313,7 +355,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
     }
     match form(bytes) {
         Some(Form::Plain) => {
-            postcard::from_bytes(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
+            postcard::take_from_bytes(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
         }
         // The receiver decompresses messages before it decodes them.
         Some(Form::Zstd) => Err(malformed("it is compressed")),
@@ -472,6 +514,20 @@ mod tests {
         for (name, response) in responses {
             assert_eq!(format!("{:?}", decode_response(&stored[name]).unwrap()), format!("{response:?}"), "{name}");
         }
+    }
+
+    #[test]
+    fn the_leaders_times_are_optional_in_both_directions() {
+        let response = Response::Forward(Err(ForwardRefusal::Unknown("why".into())));
+        let times = StageTimes::default().with(Stage::Queue, Duration::ZERO).with(Stage::Fsync, Duration::from_secs(2));
+        let (plain, timed) =
+            (encode_response(&response).unwrap(), encode_timed_response(&response, times.into()).unwrap());
+        assert_eq!(timed, [&plain[..], b"\x01\x00\x01\x80\x89\x7A\x00\x00"].concat());
+        assert_eq!(decode_timed_response(&timed).unwrap().1.map(StageTimes::from), Some(times));
+        assert_eq!(decode_timed_response(&plain).unwrap().1, None);
+        // As the released versions decode it.
+        let read: Response = postcard::from_bytes(&timed[HEAD_BYTES..]).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{response:?}"));
     }
 
     proptest! {

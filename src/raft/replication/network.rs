@@ -26,7 +26,7 @@ use super::address_book::AddressBook;
 use super::commit_notices::CommitNotices;
 use super::compression::MessageCompressor;
 use super::lost_entries::AckTracker;
-use super::messages::{Envelope, Request, Response, decode_response, encode_request};
+use super::messages::{Envelope, LeaderTimes, Request, Response, decode_timed_response, encode_request};
 use super::pipeline;
 use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
@@ -98,11 +98,11 @@ impl Peers {
         request: &Request,
         timeout: Duration,
         abandoned: BoxFuture<'_, ()>,
-    ) -> Result<Response, PeerError> {
+    ) -> Result<(Response, Option<LeaderTimes>), PeerError> {
         let deadline = clock::now() + timeout;
         let bytes = self.encode(to, member, request).await?;
         let call = self.transport.call_until(&member.peer_addr, Channel::Forward, bytes, deadline, abandoned);
-        parse_response(&call.await?)
+        parse_timed_response(&call.await?)
     }
 
     /// The bytes of a request to a member, packed where that is worth it.
@@ -121,8 +121,12 @@ impl Peers {
 
 /// What a member answers.
 pub(in crate::raft) fn parse_response(answer: &[u8]) -> Result<Response, PeerError> {
-    match decode_response(answer).map_err(|error| PeerError::NotUnderstood(error.to_string()))? {
-        Response::Refused(reason) => Err(PeerError::Refused(reason)),
+    Ok(parse_timed_response(answer)?.0)
+}
+
+fn parse_timed_response(answer: &[u8]) -> Result<(Response, Option<LeaderTimes>), PeerError> {
+    match decode_timed_response(answer).map_err(|error| PeerError::NotUnderstood(error.to_string()))? {
+        (Response::Refused(reason), _) => Err(PeerError::Refused(reason)),
         response => Ok(response),
     }
 }

@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::compression::MessageDecompressor;
 use super::messages::{
     ForwardRefusal, MessageError, Request, Response, SnapshotOffer, decode_request, encode_response,
+    encode_timed_response,
 };
 use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
@@ -34,6 +35,7 @@ use crate::raft::store::snapshot_store::SnapshotStore;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Snapshot, TypeConfig};
 use crate::state::{Batch, Outcome};
+use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::types::{ClusterId, LogPosition, NodeId};
 
@@ -97,10 +99,17 @@ impl PeerServer {
                 tracing::debug!(identity_mismatch, "rejected a message");
                 return Err(io::Error::other(identity_mismatch));
             }
-            self.answer(decoded).await
+            if !matches!(decoded, Request::Forward { .. }) {
+                return Ok((self.answer(decoded).await?, None));
+            }
+            // The follower's slow-request log says where the time went here.
+            let timed = async { Ok((self.answer(decoded).await?, Some(stages::times_at(clock::now())))) };
+            stages::scope(Stage::Queue, clock::now(), timed).await
         };
-        let response = answer.await.unwrap_or_else(|error| Response::Refused(error.to_string()));
-        encode_response(&response).ok()
+        match answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None)) {
+            (response, Some(times)) => encode_timed_response(&response, times.into()).ok(),
+            (response, None) => encode_response(&response).ok(),
+        }
     }
 
     async fn answer(&self, request: Request) -> io::Result<Response> {

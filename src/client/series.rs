@@ -1,0 +1,21 @@
+//! The client call for the members' series of the last hour, and the round-trip times between them.
+
+use std::time::Duration;
+
+use http::Method;
+
+use super::call::Call;
+use super::{Client, Error, Response};
+use crate::wire::SeriesReply;
+
+impl Client {
+    /// The throughput, latency and disk usage of all members within `window`, which is at most an hour. `None` means an
+    /// hour. It needs no leader.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_series(&self, window: Option<Duration>) -> Result<Response<SeriesReply>, Error> {
+        let query = window.map(|window| format!("?window={}ms", window.as_millis())).unwrap_or_default();
+        self.call(Call::read(Method::GET, format!("/v1/cluster/series{query}"))).await?.json()
+    }
+}

@@ -1,0 +1,198 @@
+//! Collects the series and the round-trip times of all members. It needs no leader.
+//!
+//! ```text
+//! 0xFA | version (1) | postcard of SeriesRequest or SeriesReport
+//! ```
+//!
+//! An older member takes the request for a Raft message of a newer format, and responds with a refusal. All members are
+//! asked at once. A result is reused for [`REUSE`], so many callers cause no more peer traffic than one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::series::{self, POINTS_MAX, Sample};
+use super::{STEP, Trends};
+use crate::clock::{self, Instant};
+use crate::node::cluster::probes::{PeerLatency, Prober};
+use crate::node::context::Context;
+use crate::raft::RaftNode;
+use crate::transport::Channel;
+use crate::types::{ClusterId, Member, NodeId};
+
+/// The first byte of these messages.
+pub(in crate::node) const SERIES: u8 = 0xFA;
+
+/// The format of these messages.
+const VERSION: u8 = 1;
+
+/// How long a member may take to respond, unless the minimum election timeout is longer.
+const ASK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// How long a result serves further callers.
+const REUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SeriesRequest {
+    cluster: ClusterId,
+    to: NodeId,
+}
+
+/// What one member has measured.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SeriesReport {
+    /// The age of the newest sample.
+    age_ms: u64,
+    /// Oldest first. In a [`ClusterSeries`], they are on its grid.
+    pub(crate) samples: Vec<Option<Sample>>,
+    pub(crate) links: Vec<Link>,
+    pub(crate) disk_full_in_seconds: Option<u64>,
+}
+
+/// The round-trip time to another member, in microseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Link {
+    pub(crate) to: NodeId,
+    pub(crate) rtt_us: Option<u64>,
+    pub(crate) usual_rtt_us: Option<u64>,
+}
+
+/// A member's response.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum MemberResponse {
+    Report(SeriesReport),
+    /// It did not respond in time.
+    Silent,
+    /// Its version keeps no series.
+    Older,
+}
+
+/// The last hour of all members, on one grid of [`POINTS_MAX`] steps.
+#[derive(Debug)]
+pub(crate) struct ClusterSeries {
+    /// The beginning of the first step, by this node's clock.
+    pub(crate) start_unix_ms: u64,
+    pub(crate) members: Vec<(NodeId, Member, MemberResponse)>,
+}
+
+/// Asks the other members for their series, and responds to them.
+pub(in crate::node) struct SeriesExchange {
+    context: Arc<Context>,
+    prober: Arc<Prober>,
+    trends: Arc<Trends>,
+    /// The last result, and when it was complete. The lock is held while the members are asked.
+    last: tokio::sync::Mutex<Option<(Instant, Arc<ClusterSeries>)>>,
+}
+
+impl SeriesExchange {
+    pub(in crate::node) fn new(context: Arc<Context>, prober: Arc<Prober>, trends: Arc<Trends>) -> Self {
+        Self { context, prober, trends, last: tokio::sync::Mutex::default() }
+    }
+
+    /// Responds to another member. Returns `None` if the message is malformed or for another node.
+    pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
+        let expected = SeriesRequest { cluster: self.context.cluster_id(), to: self.context.started()?.id() };
+        (decode::<SeriesRequest>(message)? == expected).then(|| encode(&self.local_report()))
+    }
+
+    /// The series of all members, or the reason why this node is not ready.
+    pub(in crate::node) async fn collect(&self) -> Result<Arc<ClusterSeries>, String> {
+        let raft = self.context.raft()?;
+        let mut last = self.last.lock().await;
+        if let Some((_, series)) = last.as_ref().filter(|(at, _)| at.elapsed() < REUSE) {
+            return Ok(Arc::clone(series));
+        }
+        let series = Arc::new(self.ask_members(raft).await);
+        *last = Some((clock::now(), Arc::clone(&series)));
+        Ok(series)
+    }
+
+    async fn ask_members(&self, raft: &RaftNode) -> ClusterSeries {
+        let (now_ms, step_ms) = (clock::wall().get(), STEP.as_secs() * 1_000);
+        let asked = raft.roster().members.into_iter().map(|(id, member)| async move {
+            let mut response = match id == raft.id() {
+                true => MemberResponse::Report(self.local_report()),
+                false => self.ask(id, &member.peer_addr).await,
+            };
+            if let MemberResponse::Report(report) = &mut response {
+                report.samples = series::align(&report.samples, report.age_ms, now_ms);
+            }
+            (id, member, response)
+        });
+        let start_unix_ms = (now_ms / step_ms).saturating_sub(POINTS_MAX as u64 - 1) * step_ms;
+        ClusterSeries { start_unix_ms, members: join_all(asked).await }
+    }
+
+    async fn ask(&self, to: NodeId, peer_addr: &str) -> MemberResponse {
+        let request = encode(&SeriesRequest { cluster: self.context.cluster_id(), to });
+        let deadline = clock::now() + self.context.timers.election_min.max(ASK_TIMEOUT_MIN);
+        match self.context.transport.call(peer_addr, Channel::Control, request, deadline).await {
+            Ok(response) => decode(&response).map_or(MemberResponse::Older, MemberResponse::Report),
+            Err(error) => {
+                tracing::debug!(%error, "a member did not report its series");
+                MemberResponse::Silent
+            }
+        }
+    }
+
+    fn local_report(&self) -> SeriesReport {
+        let (samples, age) = self.trends.series.lock().export(clock::now());
+        let outlook = self.trends.outlook.lock().clone();
+        let micros = |seconds: f64| (seconds * 1e6).round() as u64;
+        let link = |PeerLatency { id, rtt }| Link {
+            to: id,
+            rtt_us: rtt.map(|rtt| micros(rtt.as_secs_f64())),
+            usual_rtt_us: outlook.usual_round_trips.get(&self.context.find_member(id).name).copied().map(micros),
+        };
+        SeriesReport {
+            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            samples,
+            links: self.prober.peer_latencies().into_iter().map(link).collect(),
+            disk_full_in_seconds: outlook.disk_full_in.map(|seconds| seconds as u64),
+        }
+    }
+}
+
+fn encode<T: Serialize>(value: &T) -> Bytes {
+    let out = postcard::to_io(value, vec![SERIES, VERSION]);
+    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[SERIES, VERSION])?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report() -> SeriesReport {
+        SeriesReport {
+            age_ms: 5,
+            samples: vec![None, Some(Sample { revision: 9, ..Sample::default() })],
+            links: vec![Link { to: NodeId::new(2), rtt_us: Some(100), usual_rtt_us: None }],
+            disk_full_in_seconds: Some(60),
+        }
+    }
+
+    #[test]
+    fn the_bytes_of_format_one_stay_readable() {
+        let request = SeriesRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
+        assert_eq!(&encode(&request)[..], b"\xFA\x01\x07\x02");
+        let stored = [&b"\xFA\x01\x05\x02\x00\x01"[..], &[0; 53], b"\x09\x01\x02\x01\x64\x00\x01\x3C"].concat();
+        assert_eq!(decode(&stored), Some(report()));
+    }
+
+    #[test]
+    fn fuzzed_messages_are_read_or_refused() {
+        crate::test_support::fuzz::run([encode(&report())], |bytes| {
+            let report = decode::<SeriesReport>(bytes);
+            let grid = report.map(|report| series::align(&report.samples, report.age_ms, 1 << 40));
+            grid.is_some_and(|grid| grid.len() == POINTS_MAX) | decode::<SeriesRequest>(bytes).is_some()
+        });
+    }
+}

@@ -1,0 +1,119 @@
+//! When recent entries were appended, flushed and committed, so that a slow write can say where its time went.
+//!
+//! Each batch adds one timestamp to each of three short lists.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+
+use crate::clock::{self, Instant};
+use crate::telemetry::stages::{Stage, StageTimes};
+
+/// The length of each list. Far more than the rounds that can be in flight.
+const MILESTONES_MAX: usize = 256;
+
+/// The times at which a log position advanced, with the index that it reached. Oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Milestones(Mutex<VecDeque<(u64, Instant)>>);
+
+impl Milestones {
+    pub(super) fn reach(&self, index: u64) {
+        let mut milestones = self.0.lock();
+        if milestones.len() == MILESTONES_MAX {
+            milestones.pop_front();
+        }
+        milestones.push_back((index, clock::now()));
+    }
+
+    /// The first milestone since a time that includes `index`.
+    fn first(&self, since: Instant, index: u64) -> Option<(u64, Instant)> {
+        let milestones = self.0.lock();
+        let recent = milestones.range(milestones.partition_point(|(_, at)| *at < since)..);
+        recent.copied().find(|(reached, _)| *reached >= index)
+    }
+}
+
+/// The recent progress of the log.
+#[derive(Debug, Default)]
+pub(in crate::raft) struct LogProgress {
+    pub(super) appended: Milestones,
+    pub(super) flushed: Milestones,
+    pub(super) committed: Milestones,
+}
+
+impl LogProgress {
+    /// Divides the time since an entry was proposed into fsync, replication and apply. The last stage that it reached gets
+    /// the time until `now`.
+    ///
+    /// openraft reports the index only with the outcome. Without it, the entry is taken to be in the first append after
+    /// `proposed`.
+    pub(in crate::raft) fn stage_times(&self, index: Option<u64>, proposed: Instant, now: Instant) -> StageTimes {
+        let index = index.or_else(|| Some(self.appended.first(proposed, 0)?.0));
+        let reached = |milestones: &Milestones| Some(milestones.first(proposed, index?)?.1.min(now));
+        let committed = reached(&self.committed);
+        // The followers can commit an entry before the leader has flushed it.
+        let flushed = [reached(&self.flushed), committed].into_iter().flatten().min();
+        let mut times = StageTimes::default();
+        let mut since = proposed;
+        for (stage, end) in [(Stage::Fsync, flushed), (Stage::Replication, committed), (Stage::Apply, None)] {
+            times = times.with(stage, end.unwrap_or(now).saturating_duration_since(since));
+            let Some(end) = end else { break };
+            since = end;
+        }
+        times
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    async fn pass(ms: u64) {
+        tokio::time::advance(Duration::from_millis(ms)).await;
+    }
+
+    fn split(progress: &LogProgress, index: Option<u64>, proposed: Instant) -> [Option<u128>; 3] {
+        let times = progress.stage_times(index, proposed, clock::now());
+        [Stage::Fsync, Stage::Replication, Stage::Apply].map(|stage| times.get(stage).map(|time| time.as_millis()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_entry_spends_its_time_in_the_stage_that_it_has_not_passed() {
+        let progress = LogProgress::default();
+        progress.appended.reach(6);
+        pass(1).await;
+        let proposed = clock::now();
+        progress.appended.reach(7);
+        pass(10).await;
+        // These are about the entry before it.
+        progress.flushed.reach(6);
+        progress.committed.reach(6);
+        pass(10).await;
+        assert_eq!(split(&progress, None, proposed), [Some(20), None, None]);
+        progress.flushed.reach(8);
+        pass(300).await;
+        assert_eq!(split(&progress, None, proposed), [Some(20), Some(300), None]);
+        progress.committed.reach(7);
+        pass(5).await;
+        progress.committed.reach(8);
+        assert_eq!(split(&progress, Some(7), proposed), [Some(20), Some(300), Some(5)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_without_the_leaders_disk_ends_the_wait_for_it() {
+        let (progress, proposed) = (LogProgress::default(), clock::now());
+        pass(4).await;
+        progress.committed.reach(7);
+        pass(1).await;
+        assert_eq!(split(&progress, Some(7), proposed), [Some(4), Some(0), Some(1)]);
+    }
+
+    #[test]
+    fn only_recent_milestones_are_kept() {
+        let milestones = Milestones::default();
+        (0..1_000).for_each(|index| milestones.reach(index));
+        assert_eq!(milestones.0.lock().len(), MILESTONES_MAX);
+    }
+}

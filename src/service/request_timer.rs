@@ -1,0 +1,244 @@
+//! Times key, lease and transaction requests, for the slow-request log and the series of the last hour.
+//!
+//! A log line says how long the request spent in each [`Stage`]. It has the route or method, and never a key, a value or
+//! a credential. A request is also logged if the client stops waiting for it. Lines are throttled.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::{EventThrottle, Service};
+use crate::clock::{self, Instant};
+use crate::node::{Protocol, RequestClass};
+use crate::telemetry::stages::{self, Stage, StageTimes};
+
+/// A request that takes this long is logged, unless another threshold is set.
+pub(crate) const SLOW_REQUEST_DEFAULT: Duration = Duration::from_millis(500);
+
+/// The length of a `traceparent` of version 00.
+const TRACEPARENT_BYTES: usize = 55;
+
+/// A valid W3C `traceparent`: `version-trace_id-parent_id-flags` in lowercase hexadecimal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TraceParent([u8; TRACEPARENT_BYTES]);
+
+impl TraceParent {
+    /// Reads the values of the header. As the standard requires, an invalid or repeated header is ignored.
+    pub(crate) fn parse<'a>(mut values: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+        let (text, rest) = values.next()?.split_first_chunk::<TRACEPARENT_BYTES>()?;
+        let is_well_formed = text.iter().enumerate().all(|(at, byte)| match at {
+            2 | 35 | 52 => *byte == b'-',
+            _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+        });
+        let (version, ids) = (&text[..2], [&text[3..35], &text[36..52]]);
+        let has_ids = ids.iter().all(|id| id.iter().any(|digit| *digit != b'0'));
+        // A later version may add fields. They are not logged.
+        let has_valid_end = rest.first().is_none_or(|next| version != b"00" && *next == b'-');
+        let is_valid = is_well_formed && version != b"ff" && has_ids && has_valid_end && values.next().is_none();
+        is_valid.then_some(Self(*text))
+    }
+
+    fn as_str(&self) -> &str {
+        std::str::from_utf8(&self.0).unwrap_or_default()
+    }
+}
+
+/// The threshold and the throttle of the slow-request log.
+#[derive(Debug)]
+pub(super) struct SlowRequestLog {
+    /// In microseconds; 0 disables the log.
+    threshold: AtomicU64,
+    throttle: EventThrottle,
+}
+
+impl Default for SlowRequestLog {
+    fn default() -> Self {
+        Self { threshold: AtomicU64::new(micros(SLOW_REQUEST_DEFAULT)), throttle: EventThrottle::default() }
+    }
+}
+
+impl SlowRequestLog {
+    fn is_slow(&self, took: Duration) -> bool {
+        (1..=micros(took)).contains(&self.threshold.load(Ordering::Relaxed))
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A request from its head to its response. Create and drop it inside the request's [`stages::scope`].
+#[derive(Debug)]
+pub(crate) struct TimedRequest {
+    pub(crate) protocol: Protocol,
+    /// The HTTP method, or the gRPC method.
+    pub(crate) method: &'static str,
+    /// The template of the HTTP route.
+    pub(crate) route: Option<&'static str>,
+    pub(crate) client: Option<IpAddr>,
+    pub(crate) traceparent: Option<TraceParent>,
+    pub(crate) started: Instant,
+}
+
+/// Records a request when it ends. If it is dropped before [`Self::finish`], the client has stopped waiting.
+pub(crate) struct RequestTimer<'a> {
+    service: &'a Service,
+    /// `None` once it is recorded.
+    request: Option<TimedRequest>,
+}
+
+impl Service {
+    /// Logs requests that take at least this long. Zero disables the log.
+    pub(crate) fn set_slow_request_threshold(&self, threshold: Duration) {
+        self.slow_requests.threshold.store(micros(threshold), Ordering::Relaxed);
+    }
+
+    /// Starts to time a request. Not for watches, or for waits for a lock or an election.
+    pub(crate) fn time_request(&self, request: TimedRequest) -> RequestTimer<'_> {
+        RequestTimer { service: self, request: Some(request) }
+    }
+}
+
+impl RequestTimer<'_> {
+    /// Records a request that got a response. `status` is the protocol's own, and `http_status` its equivalent in HTTP.
+    /// `request_id` is called only if the request is logged.
+    pub(crate) fn finish(
+        mut self,
+        took: Duration,
+        (status, http_status): (&dyn Display, u16),
+        request_id: impl FnOnce() -> Option<String>,
+    ) {
+        let Some(request) = self.request.take() else { return };
+        let times = stages::times_at(request.started + took);
+        let stats = self.service.node.request_stats();
+        if matches!(http_status, 429 | 500..) {
+            stats.count_error();
+        } else if let Some(class) = served_class(&times) {
+            stats.count_served(request.protocol, class, took);
+        }
+        if let Some(left_out) = self.admit_line(took, &times) {
+            log(&request, (took, &times), status, request_id(), left_out);
+        }
+    }
+
+    /// Counts a request if it is slow. If it is to be logged, returns the number of lines suppressed before it.
+    fn admit_line(&self, took: Duration, times: &StageTimes) -> Option<u64> {
+        let Service { node, slow_requests, .. } = self.service;
+        if !slow_requests.is_slow(took) {
+            return None;
+        }
+        node.request_stats().count_slow(class_by(times, Stage::Queue, Stage::ReadBarrier));
+        slow_requests.throttle.admit()
+    }
+}
+
+impl Drop for RequestTimer<'_> {
+    fn drop(&mut self) {
+        let Some(request) = self.request.take() else { return };
+        self.service.node.request_stats().count_error();
+        let now = clock::now();
+        let (took, times) = (now.saturating_duration_since(request.started), stages::times_at(now));
+        if let Some(left_out) = self.admit_line(took, &times) {
+            log(&request, (took, &times), &"cancelled", None, left_out);
+        }
+    }
+}
+
+/// A write if the request reached the stage `write`, or else a read if it reached `read`.
+fn class_by(times: &StageTimes, write: Stage, read: Stage) -> Option<RequestClass> {
+    times.get(write).map(|_| RequestClass::Write).or_else(|| times.get(read).map(|_| RequestClass::Read))
+}
+
+/// `None` for a request that was rejected before the store served it.
+fn served_class(times: &StageTimes) -> Option<RequestClass> {
+    // A write that reads first is not a served read if the write fails.
+    let has_proposed = times.get(Stage::Queue).is_some();
+    class_by(times, Stage::Respond, Stage::Read).filter(|class| *class == RequestClass::Write || !has_proposed)
+}
+
+fn log(
+    request: &TimedRequest,
+    (took, times): (Duration, &StageTimes),
+    status: &dyn Display,
+    request_id: Option<String>,
+    left_out: u64,
+) {
+    let as_ms = |time: Duration| micros(time) as f64 / 1e3;
+    let ms = |stage| times.get(stage).map(as_ms);
+    tracing::warn!(
+        method = request.method,
+        route = request.route,
+        %status,
+        took_ms = as_ms(took),
+        slowest = times.slowest().name(),
+        admission_ms = ms(Stage::Admission),
+        read_barrier_ms = ms(Stage::ReadBarrier),
+        read_ms = ms(Stage::Read),
+        queue_ms = ms(Stage::Queue),
+        forwarding_ms = ms(Stage::Forwarding),
+        fsync_ms = ms(Stage::Fsync),
+        replication_ms = ms(Stage::Replication),
+        apply_ms = ms(Stage::Apply),
+        offsite_ms = ms(Stage::Offsite),
+        respond_ms = ms(Stage::Respond),
+        client = request.client.map(tracing::field::display),
+        request_id = request_id.as_deref(),
+        traceparent = request.traceparent.as_ref().map(TraceParent::as_str),
+        left_out = Some(left_out).filter(|count| *count > 0),
+        "slow request"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALID: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+    fn parsed(values: &[&str]) -> Option<String> {
+        TraceParent::parse(values.iter().map(|value| value.as_bytes())).map(|parent| parent.as_str().to_owned())
+    }
+
+    #[test]
+    fn only_a_valid_traceparent_reaches_the_log() {
+        assert_eq!(parsed(&[VALID]).as_deref(), Some(VALID));
+        let later = VALID.replacen("00", "01", 1);
+        assert_eq!(parsed(&[&format!("{later}-anything")]), Some(later.clone()));
+        for invalid in [
+            String::new(),
+            VALID[..54].to_owned(),
+            VALID.to_uppercase(),
+            VALID.replace('-', "_"),
+            VALID.replacen("00", "ff", 1),
+            VALID.replace("0af7651916cd43dd8448eb211c80319c", &"0".repeat(32)),
+            VALID.replace("b7ad6b7169203331", &"0".repeat(16)),
+            VALID.replace("b7", "\"\t"),
+            format!("{VALID}-more"),
+            format!("{later}more"),
+        ] {
+            assert_eq!(parsed(&[&invalid]), None, "{invalid}");
+        }
+        assert_eq!((parsed(&[]), parsed(&[VALID, VALID])), (None, None));
+    }
+
+    #[test]
+    fn a_threshold_of_zero_disables_the_log() {
+        let log = SlowRequestLog::default();
+        assert!(log.is_slow(SLOW_REQUEST_DEFAULT) && !log.is_slow(SLOW_REQUEST_DEFAULT / 2));
+        log.threshold.store(0, Ordering::Relaxed);
+        assert!(!log.is_slow(Duration::MAX));
+    }
+
+    #[test]
+    fn only_requests_that_the_store_served_count_as_throughput() {
+        let class = |stages: &[Stage]| {
+            served_class(&stages.iter().fold(StageTimes::default(), |times, stage| times.with(*stage, Duration::ZERO)))
+        };
+        assert_eq!(class(&[Stage::ReadBarrier, Stage::Read]), Some(RequestClass::Read));
+        assert_eq!(class(&[Stage::Read, Stage::Queue, Stage::Respond]), Some(RequestClass::Write));
+        for unserved in [&[Stage::Admission][..], &[Stage::ReadBarrier], &[Stage::Read, Stage::Queue, Stage::Fsync]] {
+            assert_eq!(class(unserved), None, "{unserved:?}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! JSON types for the series of the last hour, and for the round-trip times between members.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::node::{ClusterSeries, MemberResponse, SERIES_POINTS_MAX, SERIES_STEP, Sample};
+
+/// The recent past of all members.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SeriesReply {
+    /// The time between two points.
+    pub step_seconds: u64,
+    /// The time of the first point, by the clock of the responding node.
+    pub start_unix_ms: u64,
+    /// The length of every series.
+    pub points: u64,
+    /// The members by id.
+    pub members: Vec<MemberSeries>,
+    /// The links from each member that responded to each other member.
+    pub links: Vec<LinkInfo>,
+}
+
+/// Whether a member reported its series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SeriesStatus {
+    /// It did.
+    Ok,
+    /// It runs a version that keeps no series.
+    Older,
+    /// It did not respond in time.
+    #[serde(other)]
+    Silent,
+}
+
+/// The recent past of one member.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MemberSeries {
+    /// Its id.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Its zone (data centre); empty if none was set.
+    pub zone: String,
+    /// Whether it reported its series.
+    pub status: SeriesStatus,
+    /// The time until its disk is full; `null` unless the usage grows steadily.
+    pub disk_full_in_seconds: Option<u64>,
+    /// Its series; `null` unless `status` is `ok`.
+    pub series: Option<SeriesValues>,
+}
+
+/// The values of one member, oldest first. A point is `null` if the member took no sample then. A latency is also `null`
+/// if there was nothing to measure.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SeriesValues {
+    /// Reads served through the HTTP API.
+    pub http_reads_per_second: Vec<Option<f64>>,
+    /// Writes served through the HTTP API.
+    pub http_writes_per_second: Vec<Option<f64>>,
+    /// Reads served through etcd's API.
+    pub grpc_reads_per_second: Vec<Option<f64>>,
+    /// Writes served through etcd's API.
+    pub grpc_writes_per_second: Vec<Option<f64>>,
+    /// Requests that failed, timed out, or were refused because of overload.
+    pub errors_per_second: Vec<Option<f64>>,
+    /// The median latency of reads.
+    pub read_p50_ms: Vec<Option<f64>>,
+    /// The 99th percentile of the latency of reads.
+    pub read_p99_ms: Vec<Option<f64>>,
+    /// The median latency of writes.
+    pub write_p50_ms: Vec<Option<f64>>,
+    /// The 99th percentile of the latency of writes.
+    pub write_p99_ms: Vec<Option<f64>>,
+    /// The mean time of an fsync of the log.
+    pub fsync_ms: Vec<Option<f64>>,
+    /// Entries that the member knows to be committed and has not applied.
+    pub lag_entries: Vec<Option<u64>>,
+    /// The free space on the file system of the data directory.
+    pub disk_free_bytes: Vec<Option<u64>>,
+    /// The size of that file system.
+    pub disk_size_bytes: Vec<Option<u64>>,
+    /// The state store on disk.
+    pub state_bytes: Vec<Option<u64>>,
+    /// The Raft log on disk.
+    pub log_bytes: Vec<Option<u64>>,
+    /// The snapshot files.
+    pub snapshot_bytes: Vec<Option<u64>>,
+    /// The estimated size of the changes since the compacted revision.
+    pub history_bytes: Vec<Option<u64>>,
+    /// The revisions since the compacted revision.
+    pub history_revisions: Vec<Option<u64>>,
+    /// The revision of the store.
+    pub revision: Vec<Option<u64>>,
+}
+
+/// The round-trip time between two members, as measured by the first.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LinkInfo {
+    /// The id of the member that measures.
+    pub from: u64,
+    /// The id of the other member.
+    pub to: u64,
+    /// The smoothed round-trip time; `null` if the other member has not responded recently.
+    pub rtt_ms: Option<f64>,
+    /// The usual round-trip time; `null` in the first ten minutes.
+    pub usual_rtt_ms: Option<f64>,
+}
+
+impl SeriesReply {
+    /// The newest points, which cover `window`.
+    pub(crate) fn of(cluster: &ClusterSeries, window: Duration) -> Self {
+        let points = (window.div_duration_f64(SERIES_STEP).ceil() as usize).clamp(1, SERIES_POINTS_MAX);
+        let (skipped, step_seconds) = (SERIES_POINTS_MAX - points, SERIES_STEP.as_secs());
+        let (mut members, mut links) = (Vec::new(), Vec::new());
+        for (id, member, response) in &cluster.members {
+            let (status, report) = match response {
+                MemberResponse::Report(report) => (SeriesStatus::Ok, Some(report)),
+                MemberResponse::Older => (SeriesStatus::Older, None),
+                MemberResponse::Silent => (SeriesStatus::Silent, None),
+            };
+            members.push(MemberSeries {
+                id: id.get(),
+                name: member.name.clone(),
+                zone: member.zone.clone(),
+                status,
+                disk_full_in_seconds: report.and_then(|report| report.disk_full_in_seconds),
+                series: report.map(|report| SeriesValues::of(report.samples.get(skipped..).unwrap_or_default())),
+            });
+            let ms = |micros: Option<u64>| micros.map(|micros| micros as f64 / 1e3);
+            links.extend(report.iter().flat_map(|report| &report.links).map(|link| LinkInfo {
+                from: id.get(),
+                to: link.to.get(),
+                rtt_ms: ms(link.rtt_us),
+                usual_rtt_ms: ms(link.usual_rtt_us),
+            }));
+        }
+        let start_unix_ms = cluster.start_unix_ms + skipped as u64 * step_seconds * 1_000;
+        Self { step_seconds, start_unix_ms, points: points as u64, members, links }
+    }
+}
+
+impl SeriesValues {
+    fn of(samples: &[Option<Sample>]) -> Self {
+        fn column<T>(samples: &[Option<Sample>], value: fn(&Sample) -> Option<T>) -> Vec<Option<T>> {
+            samples.iter().map(|sample| sample.as_ref().and_then(value)).collect()
+        }
+        Self {
+            http_reads_per_second: column(samples, |sample| Some(sample.reads.http_per_second)),
+            http_writes_per_second: column(samples, |sample| Some(sample.writes.http_per_second)),
+            grpc_reads_per_second: column(samples, |sample| Some(sample.reads.grpc_per_second)),
+            grpc_writes_per_second: column(samples, |sample| Some(sample.writes.grpc_per_second)),
+            errors_per_second: column(samples, |sample| Some(sample.errors_per_second)),
+            read_p50_ms: column(samples, |sample| sample.reads.p50_ms),
+            read_p99_ms: column(samples, |sample| sample.reads.p99_ms),
+            write_p50_ms: column(samples, |sample| sample.writes.p50_ms),
+            write_p99_ms: column(samples, |sample| sample.writes.p99_ms),
+            fsync_ms: column(samples, |sample| sample.fsync_ms),
+            lag_entries: column(samples, |sample| Some(sample.lag_entries)),
+            disk_free_bytes: column(samples, |sample| sample.disk_free_bytes),
+            disk_size_bytes: column(samples, |sample| sample.disk_size_bytes),
+            state_bytes: column(samples, |sample| sample.state_bytes),
+            log_bytes: column(samples, |sample| Some(sample.log_bytes)),
+            snapshot_bytes: column(samples, |sample| Some(sample.snapshot_bytes)),
+            history_bytes: column(samples, |sample| Some(sample.history_bytes)),
+            history_revisions: column(samples, |sample| Some(sample.history_revisions)),
+            revision: column(samples, |sample| Some(sample.revision)),
+        }
+    }
+}

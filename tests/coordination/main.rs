@@ -3,6 +3,7 @@
 //! Leaves out: processes that are killed (`cluster_process`), and what a single state machine does (`src/state/testscripts`).
 
 mod audit;
+mod browse;
 mod command;
 mod console;
 mod etcd;
@@ -17,6 +18,7 @@ mod http;
 mod leases;
 mod locks;
 mod mirrors;
+mod overview;
 mod proxy;
 mod read_only;
 mod retries;

@@ -1,0 +1,318 @@
+//! Listings by delimiter, filtered listings and key histories: random histories against a list of changes, and their cost in
+//! rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::super::*;
+use super::harness::{Entry, Harness, command, delete, key, operation, put};
+use crate::storage::Order;
+use crate::types::{KeyRange, Revision, Selector, WallTime};
+
+const SIZE: fn(&[u8], &[u8]) -> usize = |key, value| key.len() + value.len();
+
+#[derive(Debug, Clone)]
+enum Step {
+    Put(Vec<u8>, usize),
+    Delete(Vec<u8>),
+    DeletePrefix(Vec<u8>),
+    /// Compacts up to this many revisions before the newest.
+    Compact(u64),
+    Checkpoint,
+    Remove,
+    Sweep,
+    Crash,
+    Restore,
+    /// Reads at this many revisions before the newest.
+    Read(u64, Vec<u8>, usize),
+}
+
+fn bytes_of(len: std::ops::RangeInclusive<usize>) -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(prop::sample::select(&b"a/0\xFF"[..]), len)
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        12 => (bytes_of(1..=4), 0_usize..20).prop_map(|(key, len)| Step::Put(key, len)),
+        5 => (bytes_of(1..=1), 0_usize..20).prop_map(|(key, len)| Step::Put(key, len)),
+        4 => bytes_of(1..=2).prop_map(Step::Delete),
+        2 => bytes_of(1..=2).prop_map(Step::DeletePrefix),
+        1 => (0_u64..8).prop_map(Step::Compact),
+        3 => Just(Step::Checkpoint),
+        3 => prop::sample::select(vec![Step::Remove, Step::Remove, Step::Sweep, Step::Crash, Step::Restore]),
+        3 => (0_u64..6, bytes_of(0..=1), 1_usize..5).prop_map(|(back, prefix, limit)| Step::Read(back, prefix, limit)),
+    ]
+}
+
+/// Every change that was ever made.
+#[derive(Default)]
+struct Model {
+    changes: Vec<(u64, Bytes, Option<Bytes>)>,
+    revision: u64,
+    compacted: u64,
+}
+
+impl Model {
+    fn at(&self, revision: u64) -> BTreeMap<Bytes, Bytes> {
+        let mut keys = BTreeMap::new();
+        for (_, key, value) in self.changes.iter().filter(|change| change.0 <= revision) {
+            match value {
+                Some(value) => keys.insert(key.clone(), value.clone()),
+                None => keys.remove(key),
+            };
+        }
+        keys
+    }
+
+    fn write(&mut self, changes: Vec<(Bytes, Option<Bytes>)>) {
+        self.revision += u64::from(!changes.is_empty());
+        self.changes.extend(changes.into_iter().map(|(key, value)| (self.revision, key, value)));
+    }
+
+    fn delete(&mut self, is_selected: impl Fn(&Bytes) -> bool) {
+        self.write(self.at(self.revision).into_keys().filter(is_selected).map(|key| (key, None)).collect());
+    }
+
+    /// The command of a step, which is applied to the model.
+    fn command(&mut self, step: &Step) -> Option<Command> {
+        let command = match step {
+            Step::Put(name, len) => {
+                let value = Bytes::from(vec![self.revision as u8; *len]);
+                self.write(vec![(name.clone().into(), Some(value.clone()))]);
+                put(name, value)
+            }
+            Step::Delete(name) => {
+                self.delete(|key| key == name);
+                delete(name)
+            }
+            Step::DeletePrefix(prefix) => {
+                self.delete(|key| key.starts_with(prefix));
+                let selector = Selector::Range(KeyRange::prefix(prefix.clone()).unwrap());
+                command(Txn { success: vec![TxnOp::Delete { selector }], ..Txn::default() })
+            }
+            Step::Compact(back) => {
+                self.compacted = self.revision.checked_sub(*back).filter(|revision| *revision > self.compacted)?;
+                operation(Operation::Compact(Revision::new(self.compacted)))
+            }
+            Step::Checkpoint | Step::Remove | Step::Sweep | Step::Crash | Step::Restore | Step::Read(..) => {
+                return None;
+            }
+        };
+        Some(Command { proposed_at: time_of(self.revision), ..command })
+    }
+}
+
+fn time_of(revision: u64) -> WallTime {
+    WallTime::new(1 + revision * 25_000)
+}
+
+/// All pages of a listing. A subtree has no value.
+fn pages(
+    range: &KeyRange,
+    order: Order,
+    limit: usize,
+    read_page: impl Fn(&RangeRead) -> BrowsePage,
+) -> Vec<(Bytes, Option<Bytes>)> {
+    let (mut rest, mut all) = (Some(range.clone()), Vec::new());
+    while let Some(range) = rest {
+        let page = read_page(&RangeRead { range: range.clone(), order, limit, bytes_max: 24, keys_only: false });
+        let records = page.records.into_iter().map(|record| (record.key.into_bytes(), Some(record.value)));
+        let mut entries: Vec<_> = records.chain(page.prefixes.into_iter().map(|prefix| (prefix, None))).collect();
+        let bytes: usize = entries.iter().map(|(key, value)| SIZE(key, value.as_deref().unwrap_or_default())).sum();
+        assert!(entries.len() <= limit && (bytes <= 24 || entries.len() == 1), "{entries:?}");
+        assert_ne!(page.rest, Some(range), "no progress");
+        entries.sort_by(|one, other| if order == Order::Ascending { one.cmp(other) } else { other.cmp(one) });
+        all.extend(entries);
+        rest = page.rest;
+    }
+    if order == Order::Descending {
+        all.reverse();
+    }
+    all
+}
+
+fn check_listings(view: &StateView, model: &Model, prefix: &[u8], limit: usize) {
+    let (keys, range) = (model.at(view.revision().get()), KeyRange::prefix(prefix.to_vec()).unwrap());
+    let below = || keys.iter().filter(|(key, _)| key.starts_with(prefix));
+    for order in [Order::Ascending, Order::Descending] {
+        for delimiter in [&b"/"[..], b"\xFF", b"aa"] {
+            let entry = |(key, value): (&Bytes, &Bytes)| {
+                let end = (prefix.len() + delimiter.len()..=key.len()).find(|end| key[..*end].ends_with(delimiter));
+                end.map_or((key.clone(), Some(value.clone())), |end| (key.slice(..end), None))
+            };
+            let listed =
+                pages(&range, order, limit, |read| view.tree_level(read, prefix.len(), delimiter, SIZE).unwrap());
+            assert_eq!(listed, Vec::from_iter(below().map(entry).collect::<BTreeSet<_>>()), "{delimiter:?} {order:?}");
+        }
+        let found =
+            pages(&range, order, limit, |read| view.filtered(read, 3, SIZE, |key, _| key.contains(&b'0')).unwrap());
+        let expected = below().filter(|(key, _)| key.contains(&b'0'));
+        assert_eq!(found, expected.map(|(key, value)| (key.clone(), Some(value.clone()))).collect::<Vec<_>>());
+    }
+    // A listing that skipped subtrees must not have recorded them as deleted keys.
+    let plain = view.range(&RangeRead::keys(KeyRange::all())).unwrap().records;
+    assert!(plain.iter().map(|record| record.key.as_bytes()).eq(keys.keys()));
+}
+
+/// All pages of a history, and what precedes the last.
+fn history(harness: &Harness, name: &[u8], at: u64, read: HistoryRead) -> (Vec<KeyVersion>, OlderVersions) {
+    let (mut older, mut versions) = (OlderVersions::Kept(Revision::new(at)), Vec::new());
+    while let OlderVersions::Kept(revision) = older {
+        let view = harness.machine.reader().view_at(revision).unwrap();
+        let page = view.key_history(&key(name), read, SIZE).unwrap();
+        assert!(page.versions.len() <= read.limit && (!page.versions.is_empty() || versions.is_empty()));
+        versions.extend(page.versions);
+        older = page.older;
+    }
+    (versions, older)
+}
+
+fn check_history(replicas: &[Harness; 2], model: &Model, name: &[u8], at: u64, limit: usize) {
+    let read = HistoryRead { limit, bytes_max: 24, keys_only: false };
+    let (versions, older) = history(&replicas[0], name, at, read);
+    assert_eq!(history(&replicas[1], name, at, read), (versions.clone(), older), "the replicas differ");
+    let all = model.changes.iter().rev().filter(|(revision, key, _)| key == name && *revision <= at);
+    let all: Vec<_> = all.map(|(revision, _, value)| (*revision, value.clone())).collect();
+    let newer = all.iter().take_while(|(revision, _)| *revision > model.compacted).count();
+    let kept = newer + usize::from(all.get(newer).is_some_and(|(_, value)| value.is_some()));
+    let listed = versions.iter().map(|one| (one.revision.get(), one.put.as_ref().and_then(|put| put.value.clone())));
+    assert_eq!(listed.collect::<Vec<_>>(), all[..kept]);
+    let is_continued = kept > 0 && all.get(kept).is_some_and(|(_, value)| value.is_some());
+    let expected = match (model.compacted, is_continued) {
+        (0 | 1, _) => OlderVersions::None,
+        (_, true) => OlderVersions::Compacted,
+        (_, false) => OlderVersions::Unknown,
+    };
+    assert_eq!(older, expected);
+    let (without_values, _) = history(&replicas[0], name, at, HistoryRead { keys_only: true, ..read });
+    for (version, (revision, value)) in without_values.iter().zip(&all) {
+        let (put, time) = (version.put.as_ref(), time_of(*revision));
+        assert_eq!(
+            put.map(|put| (put.value_bytes, &put.value)),
+            value.as_ref().map(|value| (value.len() as u64, &None))
+        );
+        assert!(version.time.earliest <= Some(time) && Some(time) <= version.time.latest, "{version:?}");
+    }
+}
+
+fn at_level(level: Level) -> Harness {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(level)));
+    harness
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// The second replica keeps everything in its overlay.
+    #[test]
+    fn listings_and_histories_equal_those_of_a_list_of_changes(
+        steps in prop::collection::vec(step(), 1..120),
+        level in prop::sample::select(vec![Level::COMPACTION, Level::NEWEST]),
+    ) {
+        let (mut replicas, mut model) = ([at_level(level), at_level(level)], Model::default());
+        for step in steps.iter().chain([&Step::Read(0, Vec::new(), 2)]) {
+            if let Some(command) = model.command(step) {
+                replicas.iter_mut().for_each(|replica| replica.done(command.clone()));
+            }
+            let active = &mut replicas[0];
+            match step {
+                Step::Checkpoint => drop(active.checkpoint().unwrap()),
+                Step::Remove => active.checkpoint().and_then(|_| active.compact()).unwrap(),
+                Step::Sweep => active.sweep(),
+                Step::Crash => active.crash_and_replay(0),
+                Step::Restore => active.restore(),
+                Step::Read(back, prefix, limit) => {
+                    let at = model.revision.saturating_sub(*back).max(model.compacted);
+                    check_listings(&active.machine.reader().view_at(Revision::new(at)).unwrap(), &model, prefix, *limit);
+                    for name in b"a/0\xFF".chunks(1) {
+                        check_history(&replicas, &model, name, at, *limit);
+                    }
+                }
+                Step::Put(..) | Step::Delete(_) | Step::DeletePrefix(_) | Step::Compact(_) => {}
+            }
+        }
+    }
+}
+
+/// The result of a read, and the rows that the engine or the scans read for it.
+fn with_rows<T>(harness: &Harness, read: impl FnOnce(&StateView) -> T) -> (T, u64) {
+    let view = harness.machine.reader().view();
+    let (engine, scans) = (harness.engine.rows_read(), view.rows_read());
+    let result = read(&view);
+    (result, (harness.engine.rows_read() - engine).max(view.rows_read() - scans))
+}
+
+fn names(folder: &str, count: u64) -> impl Iterator<Item = String> {
+    (0..count).map(move |number| format!("{folder}{number:04}"))
+}
+
+#[test]
+fn a_level_of_the_tree_costs_a_few_rows_per_entry_whatever_is_below_or_deleted() {
+    for is_checkpointed in [false, true] {
+        let mut harness = at_level(Level::NEWEST);
+        let all = ["a/", "b", "c/", "d/", "e/x/"].into_iter().flat_map(|folder| names(folder, 400));
+        harness.enter(Entry::Commands(all.map(|name| put(name, "v")).collect()));
+        // All of one subtree, all but one of the keys of this level, and all but one of another subtree.
+        let deleted = names("c/", 400).chain(names("b", 399)).chain(names("d/", 399));
+        harness.enter(Entry::Commands(deleted.map(delete).collect()));
+        if is_checkpointed {
+            harness.checkpoint().unwrap();
+        }
+        for order in [Order::Ascending, Order::Descending] {
+            let read = RangeRead { order, ..RangeRead::keys(KeyRange::all()) };
+            let list = || with_rows(&harness, |view| view.tree_level(&read, 0, b"/", SIZE).unwrap());
+            // The first listing finds the runs of deleted keys, if the background sweep has not.
+            list();
+            let (page, rows) = list();
+            assert_eq!((page.records.len(), page.prefixes.len(), page.rest), (1, 3, None));
+            assert!(rows <= 40, "{rows} rows");
+        }
+    }
+}
+
+#[test]
+fn a_filtered_page_reads_a_bounded_number_of_live_and_deleted_rows() {
+    let mut harness = at_level(Level::NEWEST);
+    harness.enter(Entry::Commands(names("k", 400).map(|name| put(name, "v")).collect()));
+    harness.enter(Entry::Commands(names("k", 200).map(delete).collect()));
+    harness.checkpoint().unwrap();
+    let (mut rest, mut examined) = (Some(KeyRange::all()), 0);
+    while let Some(range) = rest {
+        let read = RangeRead::keys(range);
+        let (page, rows) = with_rows(&harness, |view| view.filtered(&read, 20, SIZE, |_, _| false).unwrap());
+        assert!(rows <= 30, "{rows} rows");
+        (rest, examined) = (page.rest, examined + page.examined);
+    }
+    assert_eq!(examined, 200);
+}
+
+#[test]
+fn a_page_of_a_long_history_costs_few_rows_wherever_it_starts() {
+    let mut harness = at_level(Level::NEWEST);
+    let change = |number: u64| if number % 7 == 6 { delete("k") } else { put("k", "v") };
+    harness.enter(Entry::Commands((0..2_000).map(change).collect()));
+    harness.checkpoint().unwrap();
+    let read = HistoryRead { limit: 10, bytes_max: usize::MAX, keys_only: false };
+    for at in [2_000, 1_234, 15] {
+        let view = harness.machine.reader().view_at(Revision::new(at)).unwrap();
+        let (page, rows) = with_rows(&harness, |_| view.key_history(&key("k"), read, SIZE).unwrap());
+        assert!(page.versions.iter().map(|version| version.revision.get()).eq((at - 9..=at).rev()));
+        assert!(rows <= 11 * 30, "{rows} rows at revision {at}");
+    }
+}
+
+#[test]
+fn a_view_that_a_compaction_has_passed_lists_the_version_in_effect() {
+    let mut harness = at_level(Level::NEWEST);
+    (0..3).for_each(|_| harness.done(put("k", "v")));
+    let view = harness.machine.reader().view();
+    harness.done(put("k", "v"));
+    harness.done(operation(Operation::Compact(Revision::new(4))));
+    harness.checkpoint().unwrap();
+    let page = view.key_history(&key("k"), HistoryRead { limit: 9, bytes_max: 99, keys_only: false }, SIZE).unwrap();
+    assert_eq!((page.versions.len(), page.versions[0].revision.get()), (1, 3));
+    assert_eq!((page.compacted.get(), page.older), (3, OlderVersions::Compacted));
+}

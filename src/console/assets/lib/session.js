@@ -65,14 +65,13 @@ function change(changes) {
 export async function identify(header) {
   const options = { authorization: header, timeoutMs: TIMEOUT_MS };
   try {
-    const reply = await get("/v1/auth/permissions", options)
-      .catch((error) => error.status === 404 ? get("/v1/auth", options) : Promise.reject(error));
+    const reply = await get("/v1/auth/permissions", options);
     const { enabled, user, roles, rights, ranges = [], mirrored = [] } = reply;
     return {
       enabled,
       user,
       roles,
-      grants: rights ? [...rights, ...ranges].map(grantOf) : null,
+      grants: [...rights, ...ranges].map(grantOf),
       mirrored: mirrored.map((/** @type {object} */ entry) => bytesOf(entry, "prefix") ?? EMPTY),
       valueBytesMax: reply.value_bytes_max ?? null,
     };
@@ -135,7 +134,6 @@ export function can(right, start, end) {
 
 /** Whether the user may administer the cluster. */
 export function isAdmin() {
-  if (session.enabled && session.user !== null && session.grants === null) return session.roles.includes("admin");
   return can("admin", EMPTY, null);
 }
 

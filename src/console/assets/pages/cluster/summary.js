@@ -12,7 +12,7 @@ import { highest, latest, READS, total, WRITES } from "./series.js";
 /** @typedef {import("./series.js").Series} Series */
 
 /** @param {Cluster} cluster */
-function zoneTolerance({ zones = [], members }) {
+function zoneTolerance({ zones, members }) {
   const label = "Can survive losing";
   if (members.every((member) => !member.zone)) return stat("Data centres", "–", "No member has a zone");
   // A data centre that is down already cannot fail.

@@ -89,7 +89,7 @@ function linkLabel({ tone, text, note }, style) {
  * @param {Cluster} cluster
  */
 function zoneBadge({ zone, members }, cluster) {
-  const report = cluster.zones?.find((report) => report.zone === zone);
+  const report = cluster.zones.find((report) => report.zone === zone);
   // Without a leader, this node may be the one that is cut off.
   if (!report || !hasLeader(cluster)) return null;
   if (!members.some((member) => member.reachable)) return badge("Down", "bad");

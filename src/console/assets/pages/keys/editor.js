@@ -21,7 +21,7 @@ import { ValueField } from "./value-field.js";
 import { valueView } from "./value-view.js";
 
 /** @typedef {import("./store.js").Version} Version */
-/** @typedef {{ key: string, isNew: boolean, base: Version, value?: Uint8Array, ttl?: string }} Edit */
+/** @typedef {{ key: string, isNew: boolean, base: Version }} Edit */
 
 const KEY_BYTES_MAX = 4096;
 const PANES = /** @type {const} */ ([
@@ -67,9 +67,9 @@ export class Editor {
     this.signal = signal;
     this.originalKey = edit.key;
     this.name = input({ class: "mono", value: showKey(edit.key), oninput: () => this.#setConflict(null) });
-    this.ttl = input({ placeholder: "Never", value: edit.ttl });
+    this.ttl = input({ placeholder: "Never" });
     const onInput = throttled(() => this.#compare(), 400, signal);
-    this.field = new ValueField(edit.value ?? edit.base.value, { fileName: () => this.key, onInput });
+    this.field = new ValueField(edit.base.value, { fileName: () => this.key, onInput });
     this.element = h(
       "div.stack.editor",
       this.isNew && h(
@@ -114,11 +114,6 @@ export class Editor {
     const mayBeOwn = this.#isInDoubt || this.#isSending;
     const hasMoved = revision > (this.#theirs ?? this.base).revision && !mayBeOwn;
     fill(this.#moved, hasMoved && `Changed by another client in revision ${revision}. Save shows both changes first.`);
-  }
-
-  /** @returns {Edit} */
-  snapshot() {
-    return { key: this.key, isNew: this.isNew, base: this.base, value: this.field.draft.bytes(), ttl: this.ttl.value };
   }
 
   focus() {

@@ -8,7 +8,6 @@
 import { fill, h } from "../../lib/dom.js";
 import { messageOf } from "../../lib/errors.js";
 import { href, navigate } from "../../lib/router.js";
-import { session } from "../../lib/session.js";
 import { shortcut } from "../../lib/shortcuts.js";
 import { button, dot } from "../../ui/controls.js";
 import { card, pageHeader } from "../../ui/layout.js";
@@ -37,12 +36,6 @@ const STATES = /** @type {const} */ ({
   failed: ["bad", "Not live"],
 });
 
-/**
- * The unsaved edit of a page that is rendered anew, as happens when the user's permissions change.
- * @type {{ hash: string, user: string | null, edit: import("./editor.js").Edit } | null}
- */
-let rescued = null;
-
 /** @param {Changes} changes */
 function watchStatus(changes) {
   const element = h("span.freshness.watch-state", { role: "status" });
@@ -62,7 +55,6 @@ class KeysPage {
   creator = null;
   /** The folder in which a new key begins. */
   folder = "";
-  hash = "";
   #view = new AbortController();
   #detail = h("div.keys-detail");
 
@@ -97,14 +89,14 @@ class KeysPage {
     return AbortSignal.any([this.#view.signal, this.page.signal]);
   }
 
-  /** @param {import("./editor.js").Edit} edit */
-  create(edit) {
+  /** @param {string} prefix */
+  #create(prefix) {
     const onClose = (/** @type {string | null} */ key) => {
       this.creator = null;
       this.changes.invalidate();
       navigate(key === null ? folderLink(this.folder) : keyLink(key), { replace: true });
     };
-    this.creator = new Editor(edit, onClose, this.#nextView());
+    this.creator = new Editor({ key: prefix, isNew: true, base: ABSENT }, onClose, this.#nextView());
     fill(this.#detail, h("section.card.detail.stack", h("h2", "New key"), this.creator.element));
     this.creator.focus();
   }
@@ -116,11 +108,10 @@ class KeysPage {
     const { scopes } = this.tree;
     const scope = scopes.find((scope) => contains(scope, path)) ?? this.changes.scope ?? scopes[0];
     if (scope) this.changes.follow(scope);
-    this.hash = location.hash;
     this.folder = mode === "key" ? foldersOf(path).at(-1) ?? "" : path;
     this.layout.dataset.mode = mode;
     this.page.setTitle(mode === "new" ? "New key" : showKey(path).slice(0, 100) || "Keys");
-    if (mode === "new") this.create({ key: path, isNew: true, base: ABSENT });
+    if (mode === "new") this.#create(path);
     else if (mode === "prefix") fill(this.#detail, folderView(path, this.changes, this.#nextView()));
     else {
       if (this.keyView?.key !== path) {
@@ -138,9 +129,6 @@ class KeysPage {
 /** @param {Page} page */
 export function render(page) {
   const keys = new KeysPage(page);
-  const { user } = session;
-  const kept = rescued?.hash === location.hash && rescued.user === user ? rescued.edit : null;
-  rescued = null;
   const canRead = keys.tree.scopes.length > 0;
   const create = () => navigate(href(["keys"], { new: canCreateUnder(keys.folder) ? showKey(keys.folder) : "" }));
   const actions = [
@@ -148,20 +136,14 @@ export function render(page) {
     canRead && canCreateUnder("") && button("New key", { icon: "plus", kind: "primary", onclick: create }),
   ];
   page.root.append(pageHeader("Keys", { actions }));
-  if (!canRead && !kept) {
+  if (!canRead) {
     const text = "None of your roles has the read permission on any key. Ask an administrator for it.";
     return page.root.append(card({}, empty("No keys to show", text, { icon: "lock" })));
   }
   page.root.append(keys.layout);
   page.onRoute(() => keys.route());
   page.guard(() => keys.editor?.isDirty ?? false);
-  page.onLeave(() => {
-    const { editor, hash } = keys;
-    if (editor?.isDirty && hash === location.hash) rescued = { hash, user, edit: editor.snapshot() };
-  });
   shortcut("/", "Search keys", () => keys.sidebar.input.select(), page.signal);
   shortcut("e", "Edit the key", () => keys.keyView?.editIfAllowed(), page.signal);
   keys.route();
-  if (kept?.isNew) keys.create(kept);
-  else if (kept) keys.keyView?.edit(kept);
 }

@@ -83,8 +83,8 @@ export class KeyView {
     }
   }
 
-  /** @param {import("./editor.js").Edit} [edit] */
-  edit(edit = { key: this.key, isNew: false, base: this.#current ?? ABSENT }) {
+  edit() {
+    const edit = { key: this.key, isNew: false, base: this.#current ?? ABSENT };
     const editor = this.editor = new Editor(edit, async (savedKey) => {
       // Reading first keeps the old value from showing for a moment.
       if (savedKey !== null) await this.#load();

@@ -70,7 +70,7 @@ export class KeyView {
   async #load() {
     try {
       const before = this.#current;
-      this.#current = await readKey(this.key, this.signal);
+      this.#current = await readKey(this.key, this.signal, before);
       this.#draw();
       if (before && before.revision !== this.#current.revision) await this.#history?.load();
       return true;

@@ -24,6 +24,7 @@ import { scopeQuery } from "./scopes.js";
 
 /** Enough to move the largest value over a slow link. */
 const VALUE_TIMEOUT_MS = 30_000;
+const REFETCHED_BYTES_MAX = 64 * 1024;
 
 /**
  * @param {Json} json
@@ -111,8 +112,13 @@ export async function readHistory(key, options, signal) {
  * The current version of a key. The history takes the key in the query, where a browser does not normalize it.
  * @param {string} key
  * @param {AbortSignal} [signal]
+ * @param {Version | null} [known] A large value is not fetched again while this version is current.
  */
-export async function readKey(key, signal) {
+export async function readKey(key, signal, known) {
+  if (known && known.size > REFETCHED_BYTES_MAX) {
+    const { versions } = await readHistory(key, { limit: 1, keys_only: true }, signal);
+    if (versions[0]?.revision === known.revision) return known;
+  }
   return (await readHistory(key, { limit: 1 }, signal)).versions[0] ?? ABSENT;
 }
 

@@ -30,6 +30,9 @@ pub(crate) struct StateMark {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IntegrityStatus {
     pub(crate) is_fenced: bool,
+    /// Whether its state hash differs from another member's, and no majority shares it. It then sends no snapshot,
+    /// because a copy of a wrong state would help to outvote the right one.
+    pub(crate) is_disputed: bool,
     /// How often the whole state was replaced since startup. A finding about an earlier state is void.
     pub(crate) replacements: u64,
     /// How often a snapshot of the present state failed because its records do not match the state hash.
@@ -61,6 +64,10 @@ impl Integrity {
             status.is_fenced = is_fenced;
             self.0.is_fenced.store(is_fenced, Ordering::Release);
         });
+    }
+
+    pub(crate) fn set_disputed(&self, is_disputed: bool) {
+        self.0.status.send_if_modified(|status| std::mem::replace(&mut status.is_disputed, is_disputed) != is_disputed);
     }
 
     pub(crate) fn status(&self) -> IntegrityStatus {
@@ -105,7 +112,7 @@ impl Integrity {
         self.note_applied(applied);
         self.0.status.send_modify(|status| {
             status.replacements += 1;
-            status.snapshot_mismatches = 0;
+            (status.snapshot_mismatches, status.is_disputed) = (0, false);
         });
     }
 

@@ -19,7 +19,7 @@ use crate::catch_up::{counter, put};
 use crate::encryption::source;
 use crate::load::Load;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::says;
+use crate::recovering::{recover, says};
 
 const KEY: &str = "config/secret-name";
 const VALUE: &str = "the right value";
@@ -263,6 +263,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     // Crashes at ever later steps of the repair never let the old state serve.
     let node = &mut cluster.nodes[victim];
     node.kill();
+    assert!(recover(node, &[]).is_err_and(|(_, error)| error.contains("is quarantined")));
     fs::remove_dir_all(&earlier).unwrap();
     let mut lifetime = Duration::from_millis(40);
     while node.dir.join("quarantined.json").exists() {

@@ -232,7 +232,7 @@ impl LeaseManager {
 
     async fn as_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> LeaseResponse {
         let asked = clock::now();
-        if self.raft.leader() != Leader::Me {
+        if self.raft.leader() != Leader::Me || self.raft.integrity().is_fenced() {
             return LeaseResponse::NotLeader;
         }
         // Whoever is elected behind this gives each lease all of its time from then on: no less than is promised here.

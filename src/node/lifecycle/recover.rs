@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use super::bootstrap::random_cluster_id;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, write_identity};
 use crate::node::datadir::swap::{self, Swap};
+use crate::node::verify;
 use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey};
 use crate::state::Level;
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
@@ -159,6 +160,7 @@ impl Survivor {
         if !identity.has_log {
             return Err(RecoverError::NeverFormed(data_dir.to_owned()));
         }
+        verify::check_not_quarantined(data_dir)?;
         let identity = directory.with_log(identity)?;
         let source = DataSource::Member { dir: data_dir.to_owned(), cluster: identity.cluster };
         let survey = raft::survey(source, log.clone()).await?;

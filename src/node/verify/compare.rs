@@ -14,7 +14,7 @@ use futures::future::join_all;
 use super::messages::{Request, Response};
 use super::verdict::{self, Finding, FindingKind};
 use super::{DifferenceReport, State, Verifier, metrics};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::node::alarms::{AlarmSource, Board};
 use crate::raft::{IntegrityStatus, StateMark};
 use crate::types::{LogIndex, NodeId};
@@ -37,21 +37,24 @@ struct Answers {
 impl Verifier {
     pub(super) async fn compare_regularly(self: Arc<Self>, board: Board) {
         let tick = self.config.compare_interval.map_or(TICK, |interval| interval.min(TICK));
-        let (mut compared_at, mut mismatches) = (clock::now(), 0);
+        let (mut compared_at, mut mismatches) = (None::<Instant>, 0);
         loop {
             let status = self.raft.integrity().status();
             if std::mem::replace(&mut mismatches, status.snapshot_mismatches) < status.snapshot_mismatches {
                 let reason = "a snapshot failed because the stored records do not add up to the state hash";
                 self.doubt(FindingKind::Corrupt, status.replacements, reason.to_owned());
             }
-            let is_due = self.config.compare_interval.is_some_and(|interval| compared_at.elapsed() >= interval);
+            let is_due = self
+                .config
+                .compare_interval
+                .is_some_and(|interval| compared_at.is_none_or(|at| at.elapsed() >= interval));
             let is_wanted = {
                 let mut state = self.state();
                 state.finding.take_if(|finding| finding.replacements != status.replacements);
                 std::mem::take(&mut state.wants_comparison) || state.finding.is_some() || !state.differing.is_empty()
             };
             if (is_due || is_wanted) && !status.is_fenced {
-                compared_at = clock::now();
+                compared_at = Some(clock::now());
                 self.compare(&status).await;
                 self.state().rounds += 1;
             }
@@ -143,7 +146,9 @@ impl Verifier {
         state.differing.retain(still_differs);
         state.differing.extend(&different);
         let supporters = equal.iter().copied().chain([self.raft.id()]).collect();
-        if state.differing.is_empty() || verdict::is_majority(&roster, &supporters) {
+        let is_disputed = !state.differing.is_empty() && !verdict::is_majority(&roster, &supporters);
+        self.raft.integrity().set_disputed(is_disputed);
+        if !is_disputed {
             state.finding.take_if(|finding| finding.kind == FindingKind::Hash);
         } else if state.finding.is_none() && !different.is_empty() {
             let names = self.names(&different).join(", ");

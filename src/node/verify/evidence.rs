@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::DifferenceReport;
 use crate::clock;
 use crate::encryption::DataFile;
+use crate::node::datadir::directory::DirectoryError;
 use crate::types::{ClusterId, NodeId};
 
 const MARKER: &str = "quarantined.json";
@@ -115,6 +116,20 @@ impl Evidence {
             Ok(()) | Err(_) => File::open(&self.data_dir)?.sync_all(),
         }
     }
+}
+
+/// Refuses the directory of a quarantined member as the source of a new cluster.
+pub(in crate::node) fn check_not_quarantined(data_dir: &Path) -> Result<(), DirectoryError> {
+    let marker = data_dir.join(MARKER);
+    if !marker.exists() {
+        return Ok(());
+    }
+    let reason = format!(
+        "its replica differs from the majority's, and is quarantined; use another member or a backup, or remove {} to \
+         accept its data",
+        marker.display()
+    );
+    Err(DirectoryError::Io { action: "recover from", path: data_dir.to_owned(), source: io::Error::other(reason) })
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {

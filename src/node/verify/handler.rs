@@ -104,7 +104,7 @@ impl Verifier {
             }
             Request::Digest(slice) => self.slice(slice, |contents| Response::Digest(contents.digest())).await?,
             Request::Entries(slice) => self.slice(slice, |contents| Response::Entries(contents.entries)).await?,
-            Request::Offer(_) | Request::Part { .. } if !is_healthy => {
+            Request::Offer(_) | Request::Part { .. } if !is_healthy || self.raft.integrity().status().is_disputed => {
                 return Err(io::Error::other("its own replica is in doubt"));
             }
             Request::Offer(position) => self.offer(from, position).await?,

@@ -21,8 +21,7 @@ mod slices;
 mod status;
 mod verdict;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +30,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::evidence::Evidence;
+pub(super) use self::evidence::check_not_quarantined;
 use self::handler::Donor;
 pub(super) use self::messages::VERIFY;
 use self::messages::{Request, Response};
@@ -113,7 +113,7 @@ struct State {
     progress: Option<VerifyProgress>,
     last_scrub: Option<ScrubSummary>,
     /// What the last scrub of the log or the snapshots has found, by alarm subject.
-    corrupt_files: std::collections::BTreeMap<&'static str, String>,
+    corrupt_files: BTreeMap<&'static str, String>,
     /// Why the last attempt at a repair failed.
     repair_error: Option<String>,
     /// The last repair, while its quarantined data exists.
@@ -141,7 +141,7 @@ impl Verifier {
     /// Fences the replica if it was quarantined before the restart. Call it before anything is served.
     pub(super) fn open(config: VerifyConfig, node: &NodeConfig, transfers: Transfers, metrics: &Metrics) -> Arc<Self> {
         let raft = transfers.raft.clone();
-        let evidence = Evidence::new(PathBuf::from(&node.data_dir), transfers.cluster, raft.id());
+        let evidence = Evidence::new(node.data_dir.clone(), transfers.cluster, raft.id());
         let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");

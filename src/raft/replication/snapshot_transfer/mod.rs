@@ -46,7 +46,7 @@ impl OutgoingTransfers {
         Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity: Integrity::default() }
     }
 
-    /// Sends nothing while this replica is fenced.
+    /// Sends nothing while this replica is fenced or disputed.
     pub(in crate::raft) fn fenced_by(self, integrity: Integrity) -> Self {
         Self { integrity, ..self }
     }

@@ -78,8 +78,8 @@ pub(in crate::raft) async fn send(
     };
     let sent = tokio::select! {
         biased;
-        () = outgoing.integrity.wait_for(|status| status.is_fenced) => {
-            return Err(unreachable(&std::io::Error::other("this replica is quarantined, and sends no snapshot")).into());
+        () = outgoing.integrity.wait_for(|status| status.is_fenced || status.is_disputed) => {
+            return Err(unreachable(&std::io::Error::other("this replica is in doubt, and sends no snapshot")).into());
         }
         sent = sent => sent,
     };

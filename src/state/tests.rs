@@ -17,4 +17,5 @@ mod mirrors;
 mod model;
 mod naive;
 mod quotas;
+mod scrub;
 mod totality;

@@ -91,6 +91,22 @@ async fn a_member_far_behind_is_brought_up_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disputed_replica_sends_no_snapshot_until_the_dispute_ends() {
+    let (mut cluster, behind, _file) = one_behind(1).await;
+    let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
+    running.iter().for_each(|node| node.integrity().set_disputed(true));
+    cluster.open(behind).await;
+    // Long enough for the leader to find that the member needs a snapshot.
+    let heartbeats = || cluster.gate(behind).calls(Channel::Heartbeat);
+    let before = heartbeats();
+    until("the leader has called the member", || heartbeats() >= before + 15).await;
+    assert_eq!(cluster.gate(behind).calls(Channel::Snapshot), 0);
+    running.into_iter().for_each(|node| node.integrity().set_disputed(false));
+    caught_up(&cluster, behind).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_that_was_cut_goes_on_where_it_was() {
     // Many small parts of a small file: without optimization, loading takes 0.15 s of CPU per MiB, at a low priority.
     const PART_BYTES: u64 = 64 * 1024;

@@ -20,6 +20,9 @@ from ..keys_page import (
 from ..lab import wait_until
 from ..registry import scenario
 
+# On a loaded machine, a debug build takes many seconds to encode 4 MiB as JSON.
+LARGE_VALUE_MS = 120_000
+
 
 @scenario(short=True)
 def an_edit_runs_into_a_conflict_and_is_merged(console: Console) -> None:
@@ -195,17 +198,19 @@ def the_largest_value_is_shown_compared_and_edited_in_parts(console: Console) ->
     stored = stored.ljust(4 * 1024 * 1024)
     console.lab.put("largest", stored)
     page = open_key(console, "largest")
-    expect(value(page)).to_contain_text('"name": "é0"')
+    expect(value(page)).to_contain_text('"name": "é0"', timeout=LARGE_VALUE_MS)
     assert page.locator("main *").count() < 10_000
     button(page, "Edit").click()
     button(page, "Next").click()
     text = editor(page).input_value()
     (name, *_) = re.findall(r'"é\d+"', text)
     editor(page).fill(text.replace(name, name.replace("é", "ü")))
-    save(page)
+    button(page, "Save").click()
+    expect(editor(page)).to_have_count(0, timeout=LARGE_VALUE_MS)
     assert console.lab.get("largest") == stored.replace(name.encode(), name.replace("é", "ü").encode())
     page.get_by_role("link", name="History").click()
-    expect(page.locator(".diff mark")).to_have_text([name.strip('"'), name.strip('"').replace("é", "ü")])
+    word = name.strip('"')
+    expect(page.locator(".diff mark")).to_have_text([word, word.replace("é", "ü")], timeout=LARGE_VALUE_MS)
     console.lab.call("DELETE", "/v1/kv/largest")
 
 

@@ -241,6 +241,11 @@ impl CompactionState {
         u32::try_from(percent).unwrap_or(u32::MAX)
     }
 
+    /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
+    pub(super) fn backlog_percent(&self) -> usize {
+        self.owed.saturating_mul(100) / RECORDS_LATE
+    }
+
     /// Whether compacted versions of user keys are still to be removed.
     pub(super) fn has_user_versions_to_remove(&self) -> bool {
         self.removals[0].due(Revision::new(u64::MAX)).is_some()

@@ -2,7 +2,8 @@
 //!
 //! The state hash is computed when a record is applied, so it does not change if the stored record changes later. The
 //! stored records and those that compaction has removed must still add up to it. The index of internal records is
-//! checked here too. The index of user keys is compared between replicas (`slice`).
+//! checked here too. The index of user keys is compared between replicas (`slice`), which reads the disk sequentially. A
+//! replica without others looks up each record instead.
 //!
 //! A scrub runs in bounded steps, and bypasses the cache of newest values. Like a snapshot, it delays the compaction
 //! of the records that it has not reached.
@@ -17,10 +18,12 @@ use super::compaction::CompactionHold;
 use super::interval::Interval;
 use super::reader::StateReader;
 use super::record::{Change, VersionedRecord};
+use super::rows::Pointer;
 use super::scan::{ChangeScan, LiveScan};
-use super::schema::Applied;
+use super::schema::{Applied, StorageKey};
 use super::slice::{entry_hash, stored_value};
 use super::store::Store;
+use super::version_chain::RecordId;
 use crate::storage::{Error, Order};
 use crate::types::Revision;
 
@@ -63,6 +66,7 @@ pub(crate) struct RecordScrub {
     applied: Arc<Applied>,
     hold: CompactionHold,
     cursor: Cursor,
+    checks_index: bool,
     /// The sum of the hashes of the removed records, and of those read so far.
     hash: u128,
     /// The hash of each live internal record, by the hash of its key; `None` once there are too many.
@@ -70,8 +74,9 @@ pub(crate) struct RecordScrub {
 }
 
 impl StateReader {
-    /// Starts a scrub of the published state. May wait for the checkpointer.
-    pub(crate) fn scrub(&self) -> RecordScrub {
+    /// Starts a scrub of the published state. With `checks_index`, it also looks up every user record. May wait for
+    /// the checkpointer.
+    pub(crate) fn scrub(&self, checks_index: bool) -> RecordScrub {
         let store = Arc::clone(&self.store);
         // Before the state is read, so that compaction can't pass it.
         let (hold, [users, internal]) = CompactionHold::begin(&store);
@@ -79,10 +84,17 @@ impl StateReader {
             applied: self.applied(),
             store,
             hold,
+            checks_index,
             cursor: Cursor::InternalRecords(Revision::ZERO),
             hash: users.hash.wrapping_add(internal.hash),
             internal: Some(BTreeMap::new()),
         }
+    }
+
+    /// The work that compaction has put off, in percent of the amount from which writes wait for it.
+    pub(crate) fn compaction_backlog_percent(&self) -> usize {
+        // The serving thread asks, and must not wait for the checkpointer.
+        self.store.compaction.try_lock().map_or(0, |compaction| compaction.backlog_percent())
     }
 
     /// Makes the next reads of the engine come from the disk. Reads wait meanwhile.
@@ -146,9 +158,29 @@ impl RecordScrub {
             step.bytes += record.payload_len() as u64;
             if space == INTERNAL {
                 self.note_internal(&record);
+            } else if self.checks_index {
+                self.look_up(&record)?;
             }
         }
         Ok(None)
+    }
+
+    /// Checks that a read of a stored record's key, at its revision, finds that record.
+    fn look_up(&self, record: &VersionedRecord) -> Result<(), Error> {
+        let (space, key) = (&self.store.users, record.key.as_bytes());
+        // The pointer of a record in the overlay may not be written yet.
+        if space.layers().first().is_some_and(|first| first <= RecordId { revision: record.revision, sub: record.sub })
+        {
+            return Ok(());
+        }
+        let found = match space.engine.get(&StorageKey::Latest { key }.encode())? {
+            Some(pointer) => Some(space.resolve(key, Pointer::decode(&pointer)?, record.revision, None)?),
+            None => None,
+        };
+        if found.map(|live| live.map(|live| live.meta)) == Some(record.meta()) {
+            return Ok(());
+        }
+        Err(Error::Damaged(format!("the index does not lead to revision {} of {}", record.revision, record.key)))
     }
 
     fn note_internal(&mut self, record: &VersionedRecord) {

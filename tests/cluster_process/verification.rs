@@ -237,6 +237,9 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     assert!(ended.contains("quarantined"), "{ended}");
     says(&cluster.nodes[victim], "it was repaired 3 times").await;
 
+    alarms(&cluster.nodes[victim], &["replica_quarantined"]).await;
+    assert!(quorate(&cluster.nodes[healthy], "", "doctor").await.1.contains("is quarantined"));
+
     for _restart in 0..2 {
         let node = &cluster.nodes[victim];
         replica(node, "", |own| own.state == ReplicaState::Quarantined).await;
@@ -248,7 +251,8 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
         }
         let range = json!({"key": "b3V0Y29tZQ==", "serializable": true});
         assert_eq!(http().post(node.url("/v3/kv/range")).json(&range).send().await.unwrap().status(), 503);
-        assert!(get(node, "", "/v1/alarms").await.unwrap().1.contains("replica_quarantined"));
+        alarms(node, &["replica_quarantined"]).await;
+        assert_eq!(get(node, "", "/v1/alarms").await.unwrap().0, 200);
         cluster.nodes[victim].kill();
         cluster.nodes[victim].start();
     }

@@ -107,6 +107,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
          --help'".to_owned();
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
+    warn_of_replicas(&mut warnings, reports);
     Diagnosis {
         cluster_id: cluster.cluster_id,
         term: cluster.term,
@@ -204,6 +205,18 @@ fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diag
     for member in cluster.members.iter().filter(|member| !member.reachable) {
         let text = format!("{} can't be reached by the other members", member.name);
         warnings.push(Warning { code: "unreachable", text });
+    }
+}
+
+fn warn_of_replicas(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberReport>) {
+    let meanings =
+        [("replica_quarantined", "is quarantined, and serves nothing"), ("replica_mismatch", "has found a difference")];
+    for status in reports.values().map(|report| &report.status) {
+        for (code, meaning) in
+            meanings.into_iter().filter(|(code, _)| status.alarms.iter().any(|one| one.name == *code))
+        {
+            warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays quarantined.
 
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::time::Duration;
 
 use super::messages::{Request, Response};
@@ -22,6 +23,19 @@ const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration
 
 /// A part of a snapshot is requested this often before the attempt fails.
 const PART_TRIES: usize = 3;
+
+/// Refuses a refill that would fill the disk: the member would then exit, and its vote be lost.
+fn check_space(file: &Path, needed: u64) -> io::Result<()> {
+    // Some file systems say that they have no size.
+    match file.parent().and_then(host::disk_space).filter(|disk| disk.size > 0 && disk.free < needed) {
+        Some(disk) => Err(io::Error::other(format!(
+            "it needs about {} of disk space, and {} are free",
+            bytesize::ByteSize(needed),
+            bytesize::ByteSize(disk.free)
+        ))),
+        None => Ok(()),
+    }
+}
 
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
@@ -107,8 +121,12 @@ impl Verifier {
             Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),
             other => return Err(failure(other)),
         };
-        let path = self.raft.refill_path();
-        let mut file = host::blocking(move || DataFile::create(&path)).await??;
+        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        let create = move || {
+            check_space(&path, file_bytes.saturating_add(reader.engine_bytes().unwrap_or(0)))?;
+            DataFile::create(&path)
+        };
+        let mut file = host::blocking(create).await??;
         let (mut offset, mut tries) = (0, 0);
         while offset < file_bytes {
             match self.ask(source, Request::Part { sha256, offset }).await {

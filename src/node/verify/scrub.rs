@@ -32,6 +32,9 @@ const REST_MAX: Duration = Duration::from_secs(10);
 /// Once compaction has waited this long for a scrub, the records are read at full speed.
 const HOLD_THROTTLED_MAX: Duration = Duration::from_secs(300);
 
+/// The same once its backlog has reached this share of the amount from which writes wait.
+const BACKLOG_PERCENT_MAX: usize = 25;
+
 /// Once compaction has waited this long, the records are left unchecked.
 const HOLD_MAX: Duration = Duration::from_secs(1_800);
 
@@ -100,6 +103,8 @@ struct Scrub<'a> {
     replacements: u64,
     /// The time worked since the last rest.
     worked: Duration,
+    /// Whether a majority has the same keys, even if other members have not answered.
+    are_keys_confirmed: bool,
     records: u64,
     bytes: u64,
 }
@@ -120,6 +125,7 @@ impl Verifier {
             limiter: ByteRateLimiter::new(Some(self.config.scrub_bytes_per_second)),
             replacements: self.raft.integrity().status().replacements,
             worked: Duration::ZERO,
+            are_keys_confirmed: false,
             records: 0,
             bytes: 0,
         };
@@ -156,7 +162,7 @@ impl Scrub<'_> {
         }
         verifier.state().finding.take_if(|finding| match finding.kind {
             FindingKind::Corrupt => records == ScrubResult::Ok,
-            FindingKind::Keys(_) => keys == ScrubResult::Ok,
+            FindingKind::Keys(_) => keys == ScrubResult::Ok || self.are_keys_confirmed,
             FindingKind::Hash => false,
         });
         let snapshots = result_of(Box::pin(self.check_snapshots()).await);
@@ -208,8 +214,14 @@ impl Scrub<'_> {
     async fn check_records(&mut self) -> Result<(), Fault> {
         let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
         verifier.set_progress(VerifyPhase::Records, 0, 0);
-        let source = reader.clone();
-        let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub())).await?;
+        let (source, others) = (reader.clone(), verifier.others());
+        // A request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps working.
+        let turn = others.iter().filter(|id| **id < verifier.raft.id()).count();
+        if verifier.state().pending.is_some() {
+            tokio::time::sleep(verifier.transfers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
+        }
+        let mut scrub =
+            self.work(move || source.drop_engine_caches().map(|()| source.scrub(others.is_empty()))).await?;
         // Reopening the engine mostly waits for the disk.
         self.worked = Duration::ZERO;
         let mut held = Duration::ZERO;
@@ -225,7 +237,8 @@ impl Scrub<'_> {
             }
             let (done, total) = scrub.progress();
             verifier.set_progress(VerifyPhase::Records, done, total);
-            self.rest(step.bytes, self.is_throttled && held < HOLD_THROTTLED_MAX).await;
+            let can_wait = held < HOLD_THROTTLED_MAX && reader.compaction_backlog_percent() < BACKLOG_PERCENT_MAX;
+            self.rest(step.bytes, self.is_throttled && can_wait).await;
             if reader.is_compacting() {
                 held += started.elapsed();
             }
@@ -261,6 +274,8 @@ impl Scrub<'_> {
             keys += mine.entries.len() as u64;
             start = if let Slice::Keys { end, .. } = mine.covered { end } else { None };
         }
+        members.insert(verifier.raft.id());
+        self.are_keys_confirmed = verdict::is_majority(&verifier.raft.roster(), &members);
         if skipped.is_empty() {
             return Ok(());
         }

@@ -32,7 +32,7 @@ fn compact(harness: &mut Harness, revision: u64) {
 
 /// Runs a whole scrub, with `between` after each step.
 fn scrub(harness: &mut Harness, mut between: impl FnMut(&mut Harness)) -> Result<(), Error> {
-    let mut scrub = harness.machine.reader().scrub();
+    let mut scrub = harness.machine.reader().scrub(true);
     while !scrub.step()?.is_last {
         between(harness);
     }
@@ -114,6 +114,21 @@ fn a_missing_pointer_of_an_internal_record_fails_the_scrub() {
     assert!(harness.engine.get(&pointer).unwrap().is_some());
     harness.engine.commit(vec![Write::Delete(pointer.into())]).unwrap();
     assert!(matches!(scrub(&mut harness, |_| ()), Err(Error::Damaged(why)) if why.contains("index")));
+}
+
+#[test]
+fn a_missing_or_outdated_pointer_fails_a_scrub_that_checks_the_index() {
+    let pointer = Bytes::from(StorageKey::Latest { key: b"key/2" }.encode());
+    for is_missing in [true, false] {
+        let mut harness = replica();
+        harness.checkpoint().unwrap();
+        let outdated = harness.engine.get(&pointer).unwrap().unwrap();
+        harness.done(put("key/2", "newer"));
+        harness.checkpoint().unwrap();
+        let write = if is_missing { Write::Delete(pointer.clone()) } else { Write::Put(pointer.clone(), outdated) };
+        harness.engine.commit(vec![write]).unwrap();
+        assert!(matches!(scrub(&mut harness, |_| ()), Err(Error::Damaged(why)) if why.contains("key/2")));
+    }
 }
 
 #[test]

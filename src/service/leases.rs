@@ -13,7 +13,7 @@ use super::{Caller, Freshness, Request, Service, ServiceError};
 use crate::clock::Instant;
 use crate::host;
 use crate::node::{ReadError, WriteError};
-use crate::state::{KeySpan, Lease, OpReply, Permission, Rejection, StateView, TxnReply};
+use crate::state::{KeySpan, Lease, OpReply, Permission, Principal, Rejection, StateView, TxnReply, Users};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
@@ -59,6 +59,38 @@ fn keys_returned(replies: &[OpReply]) -> Vec<&[u8]> {
     replies.iter().flat_map(of_one).collect()
 }
 
+/// The keys of a lease that a caller may read.
+struct ReadableKeys {
+    keys: Vec<Bytes>,
+    /// Whether all keys of the lease were examined.
+    is_all: bool,
+    /// How many keys were read, and their bytes.
+    examined: (usize, usize),
+}
+
+/// Reads the keys of a lease until more than `limit` are readable. Keys that the caller may not read must neither fill a page
+/// nor count as more. Blocks on the disk.
+fn readable_keys(
+    view: &StateView,
+    (id, lease): (LeaseId, &Lease),
+    limit: usize,
+    users: &Users,
+    principal: &Principal,
+) -> Result<ReadableKeys, ServiceError> {
+    let (mut examine, mut examined) = (limit + 1, (0, 0));
+    loop {
+        let keys = view.lease_keys(id, lease, examine).map_err(ReadError::from)?;
+        let is_all = keys.len() < examine;
+        let mut keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).collect();
+        examined = (examined.0 + keys.len(), examined.1 + keys.iter().map(Bytes::len).sum::<usize>());
+        keys.retain(|key| users.check(principal, Permission::Read, KeySpan::one(key)).is_ok());
+        if is_all || keys.len() > limit || examine > LEASE_KEYS_EXAMINED_MAX {
+            return Ok(ReadableKeys { keys, is_all, examined });
+        }
+        examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX + 1);
+    }
+}
+
 impl Service {
     /// The newest revision that this node has applied.
     pub(crate) fn applied_revision(&self) -> Revision {
@@ -101,21 +133,8 @@ impl Service {
         self.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
         let (revision, listed) = (view.revision(), lease.clone());
         let (users, principal) = (self.node.users(), caller.principal.clone());
-        let read = move || -> Result<(Vec<Bytes>, bool), ServiceError> {
-            // Keys that the caller may not read must neither fill the page nor count as more.
-            let mut examine = limit + 1;
-            loop {
-                let keys = view.lease_keys(id, &listed, examine).map_err(ReadError::from)?;
-                let is_all = keys.len() < examine;
-                let may_read = |key: &Bytes| users.check(&principal, Permission::Read, KeySpan::one(key)).is_ok();
-                let keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).filter(may_read).collect();
-                if is_all || keys.len() > limit || examine > LEASE_KEYS_EXAMINED_MAX {
-                    return Ok((keys, is_all));
-                }
-                examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX + 1);
-            }
-        };
-        let (mut keys, is_all) = self.scan(Some(deadline), read).await?;
+        let read = move || readable_keys(&view, (id, &listed), limit, &users, &principal);
+        let ReadableKeys { mut keys, is_all, .. } = self.scan(Some(deadline), read).await?;
         let more = !is_all || keys.len() > limit;
         keys.truncate(limit);
         // Also records these reads in the audit log.

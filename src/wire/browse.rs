@@ -207,9 +207,9 @@ pub struct LeaseDetails {
     pub remaining_seconds: Option<u64>,
     /// The user who granted it; `null` if authentication was disabled.
     pub owner: Option<String>,
-    /// How many of its first 100 keys the caller is authorized to read.
+    /// How many of its keys the caller is authorized to read, up to 100.
     pub key_count: u64,
-    /// Whether it has more keys than `key_count`, which is then 100.
+    /// Whether it has more keys than were counted.
     pub more_keys: bool,
     /// Up to three of its keys, as far as they are UTF-8.
     pub keys: Vec<String>,

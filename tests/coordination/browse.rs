@@ -234,8 +234,12 @@ async fn browsing_shows_only_what_the_caller_may_read() {
         let path = format!("/v1/kv?cursor={}", page["next_cursor"].as_str().unwrap());
         assert_eq!(ask(&http, &ada, "GET", &path, Value::Null).await.0, 403, "a cursor grants nothing");
     }
+    let hidden = |number| json!({ "put": { "key": format!("closed/{number}"), "value": "", "lease": 1 } });
+    let puts = json!({ "success": (0..900).map(hidden).collect::<Vec<_>>() });
+    assert_eq!(ask(&http, &root, "POST", "/v1/txn", puts).await.0, 200);
     let (_, own) = ask(&http, &ada, "GET", "/v1/leases?details=true", Value::Null).await;
     assert_eq!((column(&own["leases"], "owner"), &own["leases"][0]["key_count"]), (json!(["ada"]), &json!(2)));
+    assert_eq!(own["leases"][0]["more_keys"], false);
     assert_eq!(own["leases"][0]["keys"], json!(["open/a/1", "open/b/1"]));
 }
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::node::ReadError;
+use super::{LEASE_KEYS_EXAMINED_MAX, ReadableKeys, readable_keys};
 use crate::service::{Request, Service, ServiceError};
 use crate::state::{KeySpan, Lease, Permission};
-use crate::types::{Key, LeaseId, Revision};
+use crate::types::{LeaseId, Revision};
 
 /// The most keys of a lease that are counted, and the most that are listed.
 const KEYS_COUNTED_MAX: usize = 100;
 const KEYS_LISTED_MAX: usize = 3;
 
-/// A page ends once it has read keys of this many bytes.
+/// A page ends once it has read keys of this many bytes, or [`LEASE_KEYS_EXAMINED_MAX`] keys.
 const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A lease in a listing.
@@ -42,16 +42,16 @@ impl Service {
             self.leases_in(&view, Request { caller: caller.clone(), deadline, operation: (after, limit) }).await?;
         let (users, principal, revision) = (self.node.applied_users()?, caller.principal.clone(), page.revision);
         let read = move || -> Result<(Vec<ListedLease>, bool), ServiceError> {
-            let (mut listed, mut bytes) = (Vec::new(), 0);
+            let (mut listed, mut count, mut bytes) = (Vec::new(), 0, 0);
             for (id, lease) in page.leases {
-                if bytes >= KEY_BYTES_MAX {
+                if count >= LEASE_KEYS_EXAMINED_MAX || bytes >= KEY_BYTES_MAX {
                     return Ok((listed, true));
                 }
-                let keys = view.lease_keys(id, &lease, KEYS_COUNTED_MAX + 1).map_err(ReadError::from)?;
-                let mut keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).collect();
-                bytes += keys.iter().map(Bytes::len).sum::<usize>();
-                keys.retain(|key| users.check(&principal, Permission::Read, KeySpan::one(key)).is_ok());
-                let (key_count, more_keys) = (keys.len().min(KEYS_COUNTED_MAX), keys.len() > KEYS_COUNTED_MAX);
+                let ReadableKeys { mut keys, is_all, examined } =
+                    readable_keys(&view, (id, &lease), KEYS_COUNTED_MAX, &users, &principal)?;
+                (count, bytes) = (count + examined.0, bytes + examined.1);
+                let (key_count, more_keys) =
+                    (keys.len().min(KEYS_COUNTED_MAX), !is_all || keys.len() > KEYS_COUNTED_MAX);
                 keys.truncate(KEYS_LISTED_MAX);
                 listed.push(ListedLease { id, lease, left: None, keys, key_count, more_keys });
             }

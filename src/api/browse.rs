@@ -231,10 +231,13 @@ pub(super) fn json_size(key: &[u8], value: &[u8]) -> usize {
     Encoding::Text.record_len(key, value)
 }
 
-/// Finds a text in keys, ignoring case. Bytes that are not UTF-8 match only themselves.
+/// Finds a text in keys, ignoring case. Bytes that are not UTF-8 match only themselves. The time is linear in the length of
+/// the key (Knuth-Morris-Pratt).
 struct TextSearch {
-    /// In lower case.
+    /// In lower case, and not empty.
     text: Vec<u8>,
+    /// For each length of a partial match, the length of the next shorter one that ends at the same byte.
+    fallbacks: Vec<usize>,
     /// Whether the text is a sequence of whole characters.
     is_utf8: bool,
 }
@@ -242,11 +245,31 @@ struct TextSearch {
 impl TextSearch {
     fn new(text: &[u8]) -> Self {
         let is_utf8 = std::str::from_utf8(text).is_ok();
-        Self { text: if is_utf8 { lower_case(text) } else { text.to_ascii_lowercase() }, is_utf8 }
+        let text = if is_utf8 { lower_case(text) } else { text.to_ascii_lowercase() };
+        let mut search = Self { text, fallbacks: vec![0, 0], is_utf8 };
+        for at in 1..search.text.len() {
+            let matched = search.advance(search.fallbacks[at], search.text[at]);
+            search.fallbacks.push(matched);
+        }
+        search
+    }
+
+    /// The length of the partial match after one more byte.
+    fn advance(&self, mut matched: usize, byte: u8) -> usize {
+        while matched > 0 && self.text[matched] != byte {
+            matched = self.fallbacks[matched];
+        }
+        matched + usize::from(self.text[matched] == byte)
     }
 
     fn is_in(&self, key: &[u8]) -> bool {
-        let has_text = |key: &[u8]| key.windows(self.text.len()).any(|part| part.eq_ignore_ascii_case(&self.text));
+        let has_text = |key: &[u8]| {
+            let mut matched = 0;
+            key.iter().any(|byte| {
+                matched = self.advance(matched, byte.to_ascii_lowercase());
+                matched == self.text.len()
+            })
+        };
         if self.is_utf8 && !key.is_ascii() { has_text(&lower_case(key)) } else { has_text(key) }
     }
 }
@@ -281,6 +304,14 @@ mod tests {
         assert!(is_found(b"DB", b"config/db/url") && is_found(b"db", b"\xFF/DB") && !is_found(b"db", b"d"));
         assert!(is_found("grÜ".as_bytes(), "a/GRüße".as_bytes()) && !is_found("ü".as_bytes(), b"u"));
         assert!(is_found(b"\xC3", "Ü".as_bytes()) && is_found(b"\xFFa", b"x\xFFA") && !is_found(b"\xFE", b"\xFF"));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_search_finds_what_a_naive_one_finds(text in "[abA]{1,6}", key in "[abB]{0,24}") {
+            let expected = key.to_lowercase().contains(&text.to_lowercase());
+            proptest::prop_assert_eq!(TextSearch::new(text.as_bytes()).is_in(key.as_bytes()), expected);
+        }
     }
 
     #[test]

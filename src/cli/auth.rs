@@ -316,9 +316,14 @@ impl AuthCommand {
             }
             Self::Permissions(Permissions {}) => {
                 let reply = global.client()?.permissions().await?.value;
-                let (name, ranges) = (String::new(), reply.ranges.clone());
-                let mut text =
-                    format!("permissions: {}", rights(&RoleDetails { name, rights: reply.rights.clone(), ranges }));
+                let role =
+                    RoleDetails { name: String::new(), rights: reply.rights.clone(), ranges: reply.ranges.clone() };
+                let user = reply.user.as_deref().unwrap_or_default();
+                let mut text = match (reply.enabled, reply.admin) {
+                    (false, _) => "authentication is disabled, so every caller has all permissions".to_owned(),
+                    (true, true) => format!("{user} has all permissions, on all keys and on the cluster"),
+                    (true, false) => format!("permissions of {user}: {}", rights(&role)),
+                };
                 for mirrored in &reply.mirrored {
                     text = format!("{text}\nread-only, because it is mirrored: {}", readable(&mirrored.prefix));
                 }

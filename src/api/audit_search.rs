@@ -39,7 +39,7 @@ fn parse(query: &Query<'_>) -> Result<AuditSearch, Invalid> {
 
 fn page_body(AuditPage { lines, rest, silent }: AuditPage) -> serde_json::Result<Vec<u8>> {
     let records = lines.iter().map(|line| serde_json::from_str(line)).collect::<Result<_, _>>()?;
-    let next_cursor = (!rest.is_empty()).then(|| cursor::seal(CURSOR_MAGIC, &rest));
+    let next_cursor = (!rest.positions.is_empty()).then(|| cursor::seal(CURSOR_MAGIC, &rest));
     serde_json::to_vec(&AuditSearchPage { records, next_cursor, silent })
 }
 

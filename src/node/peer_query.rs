@@ -213,6 +213,10 @@ impl PeerQueries {
         members.sort_by_key(|id| (Some(*id) != target.active, *id != self.raft.id()));
         for member in members {
             match self.ask(member, PeerQuery::ArchiveWindows(name.clone()), member_deadline(deadline)).await {
+                Some(Response::ArchiveWindows(Ok(windows))) if windows.fulls.is_empty() && target.full.is_some() => {
+                    let why = "it has no full snapshot although one was archived; check that its disk is mounted";
+                    first_error = first_error.or(Some(why.to_owned()));
+                }
                 Some(Response::ArchiveWindows(Ok(windows))) => return Ok(windows),
                 Some(Response::ArchiveWindows(Err(why))) => first_error = first_error.or(Some(why)),
                 _ => {}

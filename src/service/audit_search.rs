@@ -3,21 +3,29 @@
 //! Each member examines a bounded part of its log for a page. A page ends where the first member's part ends, so no
 //! later page has a newer record, as far as the members' clocks agree.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
 
 use super::{Request, Service, ServiceError};
 use crate::audit::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition};
 use crate::types::NodeId;
 
-/// Where a search continues in the log of each member that has more records.
-pub(crate) type AuditPositions = BTreeMap<NodeId, SearchPosition>;
+/// Where a search continues.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct AuditCursor {
+    /// The position in the log of each member that has more records. Empty after the last page.
+    pub(crate) positions: BTreeMap<NodeId, SearchPosition>,
+    /// The members that did not respond. They are not asked again, because their records would be out of order.
+    silent: BTreeSet<NodeId>,
+}
 
 /// One page of a search.
 pub(crate) struct AuditSearch {
     pub(crate) filter: AuditFilter,
     pub(crate) limit: usize,
     /// `None` for the first page.
-    pub(crate) from: Option<AuditPositions>,
+    pub(crate) from: Option<AuditCursor>,
 }
 
 /// The result of an [`AuditSearch`].
@@ -25,9 +33,8 @@ pub(crate) struct AuditSearch {
 pub(crate) struct AuditPage {
     /// The records, as they are stored.
     pub(crate) lines: Vec<String>,
-    /// Empty on the last page.
-    pub(crate) rest: AuditPositions,
-    /// The names of the members that did not respond.
+    pub(crate) rest: AuditCursor,
+    /// The names of the members that did not respond, for this page or an earlier one.
     pub(crate) silent: Vec<String>,
 }
 
@@ -60,7 +67,7 @@ fn merge(found: Vec<(NodeId, AuditMatches)>, limit: usize) -> AuditPage {
     }
     for member in members {
         let position = member.matches.front().map(|next| next.position).or(member.rest);
-        page.rest.extend(position.map(|position| (member.id, position)));
+        page.rest.positions.extend(position.map(|position| (member.id, position)));
     }
     page
 }
@@ -73,20 +80,23 @@ impl Service {
         let _permit = self.admission.streams.enter(1)?;
         let start = |id: NodeId| match &from {
             None => Some((id, None)),
-            Some(positions) => positions.get(&id).map(|position| (id, Some(*position))),
+            Some(cursor) => cursor.positions.get(&id).map(|position| (id, Some(*position))),
         };
         let members: Vec<_> = self.node.roster()?.members.into_keys().filter_map(start).collect();
         let responses = self.node.peer_queries()?.search_audit(&members, &filter, limit, deadline).await;
         // The caller may have lost the role while the members searched.
         self.check_admin(&caller)?;
-        let (mut found, mut silent) = (Vec::new(), Vec::new());
+        let (mut found, mut silent) = (Vec::new(), from.unwrap_or_default().silent);
         for ((id, _), response) in members.into_iter().zip(responses) {
             match response {
                 Some(matches) => found.push((id, matches)),
-                None => silent.push(self.node.member(id).name),
+                None => drop(silent.insert(id)),
             }
         }
-        Ok(AuditPage { silent, ..merge(found, limit) })
+        let mut page = merge(found, limit);
+        page.silent = silent.iter().map(|id| self.node.member(*id).name).collect();
+        page.rest.silent = silent;
+        Ok(page)
     }
 }
 
@@ -128,7 +138,7 @@ mod tests {
                 pages += 1;
                 prop_assert!(page.lines.len() <= limit && pages <= 200);
                 lines.extend(page.lines);
-                from = page.rest.into_iter().map(|(id, position)| (id, Some(position))).collect();
+                from = page.rest.positions.into_iter().map(|(id, position)| (id, Some(position))).collect();
             }
             let mut expected: Vec<_> = logs.concat().into_iter().filter(|time| time % 2 == 1).collect();
             expected.sort_unstable();

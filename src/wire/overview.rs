@@ -224,7 +224,7 @@ pub struct AuditSearchPage {
     pub records: Vec<Value>,
     /// The cursor of the next page; `null` on the last page.
     pub next_cursor: Option<String>,
-    /// The names of the members that did not respond. Their records are missing from this page and all later ones.
+    /// The names of the members that did not respond for this page or an earlier one. Their records are missing from then on.
     pub silent: Vec<String>,
 }
 

@@ -18,7 +18,7 @@ async fn a_user_learns_the_permissions_of_all_own_roles_and_the_mirrors_among_th
     let there = Http::new(&source.url);
     let open = get(&there, "/v1/auth/permissions").await;
     assert_eq!((&open["enabled"], &open["admin"]), (&json!(false), &json!(true)));
-    assert!(said(&there, "auth permissions").contains("admin:"));
+    assert!(said(&there, "auth permissions").starts_with("authentication is disabled"));
     let data = json!([{ "from": "shop/" }, { "from": "hidden/" }]);
     assert_eq!(ask(&http, &root, "PUT", "/v1/syncs/m", json!({ "source": [source.url], "data": data })).await.0, 201);
     let read = json!({ "right": "read", "prefix": "shop/a" });
@@ -80,7 +80,8 @@ async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() 
     follower.refused(&refused("GET", "/v1/syncs?view=all", 400, "bad_request")).await;
 
     follower.refused(&refused("GET", "/v1/backups/main/windows", 404, "backup_not_found")).await;
-    let url = format!("file://{}", folder.path().display());
+    let url = format!("file://{}", folder.path().join("mounted").display());
+    std::fs::create_dir(folder.path().join("mounted")).unwrap();
     let added = leader.send("POST", "/v1/backups", &[], json!({ "name": "main", "url": url }).to_string()).await;
     assert_eq!(added.status(), 201, "{}", added.text().await.unwrap());
     // The second round reads only the new manifests.
@@ -97,6 +98,8 @@ async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() 
         );
         said(&follower, &format!("restore plan --from {} --cluster {} --to-time {time}", archive.url, archive.cluster));
     }
+    std::fs::rename(folder.path().join("mounted"), folder.path().join("gone")).unwrap();
+    follower.refused(&refused("GET", "/v1/backups/main/windows", 409, "conflict")).await;
 }
 
 #[tokio::test]
@@ -131,6 +134,12 @@ async fn an_audit_search_merges_all_members_and_names_those_that_are_silent() {
         Some(get(&members[0], "/v1/audit/search?key=audited/4").await).filter(|page| page["silent"] == json!(["n3"]))
     });
     assert_eq!(column(&page.await["records"], "node"), json!(["n2"]));
+    let first = get(&members[0], "/v1/audit/search?limit=1").await;
+    let later = get(&members[0], &format!("/v1/audit/search?cursor={}", first["next_cursor"].as_str().unwrap())).await;
+    assert!(
+        later["silent"].as_array().unwrap().contains(&json!("n3")),
+        "the last page must not look complete: {later}"
+    );
     for query in ["cursor=AAAA", "limit=0", "since_unix_ms=2&until_unix_ms=1", "until_unix_ms=999999999999999"] {
         members[0].refused(&refused("GET", &format!("/v1/audit/search?{query}"), 400, "bad_request")).await;
     }

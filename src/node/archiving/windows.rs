@@ -12,9 +12,10 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Archiving;
 use super::target::BackupTarget;
-use crate::backup::catalogue::{Catalogue, CatalogueError};
+use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::Object;
+use crate::backup::marker::{self, MarkerError};
 use crate::backup::plan::{self, PointInfo};
 use crate::backup::repository::Repository;
 use crate::backup::target::Options;
@@ -116,17 +117,19 @@ fn summarize(target: &BackupTarget, options: &Options, catalogue: &Catalogue) ->
 }
 
 /// The current catalogue: the known one with its new manifests, or else one that is read from the start.
-async fn current(
-    known: Option<Catalogue>,
-    repository: &Repository,
-    id: ClusterId,
-) -> Result<Catalogue, CatalogueError> {
+async fn current(known: Option<Catalogue>, repository: &Repository, id: ClusterId) -> Result<Catalogue, String> {
     if let Some(mut known) = known
+        && known.head().is_some()
         && known.refresh(repository).await.is_ok()
     {
         return Ok(known);
     }
-    Catalogue::read(repository, id).await
+    // A directory whose disk is not mounted would read as an empty archive.
+    marker::check(repository).await.map_err(|error| match error {
+        MarkerError::Empty { url } => format!("{url} is missing or empty; check that its disk is mounted"),
+        error => error.to_string(),
+    })?;
+    Catalogue::read(repository, id).await.map_err(|error| error.to_string())
 }
 
 /// Answers the requests for a target until it is dropped.
@@ -142,7 +145,7 @@ pub(super) async fn serve(target: &BackupTarget, cluster: ClusterId, repository:
         // A request that arrives during the read may know of later manifests, so it waits for the next read.
         let waiting = std::mem::take(&mut *requests.waiting.lock());
         let read = current(known.take(), repository, cluster).await;
-        let result = read.as_ref().map(|read| summarize(target, options, read)).map_err(ToString::to_string);
+        let result = read.as_ref().map(|read| summarize(target, options, read)).map_err(Clone::clone);
         known = read.ok();
         for request in waiting {
             let _ = request.send(result.clone());

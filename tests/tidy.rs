@@ -26,6 +26,7 @@ const CORE: &[&str] = &[
     "host",
     "latest_value",
     "clock",
+    "rate_limit",
     "audit",
     "encryption",
     "storage",

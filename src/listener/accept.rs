@@ -152,6 +152,18 @@ impl<H> Shared<H> {
     }
 }
 
+/// Adds what the TLS handshake has established to a request.
+fn with_tls_facts(mut request: Request, user: Option<&CertificateUser>, is_tls: bool) -> Request {
+    if let Some(user) = user {
+        request.extensions_mut().insert(user.clone());
+    }
+    // Only browsers' requests need it, and an extension allocates.
+    if is_tls && request.headers().contains_key(header::ORIGIN) {
+        request.extensions_mut().insert(OverTls);
+    }
+    request
+}
+
 /// Serves one connection.
 async fn connection<H, F>(
     stream: TcpStream,
@@ -181,15 +193,8 @@ where
         };
         let is_tls = stream.is_encrypted();
         let io = MonitoredStream::new(stream, Arc::clone(activity), first, is_http2);
-        let handler = |mut request: Request, slot| {
-            if let Some(user) = &user {
-                request.extensions_mut().insert(user.clone());
-            }
-            if is_tls && request.headers().contains_key(header::ORIGIN) {
-                request.extensions_mut().insert(OverTls);
-            }
-            (service.handler)(request, slot, ip)
-        };
+        let handler =
+            |request: Request, slot| (service.handler)(with_tls_facts(request, user.as_ref(), is_tls), slot, ip);
         match is_http2 {
             true => {
                 uses_http2.store(true, Ordering::Relaxed);

@@ -89,7 +89,7 @@ def a_lost_node_leaves_stale_data_and_links_to_the_others(console: Console) -> N
     expect(page.locator("#health")).to_have_text("Healthy")
 
 
-@scenario(short=True)
+@scenario()
 def leadership_moves_only_after_the_dry_run(console: Console) -> None:
     lab = console.lab
     lab.lead("n1")

@@ -39,7 +39,7 @@ def signs_in_with_a_password_and_sign_out_revokes_the_token(console: Console) ->
     wait_until("the token is revoked", lambda: console.lab.request("GET", "/v1/auth", token=token).status == 401)
 
 
-@scenario(short=True)
+@scenario()
 def a_revoked_token_leads_to_sign_in_and_back_to_the_page(console: Console) -> None:
     lab = console.lab
     first = lab.call("POST", "/v1/auth/tokens", {"user": "root"})
@@ -89,7 +89,7 @@ def without_authentication_only_a_change_asks_for_the_setup_secret(console: Cons
         assert secret not in page.evaluate("() => JSON.stringify([sessionStorage, localStorage])")
 
 
-@scenario(short=True)
+@scenario()
 def the_keyboard_reaches_pages_and_the_theme_is_kept(console: Console) -> None:
     page = console.open()
     expect(page.get_by_role("table", name="Members")).to_be_visible()
@@ -132,7 +132,7 @@ def a_lost_response_is_retried_once_only_and_never_shown_as_a_failure(console: C
     assert console.lab.call("GET", "/v1/kv?prefix=shell/lost")["items"][0]["version"] == 1
 
 
-@scenario(short=True)
+@scenario()
 def large_integers_byte_keys_and_permissions_are_exact(console: Console) -> None:
     token = console.lab.user("shell-ranges")
     ranges = [{"right": "read", "start": "m", "end": "p"}, {"right": "read", "start": "p", "end": "r"}]

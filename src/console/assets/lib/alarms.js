@@ -9,7 +9,7 @@ import { sentence } from "./format.js";
  */
 
 /** The alarms that are critical in docs/monitoring/alerts.yml. All others are warnings. */
-const CRITICAL = new Set([
+export const CRITICAL = new Set([
   "backup_behind",
   "backup_broken",
   "disk_nearly_full",

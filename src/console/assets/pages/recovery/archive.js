@@ -1,12 +1,13 @@
 // The card of one backup target: its status, its last checks, and its restore panel.
 
+import { CRITICAL } from "../../lib/alarms.js";
 import { ApiError, write } from "../../lib/api.js";
 import { fill, h, update } from "../../lib/dom.js";
 import { count, duration, plural, sentence, size } from "../../lib/format.js";
 import { health } from "../../lib/health.js";
 import { badge, button, time } from "../../ui/controls.js";
 import { card, stat } from "../../ui/layout.js";
-import { notice } from "../../ui/states.js";
+import { loading, notice } from "../../ui/states.js";
 import { reportWrite } from "../../ui/toast.js";
 import { restorePanel } from "./restore.js";
 
@@ -66,7 +67,9 @@ function problems({ name, active, idle, troubles, proofs }) {
     }),
     failed && notice("bad", ["A check of the archive failed ", time(failed.time_unix_ms)], sentence(failed.finding)),
     drill_error && notice("warn", "The last drill could not run", sentence(drill_error)),
-    [...distinct].map((alarm) => notice("warn", `Alarm ${alarm.name}`, sentence(alarm.action))),
+    [...distinct].map(({ name, action }) => {
+      return notice(CRITICAL.has(name) ? "bad" : "warn", `Alarm ${name}`, sentence(action));
+    }),
   ];
 }
 
@@ -115,13 +118,15 @@ export function archiveCard(name, refresh) {
     element,
     /**
      * @param {Backup} backup
-     * @param {Archive | ApiError} archive
+     * @param {Archive | ApiError | null} archive Null while the first read is in progress.
      */
     show(backup, archive) {
       // The target may have been pointed at another store.
       if (source !== `${backup.encrypted} ${backup.url}`) [source, panel] = [`${backup.encrypted} ${backup.url}`, null];
       let note = null;
-      if (archive instanceof ApiError) {
+      if (archive === null) {
+        note = panel ? null : loading("Reading the archive…");
+      } else if (archive instanceof ApiError) {
         const title = panel ? "The window below may be out of date" : "The restorable window is not known";
         note = notice("warn", title, sentence(archive.message));
       } else if (archive.windows.length) (panel ??= restorePanel(archive)).show(archive);

@@ -10,6 +10,9 @@ import { archiveCard } from "./archive.js";
 import { syncsView } from "./syncs.js";
 
 /** @typedef {import("./archive.js").Backup} Backup */
+/** @typedef {import("./points.js").Archive} Archive */
+
+const WINDOWS_WAIT_MS = 1000;
 
 function noArchive() {
   const text = "If all disks are lost, so is the data. A backup target copies every write off-site within about a " +
@@ -24,15 +27,29 @@ function archivesView(signal) {
   /** @type {Map<string, ReturnType<typeof archiveCard>>} Cards outlive polls, because they hold the user's input. */
   let cards = new Map();
 
+  /** @type {Map<string, Promise<Archive | ApiError>>} The reads that no poll has taken yet, by target and store. */
+  const reads = new Map();
+  /** @type {Map<string, Archive | ApiError>} The last result of each. */
+  const results = new Map();
+
   /** @param {Backup} backup */
   const withWindows = async (backup) => {
-    const path = `/v1/backups/${encodeURIComponent(backup.name)}/windows`;
-    // The status of a target matters most when its archive cannot be read.
-    const archive = await get(path, { signal }).catch((error) => {
+    const [id, path] = [`${backup.name} ${backup.url}`, `/v1/backups/${encodeURIComponent(backup.name)}/windows`];
+    // The status of a target matters most when its archive cannot be read, so it waits only briefly for that.
+    const read = reads.get(id) ?? get(path, { signal }).catch((error) => {
       if (error instanceof ApiError) return error;
+      reads.delete(id);
       throw error;
     });
-    return { backup, archive };
+    reads.set(id, read);
+    /** @type {Promise<null>} */
+    const timeout = new Promise((resolve) => setTimeout(() => resolve(null), WINDOWS_WAIT_MS));
+    const result = await Promise.race([read, timeout]);
+    if (result) {
+      reads.delete(id);
+      results.set(id, result);
+    }
+    return { backup, archive: results.get(id) ?? null };
   };
 
   async function load() {

@@ -91,7 +91,9 @@ export function obstacle(archive, point) {
   if (instead.value === value) return null;
   const edge = `${kind === "revision" ? "revision " : ""}${textOf(instead)}`;
   if (instead.value > value) {
-    return archive.truncated ? null : { reason: `The archive begins at ${edge}.`, instead };
+    // Only a cut list of windows can hide an earlier one.
+    const mayBeOlder = archive.truncated && archive.windows.length >= archive.fulls.length;
+    return mayBeOlder ? null : { reason: `The archive begins at ${edge}.`, instead };
   }
   if (spans.some((span) => span.from > value)) {
     return { reason: `It lies in a gap of the archive. The last point before the gap is ${edge}.`, instead };

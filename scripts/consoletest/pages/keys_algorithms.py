@@ -48,6 +48,8 @@ for (const [base, theirs, mine, merged] of [
     ["a\r\nb\r\nc", "b\r\nc", "a\r\nb\r\nC", "b\r\nC"],
     ["a\nb\nc\n", "A\nb\nc\n", "A\nb\nC\n", "A\nb\nC\n"],
     ["a\n", "x\n", "y\n", null],
+    ["p\na\na\n", "p\na\n", "q\na\n", null],
+    ["k\na\nz\n", "k\na\na\nz\n", "X\na\na\nz\n", null],
     ["a\n", "a\nx\n", "a\ny\n", null],
     ["a\nb\n", "a\n", "a\nB\n", null],
 ]) check(diff.merge(base, theirs, mine) === merged, base, theirs, mine);

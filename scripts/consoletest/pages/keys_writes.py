@@ -285,3 +285,19 @@ def a_binary_value_is_uploaded_and_downloaded(console: Console) -> None:
     with page.expect_download() as download:
         button(page, "Download").click()
     assert download.value.path().read_bytes() == content
+
+
+@scenario()
+def a_subtree_delete_that_is_not_off_site_reports_what_is_left(console: Console) -> None:
+    put_all(console.lab, ["late/a", "late/b"])
+    page = console.open("#/keys?prefix=late/")
+
+    def archive_is_late(route: Route) -> None:
+        console.lab.call("POST", "/v1/txn", route.request.post_data_buffer)
+        problem = {"code": "not_offsite", "outcome": "applied", "detail": "the archive is late"}
+        route.fulfill(status=504, content_type="application/problem+json", body=json.dumps(problem))
+
+    page.route("**/v1/txn", archive_is_late)
+    button(page, "Delete prefix").click()
+    button(page, "Delete keys").click()
+    expect(page.locator(".toast")).to_have_text(re.compile("Committed, but not archived.*now has 0 keys"))

@@ -7,7 +7,7 @@ import { meter } from "../../ui/controls.js";
 import { formDialog } from "../../ui/dialog.js";
 import { checkbox, field, input } from "../../ui/forms.js";
 import { notice } from "../../ui/states.js";
-import { reportWrite, toast } from "../../ui/toast.js";
+import { toast } from "../../ui/toast.js";
 import { showKey } from "./bytestring.js";
 import { prefixScope } from "./scopes.js";
 import { deleteKey, deleteScope, firstKeys, isConflict, readKey } from "./store.js";
@@ -65,6 +65,7 @@ export function confirmDeleteKey(key, shown) {
 
 class PrefixDeletion {
   deleted = 0;
+  hasUnsentParts = false;
   summary = h("div.stack-s");
   progress = h("div.stack-s", { role: "status" });
   typed = input({ inputmode: "numeric" });
@@ -123,6 +124,7 @@ class PrefixDeletion {
       const page = this.counted.count > ATOMIC_KEYS_MAX ? await firstKeys(rest, PART_KEYS) : null;
       const end = page && page.count > page.entries.length ? page.entries[page.entries.length - 1].path : rest.end;
       const result = await deleteScope({ ...rest, end }, revision);
+      this.hasUnsentParts = end !== rest.end;
       if (result.outcome !== "committed" || isConflict(result)) return result;
       this.deleted += result.data.responses[0].delete.deleted;
       if (end === rest.end) return result;
@@ -152,9 +154,24 @@ class PrefixDeletion {
       if (!this.isClosed()) throw result.error;
       return toast("Stopped", { tone: "bad", detail: `${before} ${sentence(result.error?.message ?? "")}` });
     }
-    if (result.outcome === "unknown" && this.deleted > 0) toast(`At least ${done}`, { tone: "warn" });
-    reportWrite(withoutRetry(result), done);
-    return true;
+    if (result.outcome !== "committed") return this.reportUncounted(result);
+    return toast(done);
+  }
+
+  /**
+   * Reports a delete whose response has no count, and so does not say whether its comparison held.
+   * @param {WriteResult} result
+   */
+  async reportUncounted(result) {
+    const left = await firstKeys(this.scope, 1).then((page) => page.count, () => null);
+    const title = result.outcome === "unknown" ? "Outcome unknown" : "Committed, but not archived off-site yet";
+    const detail = [
+      result.outcome === "unknown" && "The delete may have been applied, or may still be.",
+      this.deleted > 0 && `Earlier parts deleted ${plural(this.deleted, "key")}.`,
+      this.hasUnsentParts && "The remaining parts were not sent.",
+      left === null ? "Count the prefix again to see what is left." : `The prefix now has ${plural(left, "key")}.`,
+    ];
+    toast(title, { tone: "warn", detail: detail.filter(Boolean).join(" ") });
   }
 
   /** Cancelling the dialog stops the deletion after the current part. */

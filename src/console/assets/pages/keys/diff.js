@@ -202,6 +202,28 @@ export function diffRows(edits, leftLength) {
 }
 
 /**
+ * The edits from `lines` to `side`. Among repeated lines a diff can place an edit in several positions, so each has the
+ * lines `from..to` that it could touch.
+ * @param {string[]} lines
+ * @param {string[]} side
+ */
+function changesOf(lines, side) {
+  let steps = STEPS_MAX;
+  return diffLines(lines, side).edits.map(({ a, aEnd, b, bEnd }) => {
+    const growth = (bEnd - b) - (aEnd - a);
+    const [longer, start, end] = growth > 0 ? [side, b, bEnd] : [lines, a, aEnd];
+    const shift = Math.abs(growth);
+    let [up, down] = [0, 0];
+    while (shift > 0 && up < start && longer[start - up - 1] === longer[start - up - 1 + shift] && steps-- > 0) up++;
+    while (
+      shift > 0 && end + down < longer.length && longer[end + down] === longer[end + down - shift] && steps-- > 0
+    ) down++;
+    const [from, to] = steps > 0 ? [a - up, aEnd + down] : [0, lines.length];
+    return { a, aEnd, from, to, growth, text: side.slice(b, bEnd).join("") };
+  });
+}
+
+/**
  * Applies both sets of changes to `base`. Returns `null` if they change the same lines differently, or if their order
  * is ambiguous.
  * @param {string} base
@@ -210,18 +232,19 @@ export function diffRows(edits, leftLength) {
  */
 export function merge(base, theirs, mine) {
   const lines = splitLines(base);
-  const changes = [theirs, mine].map(splitLines).flatMap((side) =>
-    diffLines(lines, side).edits.map(({ a, aEnd, b, bEnd }) => ({ a, aEnd, text: side.slice(b, bEnd).join("") }))
-  ).sort((x, y) => x.a - y.a || x.aEnd - y.aEnd);
+  const changes = [theirs, mine]
+    .flatMap((text, side) => changesOf(lines, splitLines(text)).map((change) => ({ ...change, side })))
+    .sort((x, y) => x.a - y.a || x.aEnd - y.aEnd)
+    .filter((x, at, all) => !(all[at - 1]?.a === x.a && all[at - 1].aEnd === x.aEnd && all[at - 1].text === x.text));
+  /** @type {(typeof changes[0] | undefined)[]} Of each side, the change that reaches furthest so far. */
+  const furthest = [];
   let [merged, at] = ["", 0];
-  for (const [index, change] of changes.entries()) {
-    const last = changes[index - 1];
-    if (last?.a === change.a && last.aEnd === change.aEnd && last.text === change.text) continue;
-    if (last && change.a <= at) {
-      // Replacements of neighbouring lines are independent. An insertion next to another change is not.
-      const areNeighbours = change.a === at && last.a < last.aEnd && change.a < change.aEnd;
-      if (!areNeighbours || /[^\n]/.test(last.text.slice(-1))) return null;
-    }
+  for (const change of changes) {
+    const other = furthest[1 - change.side];
+    // Changes of neighbouring lines are independent only if neither adds or removes a line.
+    const mayTouch = change.growth === 0 && other?.growth === 0;
+    if (change.a < at || (other && change.from < other.to + (mayTouch ? 0 : 1))) return null;
+    if (change.to >= (furthest[change.side]?.to ?? 0)) furthest[change.side] = change;
     merged += lines.slice(at, change.a).join("") + change.text;
     at = change.aEnd;
   }

@@ -20,6 +20,7 @@ import { hasNoUrl, isConflict, putKey, readKey } from "./store.js";
 import { ValueField } from "./value-field.js";
 import { valueView } from "./value-view.js";
 
+/** @typedef {import("../../lib/api.js").WriteResult} WriteResult */
 /** @typedef {import("./store.js").Version} Version */
 /** @typedef {{ key: string, isNew: boolean, base: Version }} Edit */
 
@@ -39,6 +40,8 @@ export class Editor {
   #isReviewing = false;
   /** Whether a save had an unknown outcome. It may still be applied, whatever a later one returns. */
   #isInDoubt = false;
+  /** @type {{ key: string, value: Uint8Array, base: Version, ttl: string, retry: () => Promise<WriteResult> } | null} */
+  #unsettled = null;
   #isSending = false;
   #moved = h("span.text-warn.small", { role: "status" });
   #conflict = h("div.stack-s.conflict");
@@ -153,6 +156,20 @@ export class Editor {
     return !error || await confirm({ title: "Save invalid JSON?", body, confirmLabel: "Save anyway" });
   }
 
+  /**
+   * Repeats a save of unknown outcome under its idempotency key, as long as it is the same write.
+   * @param {string} key
+   * @param {Uint8Array} value
+   * @param {Version} base
+   */
+  async #send(key, value, base) {
+    const [last, ttl] = [this.#unsettled, this.ttl.value.trim()];
+    const isSame = last && last.key === key && last.base === base && last.ttl === ttl && equal(last.value, value);
+    const result = await (isSame ? last.retry() : putKey(key, value, base, ttl));
+    this.#unsettled = result.retry && { key, value, base, ttl, retry: result.retry };
+    return result;
+  }
+
   async #submit() {
     const objection = this.#objection();
     fill(this.#message, objection && notice("bad", "Not sent", objection));
@@ -160,14 +177,14 @@ export class Editor {
     if (objection || !await this.#confirmSyntax(value)) return;
     if (base.exists && !this.#isInDoubt && equal(value, base.value)) return this.#finish(key, value, "Nothing to save");
     this.field.lock(this.#isSending = true);
-    const result = await putKey(key, value, base, this.ttl.value.trim());
+    const result = await this.#send(key, value, base);
     if (result.outcome !== "committed" || isConflict(result)) this.field.lock(this.#isSending = false);
     if (isConflict(result)) return this.#onConflict(key, value);
     if (result.outcome === "rejected" && !this.signal.aborted) return fill(this.#message, rejection(result.error));
     if (result.outcome === "unknown" && !this.signal.aborted) {
       this.#isInDoubt = true;
       const advice =
-        "The value may have been saved, or may still be. Saving again is safe: it is applied at most once.";
+        "The value may have been saved, or may still be. Saving again is safe: it overwrites no other change.";
       return fill(this.#doubt, notice("warn", "Outcome unknown", `${sentence(result.error?.message ?? "")} ${advice}`));
     }
     if (reportWrite({ ...result, retry: null }, base.exists ? "Key saved" : "Key created")) this.#finish(key, value);

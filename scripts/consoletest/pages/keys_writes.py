@@ -222,8 +222,10 @@ def a_lost_response_is_an_unknown_outcome(console: Console) -> None:
     edit(page, "new")
 
     def lose_response(route: Route) -> None:
+        # An idempotency key belongs to the path as it was spelled.
+        path = route.request.url.removeprefix(console.origin)
         headers = {name: route.request.headers[name] for name in ["if-match", "idempotency-key"]}
-        lab.settled("PUT", "/v1/kv/unknown/a", route.request.post_data_buffer, headers=headers)
+        lab.call("PUT", path, route.request.post_data_buffer, headers=headers)
         route.abort()
 
     page.route("**/v1/kv/unknown*", lose_response)

@@ -7,7 +7,7 @@ from cluster import ROOT
 from ..browser import Console, Locator, Page, Route, expect
 from ..lab import Lab, wait_until
 from ..registry import first_view, scenario, view
-from .shell import sign_in
+from .shell import ignore_host_alarms, sign_in
 
 first_view("Cluster", "#/cluster", ".topology .zone")
 
@@ -37,6 +37,7 @@ def roles(lab: Lab) -> dict[str, str]:
 def the_verdict_follows_a_lost_member_and_a_lost_quorum(console: Console) -> None:
     lab = console.lab
     lab.lead("n1")
+    ignore_host_alarms(console.page)
     page = console.open(node="n1")
     expect(verdict(page)).to_contain_text("The cluster is healthy")
     expect(zone(page, "frankfurt")).to_contain_text("Leader")
@@ -79,8 +80,14 @@ def an_operator_can_sign_in_without_a_quorum(console: Console) -> None:
 
 @scenario()
 def a_lost_node_leaves_stale_data_and_links_to_the_others(console: Console) -> None:
+    ignore_host_alarms(console.page)
     page = console.open(node="n2")
     expect(row(page, "n2")).to_contain_text("this node")
+    page.route("**/v1/cluster", lambda route: route.abort())
+    expect(page.locator("#health")).to_have_text("No status")
+    expect(row(page, "n1")).to_be_visible()
+    page.unroute("**/v1/cluster")
+    expect(page.locator("#health")).to_have_text("Healthy")
     console.lab.stop("n2")
     expect(verdict(page).get_by_role("heading")).to_have_text("No status from n2")
     expect(page.locator(".cluster-top .freshness")).to_contain_text("Stale since")

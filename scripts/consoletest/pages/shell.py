@@ -1,8 +1,9 @@
 """The frame around the pages: sign-in, the setup secret, theme, keyboard, and the modules that all pages share."""
 
+import contextlib
 import re
 
-from ..browser import Console, Page, Route, expect
+from ..browser import Console, Error, Page, Route, expect
 from ..lab import PASSWORD, wait_until
 from ..registry import scenario, view
 
@@ -14,6 +15,24 @@ def sign_in(page: Page, user: str, password: str = PASSWORD) -> None:
     page.get_by_label("User name").fill(user)
     page.get_by_label("Password", exact=True).fill(password)
     page.keyboard.press("Enter")
+
+
+def ignore_host_alarms(page: Page) -> None:
+    """Hides the alarms that a full or busy test machine causes, so that the verdict can be "Healthy"."""
+
+    def forward(route: Route) -> None:
+        try:
+            response = route.fetch()
+            reply = response.json()
+            if response.ok:
+                reply["alarms"] = [a for a in reply["alarms"] if not a["name"].startswith(("disk_", "member_link_slow"))]
+            route.fulfill(response=response, json=reply)
+        except Error:
+            # The node is down, or the tab has closed.
+            with contextlib.suppress(Error):
+                route.abort()
+
+    page.route("**/v1/alarms", forward)
 
 
 def token_of(page: Page) -> str | None:
@@ -43,6 +62,7 @@ def signs_in_with_a_password_and_sign_out_revokes_the_token(console: Console) ->
 def a_revoked_token_leads_to_sign_in_and_back_to_the_page(console: Console) -> None:
     lab = console.lab
     first = lab.call("POST", "/v1/auth/tokens", {"user": "root"})
+    ignore_host_alarms(console.page)
     page = console.open("#/cluster", token=first["token"])
     expect(page.get_by_role("table", name="Members")).to_be_visible()
     lab.call("DELETE", f"/v1/auth/tokens/{first['id']}")
@@ -57,6 +77,16 @@ def a_revoked_token_leads_to_sign_in_and_back_to_the_page(console: Console) -> N
     page.keyboard.press("Enter")
     expect(page.get_by_role("table", name="Members")).to_be_visible()
     expect(page.locator("#health")).to_have_text("Healthy")
+
+
+@scenario()
+def a_sign_out_that_cannot_revoke_says_so(console: Console) -> None:
+    page = console.open(signed_in=False)
+    sign_in(page, "root")
+    page.route("**/v1/auth/tokens/*", lambda route: route.abort())
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.locator(".toast")).to_contain_text("may stay valid until it expires")
+    assert token_of(page) is None
 
 
 @scenario()

@@ -1,6 +1,6 @@
 // The one poll of status, members and alarms, shared by the header and the pages.
 
-import { ApiError, get } from "./api.js";
+import { get } from "./api.js";
 import { poll } from "./poll.js";
 
 /** @typedef {import("./types.js").Health} Health */
@@ -21,17 +21,12 @@ export const startHealth = () => start();
 async function load(signal) {
   await started;
   const options = { signal, timeoutMs: TIMEOUT_MS };
-  /** @param {string} path A node that is starting has a status, but may know no members yet. */
-  const optional = (path) =>
-    get(path, options).catch((error) => {
-      if (error instanceof ApiError) return null;
-      throw error;
-    });
-  const [status, cluster, alarms] = await Promise.all([
-    get("/v1/status", options),
-    optional("/v1/cluster"),
-    optional("/v1/alarms"),
-  ]);
+  const paths = ["/v1/status", "/v1/cluster", "/v1/alarms"];
+  const results = await Promise.allSettled(paths.map((path) => get(path, options)));
+  const [status, cluster, alarms] = results.map((result) => result.status === "fulfilled" ? result.value : null);
+  if (results[0].status === "rejected") throw results[0].reason;
+  // A node that is starting may know no members yet. For a ready node the read has failed, and the last list is stale.
+  if (results[1].status === "rejected" && status.ready) throw results[1].reason;
   return { status, cluster, alarms };
 }
 

@@ -117,7 +117,7 @@ export function verdictOf({ data, error }) {
   if (error) {
     return {
       tone: "bad",
-      label: "Node unreachable",
+      label: "No status",
       title: `No status from ${data?.status.name ?? "this node"}`,
       impact: `${sentence(messageOf(error))} The rest of the cluster may be serving.`,
       action: "Open another member's console.",

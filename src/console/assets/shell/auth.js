@@ -5,13 +5,18 @@ import { authorization, bearer, forget, keepInMemory, tokenDetails } from "../li
 import { fill } from "../lib/dom.js";
 import { sleep } from "../lib/poll.js";
 import { refreshSession, session, sessionEvents } from "../lib/session.js";
+import { stored } from "../lib/storage.js";
 import { closeDialogs, formDialog } from "../ui/dialog.js";
 import { field, input } from "../ui/forms.js";
 import { errorState, loading } from "../ui/states.js";
+import { toast } from "../ui/toast.js";
 import { checkSecret, signInView } from "./sign-in.js";
 
 const REFRESH_MS = 30_000;
 const RETRY_MS = 2000;
+
+/** Carries the id of a token that sign-out could not revoke across the reload. */
+const unrevokedToken = stored("sessionStorage", "quorate.unrevoked-token");
 
 const gate = /** @type {HTMLElement} */ (document.getElementById("gate"));
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
@@ -66,7 +71,12 @@ async function onUnauthenticated(mayAskForSetupSecret) {
 /** Revokes the token if the console created it, and drops everything that the tab has loaded. */
 export async function signOut() {
   const { id } = tokenDetails();
-  if (id) await write("DELETE", `/v1/auth/tokens/${id}`, { authorization: authorization(), timeoutMs: 2000 });
+  if (id) {
+    const options = { authorization: authorization(), timeoutMs: 2000 };
+    const { outcome, status } = await write("DELETE", `/v1/auth/tokens/${id}`, options);
+    // 401 and 404 mean that the token is gone already.
+    if (outcome !== "committed" && status !== 401 && status !== 404) unrevokedToken.set(id);
+  }
   forget();
   location.reload();
 }
@@ -75,6 +85,11 @@ export async function signOut() {
 export async function authenticate() {
   sessionEvents.addEventListener("unauthenticated", requireSignIn);
   handleUnauthenticated(onUnauthenticated);
+  if (unrevokedToken.get()) {
+    const detail = `The token ${unrevokedToken.get()} may stay valid until it expires. Revoke it on the Access page.`;
+    toast("Signed out, but the revocation was not confirmed", { tone: "warn", detail });
+    unrevokedToken.set(null);
+  }
   fill(gate, loading("Connecting…"));
   for (;;) {
     try {

@@ -57,7 +57,9 @@ export function total(series, names, members = series.members) {
  * @param {string} name
  */
 export function highest(series, name) {
-  return combined(series, series.members, [name], (values) => Math.max(...values));
+  const samples = combined(series, series.members, [name], (values) => Math.max(...values));
+  // The newest step counts once all members have reported it.
+  return total(series, WRITES).at(-1) === null ? [...samples.slice(0, -1), null] : samples;
 }
 
 /**

@@ -24,7 +24,7 @@ export const session = {
 export const sessionEvents = new EventTarget();
 
 const EMPTY = new Uint8Array();
-const TIMEOUT_MS = 1500;
+const TIMEOUT_MS = 5000;
 
 /** @type {string | null} The credentials that `session` describes. */
 let acceptedHeader = null;

@@ -9,8 +9,6 @@ import { field, input } from "../ui/forms.js";
 import { errorNotice, notice } from "../ui/states.js";
 import { toast } from "../ui/toast.js";
 
-const TIMEOUT_MS = 3000;
-
 /**
  * Trims a pasted secret, and rejects one that cannot be sent in a header.
  * @param {string} text
@@ -27,7 +25,7 @@ export function checkSecret(text) {
  */
 async function withPassword(user, password) {
   try {
-    const options = { json: { user, password }, authorization: null, timeoutMs: TIMEOUT_MS };
+    const options = { json: { user, password }, authorization: null };
     const { data } = await request("POST", "/v1/auth/sign-in", options);
     await useToken(data.token, { id: data.id, expiresAt: data.expires_unix_ms });
   } catch (error) {

@@ -77,10 +77,10 @@ async fn repaired(node: &Member, token: &str) -> Vec<String> {
 async fn alarms(node: &Member, wanted: &[&str]) {
     let matches = async || {
         let names = node.status().await?.alarms.into_iter().map(|alarm| alarm.name);
-        names
-            .filter(|name| name.starts_with("replica_") || name.starts_with("scrub_"))
-            .eq(wanted.iter().copied())
-            .then_some(())
+        let mut names: Vec<_> =
+            names.filter(|name| name.starts_with("replica_") || name.starts_with("scrub_")).collect();
+        names.sort();
+        names.into_iter().eq(wanted.iter().copied()).then_some(())
     };
     until(&format!("the alarms {wanted:?} on {}", node.name), matches).await;
 }
@@ -240,7 +240,8 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     alarms(&cluster.nodes[victim], &["replica_quarantined"]).await;
     assert!(quorate(&cluster.nodes[healthy], "", "doctor").await.1.contains("is quarantined"));
 
-    for _restart in 0..2 {
+    // After a restart, the reports of the earlier repairs raise their alarm too.
+    for expected in [&["replica_quarantined"][..], &["replica_quarantined", "replica_repaired"]] {
         let node = &cluster.nodes[victim];
         replica(node, "", |own| own.state == ReplicaState::Quarantined).await;
         for path in
@@ -251,7 +252,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
         }
         let range = json!({"key": "b3V0Y29tZQ==", "serializable": true});
         assert_eq!(http().post(node.url("/v3/kv/range")).json(&range).send().await.unwrap().status(), 503);
-        alarms(node, &["replica_quarantined"]).await;
+        alarms(node, expected).await;
         assert_eq!(get(node, "", "/v1/alarms").await.unwrap().0, 200);
         cluster.nodes[victim].kill();
         cluster.nodes[victim].start();

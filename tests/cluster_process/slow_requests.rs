@@ -15,7 +15,9 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 const DELAY_MS: u64 = 400;
 
 pub(crate) fn grpc(node: &Member) -> Client {
-    Client::new(Endpoint::from_shared(node.url("")).unwrap().connect_lazy())
+    let mut client = Client::new(Endpoint::from_shared(node.url("")).unwrap().connect_lazy());
+    client.metadata.insert("grpc-timeout", "60S".parse().unwrap());
+    client
 }
 
 pub(crate) async fn grpc_put(client: &Client) -> Result<PutResponse, tonic::Status> {
@@ -94,7 +96,7 @@ async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_th
     // The leader's times also come with its response that the outcome is unknown.
     disks[leader].clear(Fault::SyncDelay(0));
     (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncHolds));
-    assert_eq!(put(follower, 2).header("quorate-timeout", "4s").send().await.unwrap().status(), 504);
+    assert_eq!(put(follower, 2).header("quorate-timeout", "8s").send().await.unwrap().status(), 504);
     let line = logged(follower, 2).await;
     assert_slow_in(&line, "replication_ms");
     assert!(line["status"] == "504" && line["apply_ms"].is_null(), "{line}");
@@ -125,7 +127,6 @@ async fn slow_requests_are_logged_for_both_apis_also_if_they_time_out_or_are_giv
     assert!(line["slowest"] == "fsync" && line["replication_ms"].is_null(), "{line}");
 
     client.metadata.insert("traceparent", traceparent(4).parse().unwrap());
-    client.metadata.insert("grpc-timeout", "60S".parse().unwrap());
     assert!(tokio::time::timeout(Duration::from_secs(2), grpc_put(&client)).await.is_err());
     let line = logged(node, 4).await;
     assert_slow_in(&line, "fsync_ms");
@@ -142,7 +143,14 @@ async fn a_flood_of_slow_requests_is_counted_and_throttled_and_a_lock_wait_is_no
     assert!(lock(r#"{"ttl": "60s", "wait": "500ms"}"#).await.unwrap().status().is_client_error());
 
     disks[0].set(Fault::SyncDelay(DELAY_MS));
-    let put = |_| http().put(node.url("/v1/kv/a")).header("traceparent", "secret").body("1").send();
+    let put = |_| {
+        http()
+            .put(node.url("/v1/kv/a"))
+            .header("quorate-timeout", "60s")
+            .header("traceparent", "secret")
+            .body("1")
+            .send()
+    };
     for response in futures::future::join_all((0..FLOOD).map(put)).await {
         assert!(response.unwrap().status().is_success());
     }

@@ -34,6 +34,9 @@ const PAUSE_PERIODS_MAX: usize = 2;
 const BEGIN: (f64, f64) = (24.0, 0.5);
 const END: (f64, f64) = (36.0, 0.45);
 
+/// With less than this share free, a level is no usual height to return to. It is forgotten when space is freed.
+const NEAR_LIMIT_FREE_SHARE: f64 = 0.15;
+
 /// The usage of something that has a limit, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Usage {
@@ -61,6 +64,8 @@ pub(super) struct GrowthDetector {
     minima: VecDeque<u64>,
     bytes_per_second: Option<f64>,
     paused_periods: usize,
+    /// Whether the usage was near the limit, and has only fallen since.
+    was_near_limit: bool,
     is_urgent: bool,
 }
 
@@ -69,6 +74,7 @@ impl GrowthDetector {
     pub(super) fn observe(&mut self, Usage { tracked, free, limit }: Usage) -> Option<Growth> {
         let (count, lowest) = self.period.take().map_or((1, tracked), |(count, low)| (count + 1, low.min(tracked)));
         if count == PERIOD {
+            self.forget_if_freed(lowest, (free as f64) < limit as f64 * NEAR_LIMIT_FREE_SHARE);
             self.end_period(lowest);
         } else {
             self.period = Some((count, lowest));
@@ -78,6 +84,14 @@ impl GrowthDetector {
         let full_in_seconds = free as f64 / bytes_per_second;
         self.is_urgent = full_in_seconds <= hours_max * 3_600.0 && free as f64 <= limit as f64 * (1.0 - share_min);
         Some(Growth { bytes_per_second, full_in_seconds, is_urgent: self.is_urgent })
+    }
+
+    fn forget_if_freed(&mut self, lowest: u64, is_near_limit: bool) {
+        let is_freed = self.was_near_limit && !is_near_limit && self.minima.front().is_some_and(|last| lowest < *last);
+        if is_freed {
+            self.minima.clear();
+        }
+        self.was_near_limit = is_near_limit || is_freed;
     }
 
     fn end_period(&mut self, lowest: u64) {
@@ -99,12 +113,15 @@ fn steady_rate(minima: &[u64], scale: usize) -> Option<f64> {
     let mut increases: Vec<f64> = groups.get(..=INCREASES)?.windows(2).map(|pair| pair[0] - pair[1]).collect();
     increases.sort_by(f64::total_cmp);
     let steady = increases[1];
-    let former_high = groups[NEW_HIGH_DISTANCE..].iter().copied().fold(0.0, f64::max);
-    if steady <= 0.0 || groups[0] - former_high < steady * NEW_HIGH_INCREASES {
+    let high = |periods: &[u64]| periods.iter().copied().max().unwrap_or_default() as f64;
+    let new_high = high(&minima[..scale]) - high(&minima[NEW_HIGH_DISTANCE * scale..]);
+    // Long groups would go on rising for an hour after the growth has ended.
+    let has_ended = minima[0] <= minima[INCREASES];
+    if steady <= 0.0 || has_ended || new_high < steady * NEW_HIGH_INCREASES {
         return None;
     }
-    // A burst on top of slow growth must not set the rate, so only the lower half counts.
-    let typical = (increases[1] + increases[2]) / 2.0;
+    // A burst on top of slow growth must not set the rate, so only the lowest increases count.
+    let typical = f64::midpoint(steady, increases[2]).min(2.0 * steady);
     Some(typical / (STEP.as_secs_f64() * (PERIOD * scale) as f64))
 }
 
@@ -191,6 +208,18 @@ mod tests {
         assert!(warnings(&paused) == 1 && is_urgent(paused.last().unwrap()));
         let ended = run(2, |hour| 60.0 + 4.0 * hour.min(1.0));
         assert!(warnings(&ended) == 1 && ended[steps(90)..].iter().all(Option::is_none));
+    }
+
+    #[test]
+    fn a_warning_returns_soon_if_the_growth_goes_on_after_a_nearly_full_disk_was_cleaned_up() {
+        let results = run(10, |hour| 4.0 * hour + if hour < 8.0 { 60.0 } else { 23.0 });
+        assert!(warnings(&results) == 2 && results[steps(9 * 60)..].iter().all(is_urgent));
+    }
+
+    #[test]
+    fn a_warning_ends_within_an_hour_after_hours_of_growth() {
+        let results = run(6, |hour| 60.0 + 4.0 * hour.min(4.0));
+        assert!(warnings(&results) == 1 && !results[steps(5 * 60)..].iter().any(is_urgent));
     }
 
     #[test]

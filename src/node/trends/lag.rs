@@ -60,6 +60,7 @@ impl LagDetector {
     }
 
     fn end_minute(&mut self) {
+        let is_recovering = self.minute.last() < self.minute.first();
         let overdue = self.minute.drain(..).min().unwrap_or_default();
         self.minima.push_back(overdue);
         if self.minima.len() > GROWING_MINUTES + 1 {
@@ -70,7 +71,7 @@ impl LagDetector {
         let shrinking = changes().take_while(|(later, earlier)| later < earlier).count();
         self.is_active = match self.is_active {
             true => overdue > 0 && shrinking < SHRINKING_MINUTES,
-            false => overdue >= OVERDUE_ENTRIES_MIN && growing >= GROWING_MINUTES,
+            false => overdue >= OVERDUE_ENTRIES_MIN && growing >= GROWING_MINUTES && !is_recovering,
         };
     }
 }

@@ -24,7 +24,7 @@ const HALVING: usize = steps(60);
 const RECOVERY_SHARE: f64 = 2.0 / 3.0;
 
 /// A latency is rising if each third of the window is slower than the one before by this factor.
-const RISE_MIN: f64 = 1.02;
+const RISE_MIN: f64 = 1.01;
 
 /// When a latency counts as slow.
 #[derive(Debug, Clone, Copy)]

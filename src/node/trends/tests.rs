@@ -117,14 +117,15 @@ impl Cluster {
         self.nodes[0].0.write(txn, Principal::Anonymous, None, clock::now() + PATIENCE).await.unwrap();
     }
 
-    /// A second sampler on the leader, whose steps take no time.
+    /// A second sampler on the leader, whose steps take no time. Each step replaces the results of the node's own.
     fn sampler(&self) -> (Sampler, Board) {
-        let (parts, board) = (&self.nodes[0].0.0, Board::default());
+        let parts = &self.nodes[0].0.0;
+        let board = parts.alarms.clone();
         let parts = SamplerParts {
             context: parts.context.clone(),
             raft: parts.context.raft().unwrap().clone(),
             prober: parts.prober.clone(),
-            trends: Arc::default(),
+            trends: parts.trends.clone(),
             board: board.clone(),
             data_dir: self.dir.path().to_owned(),
         };
@@ -143,10 +144,13 @@ async fn a_quota_that_fills_steadily_becomes_an_alarm_and_a_forecast() {
     node.set_quota("a/".into(), 100_000, false, clock::now() + PATIENCE).await.unwrap();
     cluster.put("a/base".into(), 50_000 - 6).await;
     let forecast = || metric(metrics, "quorate_forecast_quota_full_seconds{prefix=\"a/\"}");
+    let (mut sampler, _) = cluster.sampler();
     for minute in 0..36 {
         assert!(minute > 34 || (node.local_alarms().is_empty() && forecast().is_none()), "after {minute} minutes");
         cluster.put(format!("a/{minute:02}"), 500 - 4).await;
-        sleep(Duration::from_secs(60)).await;
+        for _ in 0..steps(1) {
+            sampler.step(clock::now()).await;
+        }
     }
     let alarms = node.local_alarms();
     assert_eq!(
@@ -157,7 +161,7 @@ async fn a_quota_that_fills_steadily_becomes_an_alarm_and_a_forecast() {
     assert_eq!(forecast().map(f64::round), Some(64.0 * 60.0));
 
     node.set_quota("a/".into(), 1_000_000, false, clock::now() + PATIENCE).await.unwrap();
-    sleep(STEP).await;
+    sampler.step(clock::now()).await;
     assert_eq!(node.local_alarms(), []);
 }
 
@@ -173,7 +177,9 @@ async fn the_leader_warns_of_a_slow_link_and_of_a_member_that_falls_behind() {
             sleep(Duration::from_millis(20)).await;
             sampler.step(clock::now()).await;
         }
-        board.all().into_iter().map(|alarm| format!("{} {}", alarm.name, alarm.subject)).collect::<Vec<_>>()
+        let is_warning = |name: &str| name.ends_with("_slow") || name.ends_with("_growing");
+        let warnings = board.all().into_iter().filter(|alarm| is_warning(&alarm.name));
+        warnings.map(|alarm| format!("{} {}", alarm.name, alarm.subject)).collect::<Vec<_>>()
     };
     assert_eq!(run(11, 1).await, [""; 0]);
 
